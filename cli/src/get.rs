@@ -1,48 +1,42 @@
 //! `darner get`: downloads a file through this host's mirror, or from the origin server if there is no mirror.
 //!
 //! ```text
-//! run --> file --> transfer  retries and fallback
-//!    |      |----> source    one request: to the mirror, or to the file's own server
-//!    |      |----> partial   the partial file beside the output
-//!    |      '----> progress  what the user sees
+//! run --> file --> client    one request: to the mirror, or to the file's own server
+//!    |      '----> partial   the partial file beside the output
 //!    '--> tree --> listing   the files of a directory, by its pages
-//! objects                     URLs for what is in a cloud's storage
-//! models                      the files of a model, by the hub's own list
+//! objects                    URLs for what is in a cloud's storage
+//! models                     the files of a model, by the hub's own list
 //! ```
-//! A partial download is resumed if the server confirms that it is of the same version. The file gets its name only
-//! when it is complete and its digest matches.
+//! [`crate::transfer`] retries and resumes. The file gets its name only when it is complete and its digest matches.
 
-use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
-use std::time::SystemTime;
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::{Revision, SCHEME};
 use reqwest::Url;
 use reqwest::header::{HeaderName, HeaderValue};
 
+mod client;
 mod error;
+mod file;
 mod listing;
 mod models;
 mod objects;
 mod partial;
-pub(crate) mod progress;
-mod source;
-mod transfer;
 mod tree;
 
 use crate::pull::client::parse_mirror;
 use crate::run::{say, show};
+use crate::transfer::ExpectedContent;
+use crate::transfer::progress::Progress;
+use client::GetClient;
+pub(crate) use client::{path, refused, shown};
 pub(crate) use error::GetError;
+use file::{AcceptedPages, GetRequest};
 use objects::SCHEMES;
-pub(crate) use partial::blocking;
-use partial::{PartialGetFile, is_stdout};
-use progress::FileProgress;
-use source::GetClient;
-pub(crate) use source::{path, shown};
-use transfer::{GetOutcome, GetTransfer};
+use partial::is_stdout;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -60,9 +54,9 @@ pub(crate) struct GetArgs {
     /// Download all files below a directory that the server lists
     #[arg(long, short, conflicts_with = "digest")]
     recursive: bool,
-    /// With --recursive: maximum depth
-    #[arg(long, value_name = "N", default_value_t = 16, requires = "recursive")]
-    depth: usize,
+    /// With --recursive: maximum depth [default: 16]
+    #[arg(long, value_name = "N", requires = "recursive")]
+    depth: Option<usize>,
     /// With --recursive: maximum number of files and directories; with more, nothing is downloaded
     #[arg(
         long,
@@ -146,44 +140,9 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), String> {
     Ok((name, value))
 }
 
-/// A file, and where it goes.
-struct GetRequest<'a> {
-    target: &'a GetTarget,
-    output: &'a Path,
-    /// The digest it must have.
-    expected: Option<Digest>,
-    /// Whether to set the file's date from the server, and skip the download while the dates match.
-    sync_mtime: bool,
-    /// Whether an HTML page is accepted.
-    may_be_page: bool,
-}
-
 /// Downloads the file and returns the exit status.
-pub(crate) async fn run(mut args: GetArgs) -> ExitCode {
-    let model: Option<Revision> = match &args.what {
-        GetTarget::Url(url) => url.as_str().parse().ok(),
-        _ => None,
-    };
-    if let Some(revision) = model {
-        return exit_code(models::get(&mut args, &revision).await);
-    }
-    let outcome = match (&args.what, args.recursive) {
-        (GetTarget::Url(url) | GetTarget::Object(url), true) => tree::get(&args, url).await,
-        (GetTarget::Digest(_), true) => Err(GetError::NoListing),
-        (_, false) => get(&args).await.and_then(|digest| {
-            if is_stdout(&args.output) {
-                say(format_args!("{digest}"));
-                return Ok(());
-            }
-            let printed = show(format_args!("{digest}\n"));
-            printed.map_err(GetError::file(Path::new("standard output"), "written to"))
-        }),
-    };
-    exit_code(outcome)
-}
-
-fn exit_code(outcome: Result<(), GetError>) -> ExitCode {
-    match outcome {
+pub(crate) async fn run(args: GetArgs) -> ExitCode {
+    match get(args).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             say(format_args!("error: {}", error.full_message()));
@@ -192,71 +151,63 @@ fn exit_code(outcome: Result<(), GetError>) -> ExitCode {
     }
 }
 
-async fn get(args: &GetArgs) -> Result<Digest, GetError> {
-    let expected = match (&args.what, args.digest) {
+async fn get(mut args: GetArgs) -> Result<(), GetError> {
+    let model: Option<Revision> = match &args.what {
+        GetTarget::Url(url) => url.as_str().parse().ok(),
+        _ => None,
+    };
+    if (model.is_some() || args.recursive) && is_stdout(&args.output) {
+        return Err(GetError::TreeToStdout);
+    }
+    if let Some(revision) = model {
+        return models::get(&mut args, &revision).await;
+    }
+    match (&args.what, args.recursive) {
+        (GetTarget::Url(url) | GetTarget::Object(url), true) => tree::get(&args, url).await,
+        (GetTarget::Digest(_), true) => Err(GetError::NoListing),
+        (_, false) => {
+            let digest = get_one(&args).await?;
+            if is_stdout(&args.output) {
+                say(format_args!("{digest}"));
+                return Ok(());
+            }
+            let printed = show(format_args!("{digest}\n"));
+            printed.map_err(GetError::file(Path::new("standard output"), "written to"))
+        }
+    }
+}
+
+async fn get_one(args: &GetArgs) -> Result<Digest, GetError> {
+    let digest = match (&args.what, args.digest) {
         (GetTarget::Digest(digest), None) => Some(*digest),
         (GetTarget::Digest(digest), Some(given)) if given != *digest => {
             return Err(GetError::TwoDigests);
         }
         (_, given) => given,
     };
+    let name = args
+        .output
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy();
     let wanted = GetRequest {
         target: &args.what,
         output: &args.output,
-        expected,
-        sync_mtime: false,
-        may_be_page: true,
+        name: &name,
+        expected: ExpectedContent { digest, size: None },
+        is_in_tree: false,
+        pages: AcceptedPages::All,
     };
-    let progress = FileProgress::new(io::stderr().is_terminal());
-    let client = GetClient::new(args, expected)?;
-    let mut outcome = file(&client, &wanted, &progress).await;
+    let progress = Progress::new();
+    let client = GetClient::new(args, digest)?;
+    let mut outcome = file::download(&client, wanted, &progress).await;
     // The origin has a different file by now, but the cluster may still hold the expected one.
-    if let (Err(GetError::DigestMismatch { .. }), Some(digest)) = (&outcome, expected) {
+    if let (Err(GetError::DigestMismatch { .. }), Some(digest)) = (&outcome, digest) {
         let target = &GetTarget::Digest(digest);
-        let held = file(&client, &GetRequest { target, ..wanted }, &progress).await;
+        let held = file::download(&client, GetRequest { target, ..wanted }, &progress).await;
         outcome = held.or(outcome);
     }
-    outcome.inspect(|_| progress.done())
-}
-
-/// Downloads one file to its output.
-async fn file(
-    client: &GetClient,
-    wanted: &GetRequest<'_>,
-    progress: &FileProgress,
-) -> Result<Digest, GetError> {
-    let (output, expected) = (wanted.output, wanted.expected);
-    let mut may_try_again = true;
-    loop {
-        let mut partial = PartialGetFile::open(output, wanted.target, expected).await?;
-        let sync_mtime = wanted.sync_mtime && partial.len() == 0;
-        let since = sync_mtime.then(|| date_of(output)).flatten();
-        let transfer = GetTransfer::new(client, wanted, since, &mut partial, progress);
-        let modified = match transfer.complete().await {
-            Ok(GetOutcome::Unchanged) => return partial.leave().await,
-            Ok(GetOutcome::Complete { modified }) => modified.filter(|_| wanted.sync_mtime),
-            Err(error) => {
-                if error.is_request_error() && !error.is_transient() {
-                    partial.forget();
-                }
-                if let Some(path) = partial.kept() {
-                    progress.kept(partial.len(), path);
-                }
-                return Err(error);
-            }
-        };
-        may_try_again &= partial.is_joined();
-        match partial.finish(expected, modified).await {
-            // The resumed bytes may be the corrupt ones: retry once from the start.
-            Err(GetError::DigestMismatch { .. }) if may_try_again => may_try_again = false,
-            finished => return finished,
-        }
-    }
-}
-
-fn date_of(path: &Path) -> Option<SystemTime> {
-    let found = std::fs::metadata(path).ok()?;
-    found.modified().ok().filter(|_| found.is_file())
+    outcome.inspect(|_| progress.say(format_args!("{}", progress.finish(&name))))
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod run;
 mod scheduler;
 mod setup;
 mod simulate;
+mod transfer;
 mod up;
 mod verify;
 

@@ -7,12 +7,11 @@
 //! ```text
 //! run --> pull --> client   one request to the mirror
 //!          |--> manifests   what an image consists of, on which platform
-//!          |--> blob        one blob, with retries
+//!          |--> blob        one blob, by `crate::transfer`
 //!          |--> layout      the directory
 //!          '--> progress    what the user sees
 //! ```
 
-use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -41,7 +40,7 @@ use crate::run::{result, say};
 use client::PullClient;
 use layout::Layout;
 use manifests::PullImageContent;
-use progress::{Lines, PullBars, PullEvent, PullObserver};
+use progress::{PullEvent, PullObserver, PullProgress};
 
 /// Blobs fetched at once, as containerd does; the mirror fetches each from many sides at once.
 const MAX_CONCURRENT_BLOBS: usize = 3;
@@ -132,11 +131,7 @@ pub(crate) async fn run(args: PullArgs) -> ExitCode {
         output: &args.output,
         choice,
     };
-    let pulled = if io::stderr().is_terminal() {
-        pull(&request, &PullBars::new()).await
-    } else {
-        pull(&request, &Lines::new()).await
-    };
+    let pulled = pull(&request, &PullProgress::new()).await;
     match pulled {
         Ok(pulled) => result(format_args!("{}\n", pulled.digest)),
         Err(error) => {

@@ -1,24 +1,26 @@
 //! `darner put`: a file into the cluster, by way of the mirror of this host.
 
 use std::fs::File;
-use std::io::{self, IsTerminal as _, Read as _, Seek as _, SeekFrom};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use darner_mirror::frontends::files::local;
 use darner_proto::digest::Digest;
-use futures_util::stream;
+use futures_util::{TryStreamExt as _, stream};
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{StatusCode, Url};
 use serde_json::json;
 
-use crate::get::{GetError, blocking, path, progress::FileProgress, shown};
+use crate::get::{GetError, path, refused, shown};
 use crate::pull::client::parse_mirror;
 use crate::run::{OutputFormat, result, say};
+use crate::transfer::progress::Progress;
+use crate::transfer::{ExpectedContent, Received, TransferEvent, blocking};
 
 /// Bytes read and sent at a time.
 const CHUNK: usize = 1 << 20;
@@ -74,7 +76,8 @@ pub(crate) async fn run(args: PutArgs) -> ExitCode {
 
 async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     let path_of_file = args.file.clone();
-    let (file, digest, size) = blocking(move || read(&path_of_file)).await?;
+    let input = blocking(move || PutInput::read(&path_of_file)).await?;
+    let PutInput { digest, size, .. } = input;
     let client = reqwest::Client::builder()
         .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
@@ -82,9 +85,19 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
         .no_proxy()
         .build()
         .map_err(GetError::Client)?;
-    let progress = Arc::new(FileProgress::new(io::stderr().is_terminal()));
-    progress.opened(0, Some(size), None);
-    let body = reqwest::Body::wrap_stream(chunks(file, progress.clone()));
+    let name = args.file.file_name().unwrap_or_default().to_string_lossy();
+    let progress = Arc::new(Progress::new());
+    let opened = TransferEvent::Opened {
+        at: 0,
+        size: Some(size),
+        source: None,
+    };
+    progress.on_event(&name, opened);
+    let (counter, row) = (progress.clone(), name.to_string());
+    let chunks = chunks(input.file.clone()).inspect_ok(move |chunk| {
+        counter.on_event(&row, TransferEvent::Received(chunk.len() as u64));
+    });
+    let body = reqwest::Body::wrap_stream(chunks);
     let mut request = client
         .put(path(&args.via, &format!("file/{digest}")))
         .header(CONTENT_LENGTH, size)
@@ -96,82 +109,131 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
         request = request.header(local::REPLICAS, u16::from(replicas));
     }
     let server_name = format!("the mirror at {}", shown(&args.via));
-    let response = request.send().await.map_err(|source| {
-        let server_name = server_name.clone();
-        GetError::Unreachable {
+    let sent = request.send().await;
+    let line = progress.finish(&name);
+    if stamp(&input.file).ok() != Some(input.stamp) {
+        return Err(GetError::InputChanged(args.file.clone()));
+    }
+    match sent {
+        Ok(response) if response.status() == StatusCode::CREATED => {
+            progress.say(format_args!("{line}"));
+            Ok(digest)
+        }
+        Ok(response) => Err(refused(response, server_name).await),
+        Err(source) => Err(GetError::Unreachable {
             server_name,
             source,
-        }
-    })?;
-    let status = response.status();
-    if status != StatusCode::CREATED {
-        let message = response.text().await.unwrap_or_default();
-        let message = message.trim().trim_start_matches("darner: ");
-        let detail = match message {
-            "" => String::new(),
-            message => format!(": {message}"),
-        };
-        return Err(GetError::Status {
-            server_name,
-            status,
-            detail,
-        });
+        }),
     }
-    progress.done();
-    Ok(digest)
 }
 
-/// Opens the file and computes its digest and size. Input that cannot be rewound is copied to a temporary file first.
-fn read(path: &Path) -> Result<(File, Digest, u64), GetError> {
-    let mut file = match path.as_os_str() == "-" {
-        true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
-        false => File::open(path),
-    }
-    .map_err(GetError::file(path, "opened"))?;
-    let failed = || GetError::file(path, "read");
-    if !file.metadata().map_err(failed())?.is_file() {
-        let copied = tempfile::tempfile().and_then(|mut copy| {
-            io::copy(&mut file, &mut copy)?;
-            Ok(copy)
-        });
-        file = copied.map_err(GetError::file(
-            path,
-            "copied to the directory of temporary files",
-        ))?;
-    }
-    let rewind = |mut file: &File| file.seek(SeekFrom::Start(0)).map_err(failed());
-    rewind(&file)?;
-    let mut hasher = Digest::Sha256([0; 32]).hasher();
-    let (mut buffer, mut size) = (vec![0; CHUNK], 0);
-    loop {
-        match file.read(&mut buffer).map_err(failed())? {
-            0 => break,
-            read => {
-                hasher.update(&buffer[..read]);
-                size += read as u64;
-            }
+/// An open file, positioned at the first byte to send.
+struct PutInput {
+    file: Arc<File>,
+    digest: Digest,
+    size: u64,
+    /// The file's length and modification time before it was hashed.
+    stamp: (u64, SystemTime),
+}
+
+impl PutInput {
+    /// Opens and hashes the file. Input that cannot be rewound is copied to a temporary file first.
+    fn read(path: &Path) -> Result<Self, GetError> {
+        let mut file = match path.as_os_str() == "-" {
+            true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
+            false => File::open(path),
         }
+        .map_err(GetError::file(path, "opened"))?;
+        let failed = || GetError::file(path, "read");
+        if !file.metadata().map_err(failed())?.is_file() {
+            let copied = tempfile::tempfile().and_then(|mut copy| {
+                io::copy(&mut file, &mut copy)?;
+                copy.rewind()?;
+                Ok(copy)
+            });
+            file = copied.map_err(GetError::file(
+                path,
+                "copied to the directory of temporary files",
+            ))?;
+        }
+        Self::hash(file).map_err(failed())
     }
-    rewind(&file)?;
-    Ok((file, hasher.finish(), size))
+
+    /// Starts at the file's position: another program may have read a part of standard input.
+    fn hash(mut file: File) -> io::Result<Self> {
+        let (start, stamp) = (file.stream_position()?, stamp(&file)?);
+        let content = Received::read(&file, ExpectedContent::default())?;
+        file.seek(SeekFrom::Start(start))?;
+        Ok(Self {
+            file: Arc::new(file),
+            digest: content.digest(),
+            size: content.len(),
+            stamp,
+        })
+    }
+}
+
+fn stamp(file: &File) -> io::Result<(u64, SystemTime)> {
+    let metadata = file.metadata()?;
+    Ok((metadata.len(), metadata.modified()?))
 }
 
 /// The file in order, as it is sent.
-fn chunks(
-    file: File,
-    progress: Arc<FileProgress>,
-) -> impl stream::Stream<Item = io::Result<Bytes>> + Send + use<> {
-    let file = Arc::new(file);
-    stream::try_unfold((file, progress), async |(file, progress)| {
+fn chunks(file: Arc<File>) -> impl stream::Stream<Item = io::Result<Bytes>> + Send + use<> {
+    stream::try_unfold(file, async |file| {
         let reading = file.clone();
-        let read = tokio::task::spawn_blocking(move || {
+        let chunk = blocking(move || {
             let mut buffer = vec![0; CHUNK];
             let length = (&*reading).read(&mut buffer)?;
             buffer.truncate(length);
             Ok::<_, io::Error>(Bytes::from(buffer))
         });
-        let chunk = read.await.map_err(io::Error::other)??;
-        progress.received(chunk.len() as u64);
-        Ok((!chunk.is_empty()).then_some((chunk, (file, progress))))
+        let chunk = chunk.await?;
+        Ok((!chunk.is_empty()).then_some((chunk, file)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use darner_mock::{MockResponse, MockServer};
+
+    use super::*;
+
+    #[test]
+    fn input_starts_at_its_position() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(b"header\nbody").unwrap();
+        file.seek(SeekFrom::Start(7)).unwrap();
+        let input = PutInput::hash(file).unwrap();
+        assert_eq!((input.digest, input.size), (Digest::sha256(b"body"), 4));
+        assert_eq!(io::read_to_string(&*input.file).unwrap(), "body");
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_still_being_written_is_an_error() {
+        for grows in [false, true] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let mut writer = file.reopen().unwrap();
+            writer.write_all(b"so far").unwrap();
+            let mirror = MockServer::start(move |_| {
+                if grows {
+                    (&writer).write_all(b", and more").unwrap();
+                }
+                MockResponse::new(201, "")
+            });
+            let args = PutArgs {
+                file: file.path().to_owned(),
+                ttl: None,
+                replicas: None,
+                via: parse_mirror(&mirror.url()).unwrap(),
+                output: OutputFormat::Text,
+            };
+            match put(&args).await {
+                Ok(digest) => assert_eq!((digest, grows), (Digest::sha256(b"so far"), false)),
+                Err(error) => assert!(grows && matches!(error, GetError::InputChanged(_))),
+            }
+        }
+    }
 }

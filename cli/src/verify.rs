@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
 use crate::pull::{self, PlatformChoice, PullImageName, PullPlatform, Pulled, client};
 use crate::run::{OutputFormat, result, say, temporary_directory};
+use crate::transfer::TransferEvent;
 
 /// A scheduler answers within a second, but gets several requests at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,6 +104,24 @@ struct VerifyTransfer {
     cuts: u32,
 }
 
+impl VerifyTransfer {
+    fn record(&mut self, event: TransferEvent<'_>) {
+        match event {
+            TransferEvent::Opened { at, source, .. } => {
+                if at == 0 {
+                    self.started = Instant::now();
+                }
+                let source = source.unwrap_or(NO_SOURCE).to_owned();
+                if !self.sources.contains(&source) {
+                    self.sources.push(source);
+                }
+            }
+            TransferEvent::Received(_) => {}
+            TransferEvent::Cut { .. } => self.cuts += 1,
+        }
+    }
+}
+
 impl PullObserver for VerifyObserver {
     fn on_event(&self, event: PullEvent<'_>) {
         let mut blobs = self.blobs.lock();
@@ -126,16 +145,9 @@ impl PullObserver for VerifyObserver {
                 });
                 *blobs = planned.collect();
             }
-            PullEvent::Opened { blob, at, source } => with(&blob.digest, &|transfer| {
-                if at == 0 {
-                    transfer.started = Instant::now();
-                }
-                let source = source.unwrap_or(NO_SOURCE).to_owned();
-                if !transfer.sources.contains(&source) {
-                    transfer.sources.push(source);
-                }
-            }),
-            PullEvent::Cut { blob, .. } => with(&blob.digest, &|transfer| transfer.cuts += 1),
+            PullEvent::Transfer { blob, event } => {
+                with(&blob.digest, &|transfer| transfer.record(event));
+            }
             PullEvent::Finished { blob } => with(&blob.digest, &|transfer| {
                 transfer.took = transfer.started.elapsed();
             }),

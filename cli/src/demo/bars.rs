@@ -8,6 +8,7 @@ use indicatif::{BinaryBytes, MultiProgress, ProgressBar, ProgressDrawTarget, Pro
 use super::cluster::DemoNode;
 use super::counts::Fetched;
 use crate::pull::progress::{PullEvent, PullObserver};
+use crate::transfer::TransferEvent;
 
 /// How often the bars update a node's bytes by source.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,10 +71,13 @@ impl DemoBars {
 impl PullObserver for NodeBar {
     fn on_event(&self, event: PullEvent<'_>) {
         match event {
-            PullEvent::Received { bytes, .. } => self.0.inc(bytes),
-            PullEvent::Cut { blob, at, error } => {
-                tracing::warn!(digest = %blob.digest, at, %error, "a client was cut off");
-            }
+            PullEvent::Transfer { blob, event } => match event {
+                TransferEvent::Opened { .. } => {}
+                TransferEvent::Received(bytes) => self.0.inc(bytes),
+                TransferEvent::Cut { at, error } => {
+                    tracing::warn!(digest = %blob.digest, at, %error, "a client was cut off");
+                }
+            },
             PullEvent::Done { .. } => self.0.finish(),
             _ => {}
         }

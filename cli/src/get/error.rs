@@ -8,6 +8,8 @@ use darner_proto::hub::Revision;
 use darner_service::telemetry::with_causes;
 use reqwest::StatusCode;
 
+use crate::transfer::TransferFault;
+
 /// Exit status: connection failed or timed out.
 const UNREACHABLE: u8 = 4;
 /// Exit status: other credentials are needed.
@@ -21,6 +23,12 @@ pub(crate) enum GetError {
     /// Two digests were given, for one file.
     #[error("--digest differs from the digest that names the file; leave one out")]
     TwoDigests,
+    #[error(
+        "a model has many files, so --digest does not apply; each is checked against the hub's hash"
+    )]
+    DigestOfModel,
+    #[error("several files cannot be written to standard output; give a directory with -o")]
+    TreeToStdout,
     /// The connection failed or timed out.
     #[error("{server_name} cannot be reached")]
     Unreachable {
@@ -46,6 +54,13 @@ pub(crate) enum GetError {
         #[source]
         source: Option<reqwest::Error>,
     },
+    #[error("the server sent {found} bytes of a file that has {expected}")]
+    Size { expected: u64, found: u64 },
+    #[error("the server sent a part of the file that was not requested (Content-Range {0:?})")]
+    Range(String),
+    /// Not a failure: it ends the transfer of a file whose existing output has the server's date.
+    #[error("the file has not changed")]
+    Unchanged,
     /// Digest mismatch. The bytes are discarded.
     #[error("the file's digest is {found}, not {expected}; nothing of it was kept")]
     DigestMismatch {
@@ -67,6 +82,13 @@ pub(crate) enum GetError {
     /// The target of a recursive download is not a directory listing.
     #[error("the server returns no directory listing; omit --recursive to download one file")]
     NoListing,
+    #[error("the server's list of files is larger than {} MiB; download its directories or files one by one", .limit >> 20)]
+    ListTooLarge { limit: usize },
+    #[error("the hub's list of files has more than {0} pages")]
+    TooManyPages(usize),
+    /// Has a file that the hub names for the revision, but not in its tree.
+    #[error("the hub's list of files is incomplete: it lacks {0:?}; try again")]
+    IncompleteList(String),
     #[error("the hub lists no files of {0}")]
     NoFilesOf(Box<Revision>),
     #[error("the server lists no files there")]
@@ -82,6 +104,12 @@ pub(crate) enum GetError {
     /// The name is not a valid local file name.
     #[error("the name is not a valid local file name")]
     Name,
+    #[error("a directory has the same name; download this file by itself, under another name")]
+    NameOfDirectory,
+    #[error("the directory redirects to one above it")]
+    RedirectsUpwards,
+    #[error("the directory is more than {limit} levels deep; set the limit with --depth")]
+    TooDeep { limit: usize },
     #[error("there are more than {limit} files and directories; allow more with --max-files")]
     TooMany { limit: usize },
     /// The storage library failed.
@@ -110,11 +138,13 @@ pub(crate) enum GetError {
     /// Two runs would write the same file.
     #[error("{} is being written by another process; wait for it, or give another file with -o", .0.display())]
     InUse(PathBuf),
-    /// The download must restart, but the output is a device or pipe and cannot be rewound.
+    /// The output is a device or pipe, and has bytes of another version.
     #[error(
-        "the download was interrupted, and its server cannot resume it; {} cannot be written once more, so give a file with -o and try again", .0.display()
+        "the download started again, and the file differs from what was written to {} before; give a file with -o and try again", .0.display()
     )]
     NotRewindable(PathBuf),
+    #[error("{} changed while it was read; put it again when it is complete", .0.display())]
+    InputChanged(PathBuf),
     /// The output path cannot be a file.
     #[error("{} is not a writable file path; give another with -o", .0.display())]
     NoFile(PathBuf),
@@ -127,6 +157,17 @@ pub(crate) enum GetError {
         #[source]
         source: io::Error,
     },
+}
+
+impl From<TransferFault> for GetError {
+    fn from(fault: TransferFault) -> Self {
+        match fault {
+            TransferFault::Interrupted(source) => Self::Interrupted { source },
+            TransferFault::Size { expected, found } => Self::Size { expected, found },
+            TransferFault::Range(range) => Self::Range(range),
+            TransferFault::Digest { expected, found } => Self::DigestMismatch { expected, found },
+        }
+    }
 }
 
 impl GetError {
@@ -159,13 +200,26 @@ impl GetError {
     pub(super) fn is_request_error(&self) -> bool {
         matches!(
             self,
-            Self::Unreachable { .. } | Self::Status { .. } | Self::Interrupted { .. }
+            Self::Unreachable { .. }
+                | Self::Status { .. }
+                | Self::Interrupted { .. }
+                | Self::Size { .. }
+                | Self::Range(_)
         )
     }
 
-    /// Whether the partial file is longer than the server's current file.
-    pub(super) fn is_past_the_end(&self) -> bool {
-        matches!(self, Self::Status { status, .. } if *status == StatusCode::RANGE_NOT_SATISFIABLE)
+    /// Whether a request for a listing shows that there is no such directory, as opposed to failing for now.
+    pub(super) fn says_no_directory(&self) -> bool {
+        match self {
+            Self::Status { .. } => !self.is_transient(),
+            error => matches!(error, Self::NoListing | Self::RedirectsUpwards),
+        }
+    }
+
+    /// Whether a later run has no use for the bytes so far.
+    pub(super) fn invalidates_partial(&self) -> bool {
+        let is_refused = self.is_request_error() && !self.is_transient();
+        is_refused || matches!(self, Self::DigestMismatch { .. })
     }
 
     /// The exit status of a command that fails with this.

@@ -3,8 +3,9 @@
 //! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path. The token is read from where
 //! the hub's own tools keep it.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
@@ -13,10 +14,12 @@ use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use serde_json::Value;
 
+use super::client::{GetClient, GetResponse};
 use super::listing::is_name;
-use super::source::{GetClient, GetConditions, GetSource};
 use super::tree::{self, ListedTreeFile};
 use super::{GetArgs, GetError, GetTarget};
+use crate::run::say;
+use crate::transfer::ExpectedContent;
 
 /// Enough for a list of a hundred thousand files.
 const MAX_LIST: usize = 64 << 20;
@@ -24,6 +27,9 @@ const MAX_PAGES: usize = 1000;
 
 /// Downloads every file of a revision.
 pub(super) async fn get(args: &mut GetArgs, revision: &Revision) -> Result<(), GetError> {
+    if args.digest.is_some() {
+        return Err(GetError::DigestOfModel);
+    }
     let is_given = args.headers.iter().any(|(name, _)| name == AUTHORIZATION);
     if let Some(token) = token().filter(|_| !is_given) {
         args.headers.push((AUTHORIZATION, token));
@@ -35,7 +41,7 @@ pub(super) async fn get(args: &mut GetArgs, revision: &Revision) -> Result<(), G
     let commit = revision.at(info["sha"].as_str().ok_or_else(missing)?);
     let mut page = url(&format!("{}?recursive=true", commit.api("tree")))?;
     let mut files = Vec::new();
-    for _ in 0..MAX_PAGES {
+    for number in 1.. {
         let (entries, next) = json(&client, page.clone()).await?;
         for entry in entries.as_array().ok_or_else(missing)? {
             if entry["type"] == "file" {
@@ -43,11 +49,26 @@ pub(super) async fn get(args: &mut GetArgs, revision: &Revision) -> Result<(), G
             }
         }
         let Some(next) = next else { break };
+        if number == MAX_PAGES {
+            return Err(GetError::TooManyPages(MAX_PAGES));
+        }
         page.set_query(next.query());
     }
+    check_complete(&info, &files)?;
     match files.is_empty() {
         true => Err(missing()),
         false => tree::download_all(args, &client, files).await,
+    }
+}
+
+/// The hub names a revision's files twice: in its tree, and as the `siblings` of its description.
+fn check_complete(info: &Value, files: &[ListedTreeFile]) -> Result<(), GetError> {
+    let listed: HashSet<&Path> = files.iter().map(|file| &*file.path).collect();
+    let siblings = info["siblings"].as_array().into_iter().flatten();
+    let mut names = siblings.filter_map(|sibling| sibling["rfilename"].as_str());
+    match names.find(|name| !listed.contains(Path::new(name))) {
+        Some(name) => Err(GetError::IncompleteList(name.to_owned())),
+        None => Ok(()),
     }
 }
 
@@ -57,16 +78,22 @@ fn file(commit: &Revision, entry: &Value) -> Result<ListedTreeFile, GetError> {
     if !is_plain {
         return Err(GetError::Name);
     }
-    let digest = match (&entry["lfs"], entry["oid"].as_str(), entry["size"].as_u64()) {
+    let size = entry["size"].as_u64();
+    let digest = match (&entry["lfs"], entry["oid"].as_str(), size) {
         (Value::Null, Some(hash), Some(size)) => Digest::git_blob(hash, size).ok(),
         (large, ..) => large["oid"]
             .as_str()
             .and_then(|hash| Digest::from_hex("sha256", hash).ok()),
     };
+    if digest.is_none() {
+        say(format_args!(
+            "{path}: the hub lists no hash for it, so it may not be verified"
+        ));
+    }
     Ok(ListedTreeFile {
         url: url(&commit.file(path))?,
         path: path.into(),
-        digest,
+        expected: ExpectedContent { digest, size },
     })
 }
 
@@ -77,35 +104,12 @@ fn url(rest: &str) -> Result<Url, GetError> {
 
 /// A response of the hub's API, and the URL of the next page.
 async fn json(client: &GetClient, url: Url) -> Result<(Value, Option<Url>), GetError> {
-    let target = GetTarget::Url(Box::new(url));
-    let mut route = GetSource::Mirror;
-    loop {
-        match read(client, route, &target).await {
-            Err(error) => match client.fallback(route, &target, &error) {
-                Some(next) => route = next,
-                None => return Err(error),
-            },
-            read => return read,
-        }
-    }
-}
-
-async fn read(
-    client: &GetClient,
-    route: GetSource,
-    target: &GetTarget,
-) -> Result<(Value, Option<Url>), GetError> {
-    let mut body = client.open(route, target, GetConditions::default()).await?;
-    let next = body.next_page();
-    let mut text = Vec::new();
-    while let Some(chunk) = body.chunk().await? {
-        text.extend_from_slice(&chunk);
-        if text.len() > MAX_LIST {
-            return Err(GetError::NoListing);
-        }
-    }
-    let value = serde_json::from_slice(&text).map_err(|_| GetError::NoListing)?;
-    Ok((value, next))
+    let read = async |response: GetResponse| {
+        let next = response.next_page();
+        let value = serde_json::from_slice(&response.list(MAX_LIST).await?);
+        Ok((value.map_err(|_| GetError::NoListing)?, next))
+    };
+    client.fetch(&GetTarget::Url(Box::new(url)), read).await
 }
 
 /// The user's token, as the hub's own tools find it.

@@ -1,7 +1,9 @@
 //! A partial download, kept in a hidden file beside the output until it is complete.
 //!
 //! `.<name>.darner-part` holds the bytes. `.<name>.darner-from` holds the digest of the URL (so that no signed URL is
-//! left on disk) and the version's tag. Symbolic links are followed and kept. Devices and pipes are written directly.
+//! left on disk) and the version of the bytes. Symbolic links are followed and kept.
+//!
+//! Devices and pipes are written directly. If their download starts again, the bytes that they have are only compared.
 //!
 //! A replaced file keeps its owner and permissions. A file that cannot be replaced, because it is a mount point or its
 //! directory is not writable, is overwritten once the download is complete.
@@ -9,18 +11,20 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata, Permissions, TryLockError};
 use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Seek as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use darner_proto::digest::{Digest, Hasher};
+use bytes::Bytes;
+use darner_proto::digest::Digest;
 use tempfile::TempDir;
 
 use super::{GetError, GetTarget};
 use crate::file_lock::FileLock;
+use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, blocking};
 
 /// No file system takes longer names.
 const MAX_NAME: usize = 255;
@@ -42,10 +46,10 @@ pub(super) struct PartialGetFile {
     /// The digest of the requested URL or digest.
     request_digest: Digest,
     file: Arc<File>,
-    hasher: Hasher,
-    length: u64,
-    tag: Option<String>,
-    joined: bool,
+    received: Received,
+    /// The length and digest of what a device or pipe got before the download started again, until `received` has
+    /// caught up.
+    written_before: Option<(u64, Digest)>,
 }
 
 /// The paths of the partial file and its metadata. Both are removed on drop unless `keep` is set.
@@ -122,7 +126,7 @@ fn output_kind(output: &Path) -> io::Result<GetOutputKind> {
             return Ok(GetOutputKind::File(path));
         } else {
             return Ok(GetOutputKind::Stream(
-                File::options().write(true).open(path)?,
+                File::options().write(true).truncate(true).open(path)?,
             ));
         }
     }
@@ -161,18 +165,21 @@ impl PartialGetFile {
     pub(super) async fn open(
         output: &Path,
         target: &GetTarget,
-        expected: Option<Digest>,
+        expected: ExpectedContent,
     ) -> Result<Self, GetError> {
         let request_digest = match target {
             GetTarget::Url(url) | GetTarget::Object(url) => Digest::sha256(url.as_str().as_bytes()),
             GetTarget::Digest(digest) => Digest::sha256(digest.to_string().as_bytes()),
         };
-        let hasher = expected.unwrap_or(Digest::Sha256([0; 32])).hasher();
         let output = output.to_owned();
-        blocking(move || Self::open_now(output, request_digest, hasher)).await
+        blocking(move || Self::open_now(output, request_digest, expected)).await
     }
 
-    fn open_now(output: PathBuf, request_digest: Digest, hasher: Hasher) -> Result<Self, GetError> {
+    fn open_now(
+        output: PathBuf,
+        request_digest: Digest,
+        expected: ExpectedContent,
+    ) -> Result<Self, GetError> {
         let new = |output, paths, file| Self {
             output,
             paths,
@@ -180,10 +187,8 @@ impl PartialGetFile {
             _lock: None,
             request_digest,
             file: Arc::new(file),
-            hasher,
-            length: 0,
-            tag: None,
-            joined: false,
+            received: Received::new(expected),
+            written_before: None,
         };
         if output.as_os_str().as_encoded_bytes().ends_with(b"/") {
             return Err(GetError::NoFile(output));
@@ -225,110 +230,58 @@ impl PartialGetFile {
             _lock: file.try_clone().ok().map(FileLock),
             ..new(output, Some(paths), file)
         };
-        new.resume()?;
+        new.resume(expected)?;
         Ok(new)
     }
 
-    fn resume(&mut self) -> Result<(), GetError> {
+    fn resume(&mut self, expected: ExpectedContent) -> Result<(), GetError> {
         let Some(paths) = &self.paths else {
             return Ok(());
         };
-        let metadata_text = std::fs::read_to_string(&paths.from).unwrap_or_default();
-        let mut lines = metadata_text.lines();
-        let same = lines.next() == Some(&self.request_digest.to_string());
-        let Some(tag) = lines.next().filter(|tag| same && !tag.is_empty()) else {
-            return self.truncate();
-        };
-        self.tag = Some(tag.to_owned());
-        let mut buffer = vec![0; 1 << 20];
-        loop {
-            let read = (&*self.file).read(&mut buffer);
-            match read.map_err(GetError::file(&paths.path, "read"))? {
-                0 => break,
-                read => {
-                    self.hasher.update(&buffer[..read]);
-                    self.length += read as u64;
-                }
-            }
+        let text = std::fs::read_to_string(&paths.from).unwrap_or_default();
+        let version = text.strip_prefix(&format!("{}\n", self.request_digest));
+        let version = ContentVersion::parse(version.unwrap_or_default());
+        if version.resume_point(1).is_none() {
+            return reset(&self.file, paths, &self.request_digest, &expected.into());
+        }
+        let received = Received::read(&*self.file, expected);
+        self.received = received.map_err(GetError::file(&paths.path, "read"))?;
+        match expected.digest {
+            // Any version may follow now, so a later run without the digest must not trust the old validator.
+            Some(_) => describe(paths, &self.request_digest, &expected.into())?,
+            None => self.received.set_version(version),
         }
         self.update_keep();
         Ok(())
     }
 
-    /// Keeps the partial file if a later run can resume it, which needs a known version.
+    /// Keeps the partial file if a later run can resume it.
     fn update_keep(&mut self) {
         if let Some(paths) = &mut self.paths {
-            paths.keep = self.length > 0 && self.tag.is_some();
+            paths.keep = self.received.resume_point().is_some();
         }
     }
 
-    fn truncate(&self) -> Result<(), GetError> {
-        let emptied = self.file.set_len(0);
-        emptied
-            .and_then(|()| (&*self.file).seek(SeekFrom::Start(0)).map(drop))
-            .map_err(GetError::file(&self.output, "emptied"))
-    }
-
-    /// Bytes received so far.
-    pub(super) fn len(&self) -> u64 {
-        self.length
-    }
-
-    /// The version of the bytes, for `If-Range`.
-    pub(super) fn tag(&self) -> Option<&str> {
-        self.tag.as_deref()
-    }
-
-    /// Whether the bytes come from several responses, which may not belong together.
-    pub(super) fn is_joined(&self) -> bool {
-        self.joined
-    }
-
-    /// Notes that the following bytes come from another response.
-    pub(super) fn join(&mut self) {
-        self.joined = true;
-    }
-
-    /// Restarts at the first byte, for the version with this tag.
-    pub(super) async fn restart(&mut self, tag: Option<&str>) -> Result<(), GetError> {
-        if self.paths.is_none() && self.length > 0 {
-            return Err(GetError::NotRewindable(self.output.clone()));
-        }
-        self.length = 0;
-        self.joined = false;
-        self.hasher = self.hasher.fresh();
-        self.tag = tag.map(str::to_owned);
-        self.update_keep();
-        let Some(paths) = &self.paths else {
-            return Ok(());
+    /// Takes the part of `bytes` that a device or pipe already has, and returns the rest.
+    fn skip_written(&mut self, bytes: &Bytes) -> Result<Bytes, GetError> {
+        let Some((length, digest)) = self.written_before else {
+            return Ok(bytes.clone());
         };
-        self.truncate()?;
-        let text = format!("{}\n{}\n", self.request_digest, tag.unwrap_or_default());
-        let from = paths.from.clone();
-        blocking(move || std::fs::write(&from, text).map_err(GetError::file(&from, "written")))
-            .await
+        let missing = usize::try_from(length - self.received.len()).unwrap_or(usize::MAX);
+        let known = missing.min(bytes.len());
+        self.received.add(&bytes[..known]);
+        if self.received.len() == length {
+            if self.received.digest() != digest {
+                return Err(GetError::NotRewindable(self.output.clone()));
+            }
+            self.written_before = None;
+        }
+        Ok(bytes.slice(known..))
     }
 
-    pub(super) async fn write(&mut self, bytes: &bytes::Bytes) -> Result<(), GetError> {
-        self.hasher.update(bytes);
-        self.length += bytes.len() as u64;
-        self.update_keep();
-        let (file, bytes, path) = (self.file.clone(), bytes.clone(), self.output.clone());
-        blocking(move || {
-            (&*file)
-                .write_all(&bytes)
-                .map_err(GetError::file(&path, "written to"))
-        })
-        .await
-    }
-
-    /// Gives the file its name, if it has the digest it should have.
-    pub(super) async fn finish(
-        self,
-        expected: Option<Digest>,
-        modified: Option<SystemTime>,
-    ) -> Result<Digest, GetError> {
-        blocking(move || self.finish_now(expected, modified)).await
+    /// Gives the complete file its name, and returns its digest.
+    pub(super) async fn finish(self, modified: Option<SystemTime>) -> Result<Digest, GetError> {
+        blocking(move || self.finish_now(modified)).await
     }
 
     /// Marks the partial file for removal.
@@ -347,27 +300,18 @@ impl PartialGetFile {
     /// Leaves the existing output unchanged, and returns its digest.
     pub(super) async fn leave(mut self) -> Result<Digest, GetError> {
         self.forget();
-        blocking(move || digest_of(&self.output, self.hasher)).await
+        digest_of(&self.output, ExpectedContent::default()).await
     }
 
-    fn finish_now(
-        mut self,
-        expected: Option<Digest>,
-        modified: Option<SystemTime>,
-    ) -> Result<Digest, GetError> {
-        let found = self.hasher.finish();
-        let wrong = expected.filter(|expected| *expected != found);
-        let wrong = wrong.map(|expected| (Box::new(expected), Box::new(found)));
-        let Some(paths) = &mut self.paths else {
-            return match wrong {
-                Some((expected, found)) => Err(GetError::StreamDigestMismatch { expected, found }),
-                None => Ok(found),
-            };
-        };
-        if let Some((expected, found)) = wrong {
-            paths.keep = false;
-            return Err(GetError::DigestMismatch { expected, found });
+    fn finish_now(mut self, modified: Option<SystemTime>) -> Result<Digest, GetError> {
+        // The new version is shorter than what was written of the old one.
+        if self.written_before.is_some() {
+            return Err(GetError::NotRewindable(self.output));
         }
+        let found = self.received.digest();
+        let Some(paths) = &mut self.paths else {
+            return Ok(found);
+        };
         let PartialFilePaths { path, from, .. } = &*paths;
         if let Some(modified) = modified {
             let dated = self.file.set_modified(modified);
@@ -391,25 +335,64 @@ impl PartialGetFile {
     }
 }
 
-/// Hashes a file. Blocks.
-pub(super) fn digest_of(path: &Path, mut hasher: Hasher) -> Result<Digest, GetError> {
-    let failed = || GetError::file(path, "read");
-    let mut file = File::open(path).map_err(failed())?;
-    let mut buffer = vec![0; 1 << 20];
-    loop {
-        match file.read(&mut buffer).map_err(failed())? {
-            0 => return Ok(hasher.finish()),
-            read => hasher.update(&buffer[..read]),
+impl TransferSink for PartialGetFile {
+    type Error = GetError;
+
+    fn received(&self) -> &Received {
+        &self.received
+    }
+
+    async fn restart(&mut self, version: ContentVersion) -> Result<(), GetError> {
+        if !self.can_rewind() && self.received.len() > 0 {
+            let written = (self.received.len(), self.received.digest());
+            self.written_before.get_or_insert(written);
         }
+        self.received.clear(version.clone());
+        self.update_keep();
+        match &self.paths {
+            Some(paths) => reset(&self.file, paths, &self.request_digest, &version),
+            None => Ok(()),
+        }
+    }
+
+    async fn write(&mut self, bytes: &Bytes) -> Result<(), GetError> {
+        let bytes = self.skip_written(bytes)?;
+        self.received.add(&bytes);
+        self.update_keep();
+        let file = self.file.clone();
+        let written = blocking(move || (&*file).write_all(&bytes)).await;
+        written.map_err(GetError::file(&self.output, "written to"))
+    }
+
+    fn can_rewind(&self) -> bool {
+        self.paths.is_some()
     }
 }
 
-/// Runs `work` on the blocking thread pool.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, GetError> + Send + 'static,
-) -> Result<T, GetError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(ended) => std::panic::resume_unwind(ended.into_panic()),
-    }
+/// Empties a partial file for bytes of `version`. In this order, old bytes are never described as the new version.
+fn reset(
+    mut file: &File,
+    paths: &PartialFilePaths,
+    request_digest: &Digest,
+    version: &ContentVersion,
+) -> Result<(), GetError> {
+    let emptied = file.set_len(0).and_then(|()| file.rewind());
+    emptied.map_err(GetError::file(&paths.path, "emptied"))?;
+    describe(paths, request_digest, version)
+}
+
+fn describe(
+    paths: &PartialFilePaths,
+    request_digest: &Digest,
+    version: &ContentVersion,
+) -> Result<(), GetError> {
+    let written = std::fs::write(&paths.from, format!("{request_digest}\n{version}"));
+    written.map_err(GetError::file(&paths.from, "written"))
+}
+
+/// Hashes a file with the algorithm of the expected digest, else with SHA-256.
+pub(super) async fn digest_of(path: &Path, expected: ExpectedContent) -> Result<Digest, GetError> {
+    let owned = path.to_owned();
+    let read = blocking(move || Received::read(File::open(owned)?, expected)).await;
+    Ok(read.map_err(GetError::file(path, "read"))?.digest())
 }

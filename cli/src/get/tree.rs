@@ -1,10 +1,9 @@
 //! Downloads a directory of a web server or a storage recursively: lists it, then fetches a few files at a time. A
-//! failed file is reported and does not stop the rest.
+//! failed file is reported and does not stop the rest. Nothing that is listed is left out silently.
 //!
-//! A local file whose date matches the server's is skipped.
+//! A local file is skipped if it has the listed digest, or without one if its date matches the server's.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,19 +11,23 @@ use darner_proto::digest::Digest;
 use futures_util::{StreamExt as _, stream};
 use reqwest::Url;
 
+use super::client::{GetClient, GetResponse};
+use super::file::{self, AcceptedPages, GetRequest};
 use super::listing::{ListingEntry, entries};
 use super::objects::SCHEMES;
 use super::partial::digest_of;
-use super::progress::FileProgress;
-use super::source::{GetClient, GetConditions, GetSource};
-use super::{GetArgs, GetError, GetRequest, GetTarget, blocking, file};
+use super::{GetArgs, GetError, GetTarget};
 use crate::created::CreatedPaths;
 use crate::run::{say, show};
+use crate::transfer::progress::Progress;
+use crate::transfer::{ExpectedContent, blocking};
 
 /// Concurrent downloads, as many as a browser would fetch from one host.
 const MAX_CONCURRENT_FILES: usize = 6;
 /// Enough for the listing of a hundred thousand files.
 const MAX_PAGE: usize = 16 << 20;
+/// The depth without `--depth`.
+const MAX_DEPTH: usize = 16;
 /// Files whose names end so are pages.
 const PAGES: [&str; 3] = ["html", "htm", "xhtml"];
 
@@ -36,60 +39,50 @@ struct TreeEntry {
     depth: usize,
     /// Listed as a file, but served as HTML: either a directory, as some servers list them, or an HTML file.
     maybe_page: bool,
-    /// The digest it must have.
-    expected: Option<Digest>,
+    expected: ExpectedContent,
 }
 
-/// A file from an API's list, which may include a digest.
+/// A file from an API's list.
 #[derive(Debug)]
 pub(super) struct ListedTreeFile {
     pub(super) url: Url,
     /// Relative to the output directory.
     pub(super) path: PathBuf,
-    /// `None` if the list has none.
-    pub(super) digest: Option<Digest>,
+    pub(super) expected: ExpectedContent,
 }
 
 /// The state of a recursive download.
 struct Tree<'a> {
     args: &'a GetArgs,
     client: &'a GetClient,
-    seen: BTreeSet<Url>,
+    /// Each local path, with whether it is a directory. Not the URLs: two directories may redirect to one.
+    seen: BTreeSet<(PathBuf, bool)>,
     downloaded: usize,
     failed: usize,
     last: Option<GetError>,
 }
 
 pub(super) async fn get(args: &GetArgs, start: &Url) -> Result<(), GetError> {
-    let mut start = start.clone();
-    if !start.path().ends_with('/') {
-        let path = format!("{}/", start.path());
-        start.set_path(&path);
-    }
     let client = GetClient::new(args, None)?;
-    let mut tree = Tree {
-        args,
-        client: &client,
-        seen: BTreeSet::from([start.clone()]),
-        downloaded: 0,
-        failed: 0,
-        last: None,
-    };
-    let first = TreeEntry {
-        url: start,
+    let mut tree = Tree::new(args, &client);
+    let mut first = TreeEntry {
+        url: start.clone(),
         path: PathBuf::new(),
         depth: 0,
         maybe_page: false,
-        expected: None,
+        expected: ExpectedContent::default(),
     };
+    first.set_directory(true);
+    tree.is_new(&first);
     let listed = tree.list(&first).await?;
+    let listed = tree.admit(&first, listed)?;
     let mut files = tree.below(listed).await?;
     if files.is_empty() && tree.failed == 0 {
         return Err(GetError::NoFiles);
     }
     while !files.is_empty() {
-        let directories = tree.download_all(files).await?;
-        files = tree.below(directories).await?;
+        let pages = tree.download_all(files).await?;
+        files = tree.below(pages).await?;
     }
     tree.end()
 }
@@ -99,26 +92,67 @@ pub(super) async fn download_all(
     client: &GetClient,
     files: Vec<ListedTreeFile>,
 ) -> Result<(), GetError> {
-    let mut tree = Tree {
-        args,
-        client,
-        seen: BTreeSet::new(),
-        downloaded: 0,
-        failed: 0,
-        last: None,
-    };
+    let mut tree = Tree::new(args, client);
     let files = files.into_iter().map(|file| TreeEntry {
         url: file.url,
         path: file.path,
         depth: 0,
         maybe_page: true,
-        expected: file.digest,
+        expected: file.expected,
     });
-    tree.download_all(files.collect()).await?;
+    let files = files.filter(|file| tree.is_new(file)).collect();
+    tree.download_all(files).await?;
     tree.end()
 }
 
-impl Tree<'_> {
+impl TreeEntry {
+    fn is_directory(&self) -> bool {
+        self.url.path().ends_with('/')
+    }
+
+    fn set_directory(&mut self, is_directory: bool) {
+        let path = self.url.path();
+        let path = path.strip_suffix('/').unwrap_or(path);
+        let path = format!("{path}{}", if is_directory { "/" } else { "" });
+        self.url.set_path(&path);
+    }
+
+    fn is_object(&self) -> bool {
+        SCHEMES.contains(&self.url.scheme())
+    }
+
+    fn target(&self) -> GetTarget {
+        let url = Box::new(self.url.clone());
+        match self.is_object() {
+            true => GetTarget::Object(url),
+            false => GetTarget::Url(url),
+        }
+    }
+
+    fn accepted_pages(&self) -> AcceptedPages {
+        let end = self.path.extension().unwrap_or_default();
+        if self.is_object() || self.maybe_page {
+            AcceptedPages::All
+        } else if PAGES.iter().any(|page| end.eq_ignore_ascii_case(page)) {
+            AcceptedPages::NoListings
+        } else {
+            AcceptedPages::None
+        }
+    }
+}
+
+impl<'a> Tree<'a> {
+    fn new(args: &'a GetArgs, client: &'a GetClient) -> Self {
+        Self {
+            args,
+            client,
+            seen: BTreeSet::new(),
+            downloaded: 0,
+            failed: 0,
+            last: None,
+        }
+    }
+
     /// Reports the outcome.
     fn end(self) -> Result<(), GetError> {
         let (downloaded, failed) = (self.downloaded, self.failed);
@@ -141,64 +175,94 @@ impl Tree<'_> {
         self.last = Some(error);
     }
 
+    fn is_new(&mut self, entry: &TreeEntry) -> bool {
+        self.seen.insert((entry.path.clone(), entry.is_directory()))
+    }
+
     /// All files in these and in the directories below.
     async fn below(&mut self, found: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
         let (mut files, mut queue) = (Vec::new(), VecDeque::from(found));
-        while let Some(found) = queue.pop_front() {
-            let is_directory = found.url.path().ends_with('/');
-            if !is_directory {
+        while let Some(mut found) = queue.pop_front() {
+            if !found.is_directory() {
                 files.push(found);
                 continue;
             }
-            let listed = self.list(&found).await;
-            // It is an HTML file, not a directory.
-            if found.maybe_page && !listed.as_ref().is_ok_and(|listed| !listed.is_empty()) {
-                let mut url = found.url;
-                let path = url.path().trim_end_matches('/').to_owned();
-                url.set_path(&path);
-                files.push(TreeEntry { url, ..found });
+            if !found.maybe_page && !self.may_enter(&found) {
                 continue;
             }
+            let listed = self.list(&found).await;
+            let is_no_directory = match &listed {
+                Ok(listed) => listed.is_empty(),
+                Err(error) => error.says_no_directory(),
+            };
             match listed {
-                Ok(listed) => queue.extend(listed),
-                Err(error @ GetError::TooMany { .. }) => return Err(error),
+                _ if found.maybe_page && is_no_directory => {
+                    found.set_directory(false);
+                    files.push(found);
+                }
+                Ok(_) if found.maybe_page && !self.may_enter(&found) => {}
+                Ok(listed) => queue.extend(self.admit(&found, listed)?),
                 Err(error) => self.record_failure(&found.path, error),
             }
         }
-        // Folders that a storage's console has made are objects without bytes.
-        let parents = files.iter().flat_map(|file| file.path.ancestors().skip(1));
-        let parents: BTreeSet<_> = parents.map(Path::to_owned).collect();
-        files.retain(|file| !parents.contains(&file.path));
         Ok(files)
     }
 
-    /// What is in a directory and was not seen before.
-    async fn list(&mut self, directory: &TreeEntry) -> Result<Vec<TreeEntry>, GetError> {
-        let listed = match SCHEMES.contains(&directory.url.scheme()) {
-            true => self.client.objects_in(&directory.url).await?,
-            false => {
-                let (page, html) = text(self.client, &directory.url).await?;
-                entries(&page, &html)
+    /// Reports a directory that is too deep. That is a failure, unless the user has chosen the depth.
+    fn may_enter(&mut self, directory: &TreeEntry) -> bool {
+        let limit = self.args.depth.unwrap_or(MAX_DEPTH);
+        let path = &directory.path;
+        match self.args.depth {
+            _ if directory.depth <= limit => return true,
+            Some(_) => say(format_args!("{}: left out by --depth", path.display())),
+            None => self.record_failure(path, GetError::TooDeep { limit }),
+        }
+        false
+    }
+
+    async fn list(&self, directory: &TreeEntry) -> Result<Vec<ListingEntry>, GetError> {
+        if directory.is_object() {
+            return self.client.objects_in(&directory.url).await;
+        }
+        let read = async |response: GetResponse| {
+            let page = response.url.clone().filter(|_| response.is_page());
+            let page = page.ok_or(GetError::NoListing)?;
+            let leads_up = page.join(".").is_ok_and(|listed| {
+                listed != directory.url && directory.url.as_str().starts_with(listed.as_str())
+            });
+            if leads_up && directory.depth > 0 {
+                return Err(GetError::RedirectsUpwards);
             }
+            let html = response.list(MAX_PAGE).await?;
+            Ok(entries(&page, &String::from_utf8_lossy(&html)))
         };
+        self.client.fetch(&directory.target(), read).await
+    }
+
+    /// The entries of a directory's listing that were not seen before.
+    fn admit(
+        &mut self,
+        directory: &TreeEntry,
+        listed: Vec<ListingEntry>,
+    ) -> Result<Vec<TreeEntry>, GetError> {
         let mut found = Vec::new();
         for entry in listed {
             let (url, path) = match entry {
-                ListingEntry::Directory(_, _) if directory.depth >= self.args.depth => continue,
                 ListingEntry::Directory(url, path) | ListingEntry::File(url, path) => (url, path),
                 ListingEntry::InvalidName(name) => {
                     self.record_failure(&directory.path.join(name), GetError::Name);
                     continue;
                 }
             };
-            if self.seen.insert(url.clone()) {
-                found.push(TreeEntry {
-                    url,
-                    path: directory.path.join(path),
-                    depth: directory.depth + 1,
-                    maybe_page: false,
-                    expected: None,
-                });
+            let entry = TreeEntry {
+                url,
+                path: directory.path.join(path),
+                depth: directory.depth + 1,
+                maybe_page: false,
+                expected: ExpectedContent::default(),
+            };
+            if self.is_new(&entry) {
+                found.push(entry);
             }
             if self.seen.len() > self.args.max_files {
                 let limit = self.args.max_files;
@@ -208,110 +272,112 @@ impl Tree<'_> {
         Ok(found)
     }
 
-    /// Downloads files, and returns those that turn out to be directories.
+    /// Downloads files, and returns those that turn out to be pages, and so may be directories.
     async fn download_all(&mut self, files: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, GetError> {
-        let progress = FileProgress::of_many(io::stderr().is_terminal(), files.len());
-        let (args, client) = (self.args, self.client);
+        let (client, output) = (self.client, &self.args.output);
         // Directories without a file in the end are not kept.
         let created = Arc::new(CreatedPaths::default());
-        let outcomes = files.into_iter().map(async |found| {
-            let outcome = download_file(client, &found, &args.output, &created, &progress).await;
+        // Directories come first, so that a file with the name of one fails, and not all files below it.
+        let mut ready = Vec::new();
+        for found in files {
+            match make_parent(&output.join(&found.path), &created).await {
+                Ok(()) => ready.push(found),
+                Err(error) => self.record_failure(&found.path, error),
+            }
+        }
+        let progress = Progress::new();
+        let size = ready.iter().map(|found| found.expected.size);
+        let size = size.reduce(|sum, size| sum?.checked_add(size?)).flatten();
+        progress.plan("files", ready.len(), size);
+        let outcomes = ready.into_iter().map(async |found| {
+            let outcome = download_file(client, &found, output, &progress).await;
             (found, outcome)
         });
         let mut outcomes = stream::iter(outcomes).buffer_unordered(MAX_CONCURRENT_FILES);
-        let mut directories = Vec::new();
+        let mut pages = Vec::new();
         while let Some((mut found, outcome)) = outcomes.next().await {
             match outcome {
                 Ok(digest) => {
-                    let line = show(format_args!("{digest}  {}\n", found.path.display()));
+                    let path = found.path.display();
+                    let line = progress.above_bars(|| show(format_args!("{digest}  {path}\n")));
                     line.map_err(GetError::file(Path::new("standard output"), "written to"))?;
                     self.downloaded += 1;
                 }
                 Err(GetError::Page { is_of_directory }) => {
-                    let path = format!("{}/", found.url.path());
-                    found.url.set_path(&path);
                     found.maybe_page = !is_of_directory;
-                    directories.push(found);
+                    found.set_directory(true);
+                    // A listing may link to a directory both with and without a slash.
+                    if self.is_new(&found) {
+                        pages.push(found);
+                    } else if found.maybe_page {
+                        let error = GetError::NameOfDirectory;
+                        progress.above_bars(|| self.record_failure(&found.path, error));
+                    }
                 }
-                Err(error) => self.record_failure(&found.path, error),
+                Err(error) => progress.above_bars(|| self.record_failure(&found.path, error)),
             }
         }
-        progress.done();
-        Ok(directories)
+        if let Some(line) = progress.finish_total() {
+            progress.say(format_args!("{line}"));
+        }
+        Ok(pages)
     }
 }
 
-/// Creates a file's directory and downloads the file.
-async fn download_file(
-    client: &GetClient,
-    found: &TreeEntry,
-    below: &Path,
-    created: &Arc<CreatedPaths>,
-    progress: &FileProgress,
-) -> Result<Digest, GetError> {
-    let output = &below.join(&found.path);
-    let is_object = SCHEMES.contains(&found.url.scheme());
-    let url = Box::new(found.url.clone());
-    let target = match is_object {
-        true => GetTarget::Object(url),
-        false => GetTarget::Url(url),
-    };
+async fn make_parent(output: &Path, created: &Arc<CreatedPaths>) -> Result<(), GetError> {
     let directory = output.parent().map(Path::to_owned).unwrap_or_default();
     let created = created.clone();
     blocking(move || {
         let created = created.directory(&directory);
         created.map_err(GetError::file(&directory, "made"))
     })
-    .await?;
-    let is_page = output
-        .extension()
-        .is_some_and(|end| PAGES.iter().any(|page| end.eq_ignore_ascii_case(page)));
-    let wanted = GetRequest {
-        target: &target,
-        output,
-        expected: found.expected,
-        sync_mtime: true,
-        may_be_page: is_object || is_page || found.maybe_page,
-    };
-    let mut digest = file(client, &wanted, progress).await?;
-    // It was verified by its git hash, but the output lists the SHA-256 of all files.
-    if matches!(digest, Digest::File(_)) {
-        let (path, sha256) = (output.clone(), Digest::sha256(b"").hasher());
-        digest = blocking(move || digest_of(&path, sha256)).await?;
-    }
-    progress.one_done();
-    Ok(digest)
+    .await
 }
 
-/// Fetches a directory's listing and its final URL, through the mirror or else from the origin server.
-async fn text(client: &GetClient, page: &Url) -> Result<(Url, String), GetError> {
-    let target = GetTarget::Url(Box::new(page.clone()));
-    let mut route = GetSource::Mirror;
-    loop {
-        match read(client, route, &target).await {
-            Err(error) => match client.fallback(route, &target, &error) {
-                Some(next) => route = next,
-                None => return Err(error),
-            },
-            read => return read,
-        }
-    }
-}
-
-async fn read(
+/// Downloads a file unless it is there, and returns its SHA-256.
+async fn download_file(
     client: &GetClient,
-    route: GetSource,
-    target: &GetTarget,
-) -> Result<(Url, String), GetError> {
-    let mut body = client.open(route, target, GetConditions::default()).await?;
-    let url = body.url.take().filter(|_| body.is_page);
-    let url = url.ok_or(GetError::NoListing)?;
-    let mut page = Vec::new();
-    while let Some(chunk) = body.chunk().await? {
-        page.extend_from_slice(&chunk);
-        if page.len() > MAX_PAGE {
-            return Err(GetError::NoListing);
-        }
+    found: &TreeEntry,
+    below: &Path,
+    progress: &Progress,
+) -> Result<Digest, GetError> {
+    let (output, name) = (&below.join(&found.path), &found.path.to_string_lossy());
+    let (target, pages, expected) = (&found.target(), found.accepted_pages(), found.expected);
+    if output.is_dir() {
+        // Some servers list directories like files.
+        let check = async |response: GetResponse| pages.check(&response);
+        client.fetch(target, check).await?;
+        return Err(GetError::NameOfDirectory);
     }
-    Ok((url, String::from_utf8_lossy(&page).into_owned()))
+    let digest = match existing_digest(output, expected).await {
+        Some(digest) => {
+            progress.skip(expected.size.unwrap_or_default());
+            digest
+        }
+        None => {
+            let wanted = GetRequest {
+                target,
+                output,
+                name,
+                expected,
+                is_in_tree: true,
+                pages,
+            };
+            file::download(client, wanted, progress).await?
+        }
+    };
+    progress.finish(name);
+    match digest {
+        // It was verified by its git hash.
+        Digest::File(_) => digest_of(output, ExpectedContent::default()).await,
+        digest => Ok(digest),
+    }
+}
+
+/// The expected digest, if the file at `output` has it.
+async fn existing_digest(output: &Path, expected: ExpectedContent) -> Option<Digest> {
+    let digest = expected.digest?;
+    let found = output.metadata().ok().filter(|found| found.is_file())?;
+    let has_size = expected.size.is_none_or(|size| size == found.len());
+    (has_size && digest_of(output, expected).await.ok()? == digest).then_some(digest)
 }

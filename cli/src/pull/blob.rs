@@ -1,19 +1,16 @@
-//! Downloads one blob from the mirror, resuming after interruptions. The blob is stored in the layout or only verified.
+//! Downloads one blob from the mirror. The blob is stored in the layout, or only verified.
 
-use std::time::Duration;
-
-use darner_proto::digest::Hasher;
+use bytes::Bytes;
 
 use super::PullError;
-use super::client::{PullClient, blob_name, cut};
-use super::layout::{Finished, Layout, PartialLayoutBlob};
+use super::client::{PullClient, blob_name};
+use super::layout::Layout;
 use super::manifests::PullBlob;
 use super::progress::{PullEvent, PullObserver};
-
-/// Consecutive retries without progress. With the backoff, the mirror may be down for six seconds.
-const MAX_RETRIES: u32 = 5;
-/// The delay before the first retry; it doubles each time.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+use crate::transfer::{
+    self, ContentVersion, ExpectedContent, MAX_RETRIES, Received, Recovery, RecoveryStep,
+    ResumePoint, TransferFault, TransferResponse, TransferSink, TransferSource,
+};
 
 /// Stores `blob` in the layout, and returns the bytes fetched for it.
 pub(super) async fn fetch(
@@ -26,37 +23,22 @@ pub(super) async fn fetch(
         observer.on_event(PullEvent::Kept { blob });
         return Ok(0);
     }
-    let partial = layout.begin(&blob.digest, blob.size).await?;
-    let left = partial.len();
-    let mut transfer = PullBlobTransfer {
+    let mut partial = layout.begin(&blob.digest, blob.size).await?;
+    let source = BlobSource {
         client,
         blob,
-        observer,
-        partial,
-        fetched_bytes: 0,
+        allows_prefetch: true,
     };
-    transfer.complete().await?;
-    let found = match transfer.partial.finish().await? {
-        Finished::Held => {
-            observer.on_event(PullEvent::Finished { blob });
-            return Ok(transfer.fetched_bytes);
+    let fetched = match source.fill(&mut partial, observer).await {
+        Err(error @ PullError::DigestMismatch { .. }) => {
+            partial.discard().await?;
+            return Err(error);
         }
-        Finished::Wrong(found) => found,
+        fetched => fetched?,
     };
-    let subject = blob_name(&blob.digest);
-    if left == 0 {
-        return Err(PullError::DigestMismatch { subject, found });
-    }
-    // The resumed bytes may be the corrupt ones: retry once from the start.
-    transfer.partial = layout.begin(&blob.digest, blob.size).await?;
-    transfer.complete().await?;
-    match transfer.partial.finish().await? {
-        Finished::Held => {
-            observer.on_event(PullEvent::Finished { blob });
-            Ok(transfer.fetched_bytes)
-        }
-        Finished::Wrong(found) => Err(PullError::DigestMismatch { subject, found }),
-    }
+    partial.finish().await?;
+    observer.on_event(PullEvent::Finished { blob });
+    Ok(fetched)
 }
 
 /// Verifies `blob` without storing it, and returns the bytes fetched.
@@ -65,148 +47,105 @@ pub(super) async fn check(
     blob: &PullBlob,
     observer: &impl PullObserver,
 ) -> Result<u64, PullError> {
-    let mut transfer = PullBlobTransfer {
+    let source = BlobSource {
         client,
         blob,
-        observer,
-        partial: HashOnlySink {
-            hasher: blob.digest.hasher(),
-            len: 0,
-        },
-        fetched_bytes: 0,
+        allows_prefetch: false,
     };
-    transfer.complete().await?;
-    let found = transfer.partial.hasher.finish();
-    if found != blob.digest {
-        let subject = blob_name(&blob.digest);
-        return Err(PullError::DigestMismatch { subject, found });
-    }
+    let mut sink = HashOnlySink(Received::new(source.expected()));
+    let fetched = source.fill(&mut sink, observer).await?;
     observer.on_event(PullEvent::Finished { blob });
-    Ok(transfer.fetched_bytes)
+    Ok(fetched)
 }
 
-/// Where the bytes of a blob go, in order.
-trait Sink {
+struct BlobSource<'a> {
+    client: &'a PullClient,
+    blob: &'a PullBlob,
     /// Whether the mirror may prefetch later layers. It then names its store as their source.
-    const ALLOWS_PREFETCH: bool;
-
-    /// Bytes received so far.
-    fn len(&self) -> u64;
-
-    async fn write(&mut self, bytes: &[u8]) -> Result<(), PullError>;
+    allows_prefetch: bool,
 }
 
-impl Sink for PartialLayoutBlob {
-    const ALLOWS_PREFETCH: bool = true;
-
-    fn len(&self) -> u64 {
-        self.len()
+impl BlobSource<'_> {
+    fn expected(&self) -> ExpectedContent {
+        ExpectedContent::exactly(self.blob.digest, self.blob.size)
     }
 
-    async fn write(&mut self, bytes: &[u8]) -> Result<(), PullError> {
-        self.write(bytes).await
+    async fn fill(
+        mut self,
+        sink: &mut impl TransferSink<Error = PullError>,
+        observer: &impl PullObserver,
+    ) -> Result<u64, PullError> {
+        let (blob, expected) = (self.blob, self.expected());
+        transfer::complete(&mut self, sink, expected, |event| {
+            observer.on_event(PullEvent::Transfer { blob, event });
+        })
+        .await
+    }
+}
+
+impl TransferSource for BlobSource<'_> {
+    type Error = PullError;
+
+    async fn open(
+        &mut self,
+        resume: Option<ResumePoint<'_>>,
+    ) -> Result<TransferResponse, PullError> {
+        let at = resume.map(|resume| resume.at);
+        let at = at.or((!self.allows_prefetch).then_some(0));
+        Ok(TransferResponse {
+            response: self.client.blob(&self.blob.digest, at).await?,
+            digest: None,
+        })
+    }
+
+    fn error(&self, fault: TransferFault) -> PullError {
+        let subject = blob_name(&self.blob.digest);
+        match fault {
+            TransferFault::Interrupted(source) => PullError::Cut { subject, source },
+            TransferFault::Size { expected, found } => PullError::SizeMismatch {
+                subject,
+                expected,
+                found,
+            },
+            TransferFault::Range(range) => PullError::Malformed {
+                subject,
+                why: format!("its Content-Range {range:?} is not the requested range"),
+            },
+            TransferFault::Digest { found, .. } => PullError::DigestMismatch {
+                subject,
+                found: *found,
+            },
+        }
+    }
+
+    fn recover(&mut self, error: &PullError, failures: u32) -> Recovery {
+        Recovery {
+            step: match error.is_transient() && failures <= MAX_RETRIES {
+                true => RecoveryStep::Retry,
+                false => RecoveryStep::Fail,
+            },
+            distrusts_bytes: false,
+        }
     }
 }
 
 /// A sink that hashes and discards.
-struct HashOnlySink {
-    hasher: Hasher,
-    len: u64,
-}
+struct HashOnlySink(Received);
 
-impl Sink for HashOnlySink {
-    const ALLOWS_PREFETCH: bool = false;
+impl TransferSink for HashOnlySink {
+    type Error = PullError;
 
-    fn len(&self) -> u64 {
-        self.len
+    fn received(&self) -> &Received {
+        &self.0
     }
 
-    async fn write(&mut self, bytes: &[u8]) -> Result<(), PullError> {
-        self.hasher.update(bytes);
-        self.len += bytes.len() as u64;
-        Ok(())
-    }
-}
-
-struct PullBlobTransfer<'a, W, S> {
-    client: &'a PullClient,
-    blob: &'a PullBlob,
-    observer: &'a W,
-    partial: S,
-    /// Bytes received, including duplicates.
-    fetched_bytes: u64,
-}
-
-impl<W: PullObserver, S: Sink> PullBlobTransfer<'_, W, S> {
-    /// Brings the partial to the blob's size.
-    async fn complete(&mut self) -> Result<(), PullError> {
-        let mut failures = 0;
-        while self.partial.len() < self.blob.size {
-            let before = self.partial.len();
-            let Err(error) = self.attempt().await else {
-                continue;
-            };
-            if self.partial.len() > before {
-                failures = 0;
-            }
-            failures += 1;
-            if !error.is_transient() || failures > MAX_RETRIES {
-                return Err(error);
-            }
-            let blob = self.blob;
-            self.observer.on_event(PullEvent::Cut {
-                blob,
-                at: self.partial.len(),
-                error: &error,
-            });
-            tokio::time::sleep(INITIAL_BACKOFF * (1 << (failures - 1))).await;
-        }
+    async fn restart(&mut self, version: ContentVersion) -> Result<(), PullError> {
+        self.0.clear(version);
         Ok(())
     }
 
-    /// One request, from where the partial ends.
-    async fn attempt(&mut self) -> Result<(), PullError> {
-        let PullBlob { digest, size } = self.blob;
-        let subject = blob_name(digest);
-        let held = self.partial.len();
-        let at = (held > 0 || !S::ALLOWS_PREFETCH).then_some(held);
-        let mut body = self.client.blob(digest, at, *size).await?;
-        self.observer.on_event(PullEvent::Opened {
-            blob: self.blob,
-            at: held,
-            source: body.source.as_deref(),
-        });
-        // A mirror without range support restarts at byte 0.
-        let mut known = held - body.at;
-        let mut received_bytes = body.at;
-        loop {
-            let chunk = body.response.chunk().await;
-            let Some(mut chunk) = chunk.map_err(|error| cut(&subject, Some(error)))? else {
-                break;
-            };
-            let length = chunk.len() as u64;
-            received_bytes += length;
-            self.fetched_bytes += length;
-            if received_bytes > *size {
-                return Err(PullError::SizeMismatch {
-                    subject,
-                    expected: *size,
-                    found: received_bytes,
-                });
-            }
-            let skipped = known.min(length);
-            known -= skipped;
-            // No larger than the chunk.
-            let fresh = chunk.split_off(skipped as usize);
-            self.partial.write(&fresh).await?;
-            self.observer.on_event(PullEvent::Received {
-                blob: self.blob,
-                bytes: fresh.len() as u64,
-            });
-        }
-        if self.partial.len() < *size {
-            return Err(cut(&subject, None));
-        }
+    async fn write(&mut self, bytes: &Bytes) -> Result<(), PullError> {
+        self.0.add(bytes);
         Ok(())
     }
 }

@@ -1,5 +1,4 @@
 //! Requests to a mirror, as a container runtime makes them: the distribution API with `?ns=` naming the registry.
-//! Retries are in [`super::blob`].
 
 use std::time::Duration;
 
@@ -7,9 +6,7 @@ use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source};
 use oci_distribution::errors::OciEnvelope;
-use reqwest::header::{
-    ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE,
-};
+use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, RANGE};
 use reqwest::{Response, StatusCode, Url, redirect};
 
 use super::error::{Detail, PullError};
@@ -47,16 +44,6 @@ pub(super) struct PullManifestResponse {
     pub(super) digest: Digest,
     pub(super) media_type: String,
     pub(super) bytes: Bytes,
-}
-
-/// The bytes of a blob from `at` on, as they come.
-#[derive(Debug)]
-pub(super) struct PullBlobResponse {
-    pub(super) response: Response,
-    /// Where in the blob the first byte belongs: where it was asked for, or the beginning.
-    pub(super) at: u64,
-    /// `X-Darner-Source`; missing if the server is not Darner.
-    pub(super) source: Option<String>,
 }
 
 /// The URL of a mirror, from a command line.
@@ -137,15 +124,13 @@ impl PullClient {
         })
     }
 
-    /// Requests a blob of `size` bytes, from `at` if the mirror supports ranges. Checks the size in the headers, but
-    /// not the body. Only a request without a range, for which `at` is `None`, makes the mirror prefetch other layers.
+    /// Requests a blob from `at` on. Only a request without a range, for which `at` is `None`, makes the mirror
+    /// prefetch other layers.
     pub(super) async fn blob(
         &self,
         digest: &Digest,
         at: Option<u64>,
-        size: u64,
-    ) -> Result<PullBlobResponse, PullError> {
-        let subject = blob_name(digest);
+    ) -> Result<Response, PullError> {
         let mut request = self
             .http
             .get(self.url("blobs", digest))
@@ -153,25 +138,7 @@ impl PullClient {
         if let Some(at) = at {
             request = request.header(RANGE, format!("bytes={at}-"));
         }
-        let response = self.send(&subject, request).await?;
-        let headers = response.headers();
-        let at = match response.status() {
-            StatusCode::PARTIAL_CONTENT => part(&subject, headers, at.unwrap_or(0), size)?,
-            _ => 0,
-        };
-        let length = text(headers, CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
-        if let Some(length) = length.filter(|length: &u64| *length != size - at) {
-            return Err(PullError::SizeMismatch {
-                subject,
-                expected: size,
-                found: at.saturating_add(length),
-            });
-        }
-        Ok(PullBlobResponse {
-            source: text(headers, "x-darner-source").map(str::to_owned),
-            response,
-            at,
-        })
+        self.send(&blob_name(digest), request).await
     }
 
     /// A manifest, for messages.
@@ -217,7 +184,7 @@ pub(super) fn blob_name(digest: &Digest) -> String {
 }
 
 /// The error for a response that ended early.
-pub(super) fn cut(subject: &str, source: Option<reqwest::Error>) -> PullError {
+fn cut(subject: &str, source: Option<reqwest::Error>) -> PullError {
     PullError::Cut {
         subject: subject.to_owned(),
         source: source.map(reqwest::Error::without_url),
@@ -229,19 +196,6 @@ fn found(expected: &Digest, bytes: &[u8]) -> Digest {
     let mut hasher = expected.hasher();
     hasher.update(bytes);
     hasher.finish()
-}
-
-/// The start of a 206 response, which must cover exactly the requested range.
-fn part(subject: &str, headers: &HeaderMap, at: u64, size: u64) -> Result<u64, PullError> {
-    let range = text(headers, CONTENT_RANGE.as_str()).unwrap_or_default();
-    let expected = format!("bytes {at}-{}/{size}", size - 1);
-    if range == expected {
-        return Ok(at);
-    }
-    Err(PullError::Malformed {
-        subject: subject.to_owned(),
-        why: format!("its Content-Range is {range:?} where {expected:?} was asked for"),
-    })
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {

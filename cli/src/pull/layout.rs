@@ -8,15 +8,17 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use darner_proto::digest::{Digest, Hasher};
+use bytes::Bytes;
+use darner_proto::digest::Digest;
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::PullError;
 use super::image::PullImageName;
 use super::manifests::RootDescriptor;
 use crate::created::CreatedPaths;
 use crate::file_lock::FileLock;
+use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, blocking};
 
 /// The version of the layout that this is, by the image specification.
 const VERSION: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
@@ -27,8 +29,6 @@ const PARTIAL_DIR: &str = ".partial";
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
 /// Names the image everywhere; Docker and containerd write and read it.
 const FULL_NAME: &str = "io.containerd.image.name";
-/// Bytes hashed at a time.
-const READ: usize = 1 << 20;
 
 /// A layout that this process alone writes to.
 #[derive(Debug)]
@@ -45,18 +45,7 @@ pub(super) struct PartialLayoutBlob {
     file: tokio::fs::File,
     path: PathBuf,
     target: PathBuf,
-    digest: Digest,
-    hasher: Hasher,
-    len: u64,
-}
-
-/// How a partial that has all its bytes ended.
-#[derive(Debug)]
-pub(super) enum Finished {
-    /// The layout already has the blob.
-    Held,
-    /// Digest mismatch: the bytes had this digest, and were deleted.
-    Wrong(Digest),
+    received: Received,
 }
 
 impl Layout {
@@ -77,10 +66,9 @@ impl Layout {
         let digest = *digest;
         blocking(move || match fs::metadata(&path) {
             Ok(found) if found.len() == size => {
-                let mut hasher = digest.hasher();
-                let read = File::open(&path).and_then(|mut file| hash(&mut file, &mut hasher));
-                read.map_err(PullError::file(&path, "read"))?;
-                Ok(hasher.finish() == digest)
+                let expected = ExpectedContent::exactly(digest, size);
+                let read = File::open(&path).and_then(|file| Received::read(file, expected));
+                Ok(read.map_err(PullError::file(&path, "read"))?.digest() == digest)
             }
             Ok(_) => Ok(false),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -141,20 +129,18 @@ impl Layout {
                 .create(true)
                 .truncate(false)
                 .open(&path);
-            let mut file = opened.map_err(failed)?;
+            let file = opened.map_err(failed)?;
             if file.metadata().map_err(failed)?.len() > size {
                 file.set_len(0).map_err(failed)?;
             }
-            let mut hasher = digest.hasher();
             // Where reading ends, writing goes on.
-            let len = hash(&mut file, &mut hasher).map_err(failed)?;
+            let received = Received::read(&file, ExpectedContent::exactly(digest, size));
+            let received = received.map_err(failed)?;
             Ok(PartialLayoutBlob {
                 file: file.into(),
                 path,
                 target,
-                digest,
-                hasher,
-                len,
+                received,
             })
         })
         .await
@@ -201,38 +187,40 @@ impl Layout {
 }
 
 impl PartialLayoutBlob {
-    /// Bytes received so far.
-    pub(super) fn len(&self) -> u64 {
-        self.len
-    }
-
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), PullError> {
-        let written = self.file.write_all(bytes).await;
-        written.map_err(PullError::file(&self.path, "written"))?;
-        self.hasher.update(bytes);
-        self.len += bytes.len() as u64;
-        Ok(())
-    }
-
-    /// Moves the blob into the layout if its digest matches. The partial is empty afterwards.
-    pub(super) async fn finish(&mut self) -> Result<Finished, PullError> {
+    /// Moves the blob into the layout. The caller has checked its digest.
+    pub(super) async fn finish(mut self) -> Result<(), PullError> {
         // What tokio still has in its buffer.
         let flushed = self.file.flush().await;
         flushed.map_err(PullError::file(&self.path, "written"))?;
-        let fresh = self.digest.hasher();
-        let found = std::mem::replace(&mut self.hasher, fresh).finish();
-        self.len = 0;
-        let right = found == self.digest;
-        let (path, target) = (self.path.clone(), self.target.clone());
-        blocking(move || {
-            if right {
-                fs::rename(&path, &target).map_err(PullError::file(&target, "written"))?;
-                return Ok(Finished::Held);
-            }
-            fs::remove_file(&path).map_err(PullError::file(&path, "removed"))?;
-            Ok(Finished::Wrong(found))
-        })
-        .await
+        let renamed = tokio::fs::rename(&self.path, &self.target).await;
+        renamed.map_err(PullError::file(&self.target, "written"))
+    }
+
+    pub(super) async fn discard(self) -> Result<(), PullError> {
+        let removed = tokio::fs::remove_file(&self.path).await;
+        removed.map_err(PullError::file(&self.path, "removed"))
+    }
+}
+
+impl TransferSink for PartialLayoutBlob {
+    type Error = PullError;
+
+    fn received(&self) -> &Received {
+        &self.received
+    }
+
+    async fn restart(&mut self, version: ContentVersion) -> Result<(), PullError> {
+        self.received.clear(version);
+        let failed = || PullError::file(&self.path, "emptied");
+        self.file.set_len(0).await.map_err(failed())?;
+        self.file.rewind().await.map(drop).map_err(failed())
+    }
+
+    async fn write(&mut self, bytes: &Bytes) -> Result<(), PullError> {
+        let written = self.file.write_all(bytes).await;
+        written.map_err(PullError::file(&self.path, "written"))?;
+        self.received.add(bytes);
+        Ok(())
     }
 }
 
@@ -351,27 +339,4 @@ fn make_dir_of(path: &Path, created: &CreatedPaths) -> Result<(), PullError> {
 fn replace(path: &Path, partial: &Path, bytes: &[u8]) -> Result<(), PullError> {
     let written = fs::write(partial, bytes).and_then(|()| fs::rename(partial, path));
     written.map_err(PullError::file(path, "written"))
-}
-
-/// Hashes the rest of `file` and gives its length.
-fn hash(file: &mut File, hasher: &mut Hasher) -> io::Result<u64> {
-    let mut buffer = vec![0; READ];
-    let mut len = 0;
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(len),
-            read => {
-                hasher.update(&buffer[..read]);
-                len += read as u64;
-            }
-        }
-    }
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        // Nothing cancels it, so it has panicked.
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
 }

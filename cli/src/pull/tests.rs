@@ -1,17 +1,18 @@
-//! Pulls from a scripted registry, with injected faults.
+//! Pulls from the mock registry, with injected faults.
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use darner_mock::{INDEX, InjectedFault, MANIFEST, MockResponse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-mod registry;
+mod fixture;
 
 use super::*;
-use registry::{Fault, INDEX, MANIFEST, Registry};
+use fixture::PullFixture;
 
 fn bytes(length: usize, seed: u8) -> Vec<u8> {
     (0..length)
@@ -45,7 +46,7 @@ fn output() -> TempDir {
 
 #[tokio::test]
 async fn an_index_is_resolved_and_the_image_laid_out() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let shared = registry.blob(bytes(5000, 1));
     let mut entries = Vec::new();
     for (architecture, seed) in [("arm64", 2), ("amd64", 3)] {
@@ -124,7 +125,7 @@ async fn an_index_is_resolved_and_the_image_laid_out() {
 
 #[tokio::test]
 async fn a_pull_of_a_missing_image_leaves_no_files() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(3000, 1));
     registry.image(Some("1"), "arm64", std::slice::from_ref(&layer));
     let output = dir.path().join("new/layout");
@@ -148,7 +149,7 @@ async fn a_pull_of_a_missing_image_leaves_no_files() {
 
 #[tokio::test]
 async fn a_second_pull_fetches_nothing_and_repairs_what_is_broken() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(3000, 1));
     registry.image(
         Some("latest"),
@@ -176,14 +177,14 @@ async fn a_second_pull_fetches_nothing_and_repairs_what_is_broken() {
 
 #[tokio::test]
 async fn an_interrupted_blob_is_resumed() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     let faults = [
-        Fault::Cut(100_000),
-        Fault::Status(503),
-        Fault::Cut(0),
-        Fault::Cut(150_000),
+        InjectedFault::Cut(100_000),
+        InjectedFault::Status(503),
+        InjectedFault::Cut(0),
+        InjectedFault::Cut(150_000),
     ];
     registry.fault(&layer, &faults);
     let pulled = registry
@@ -210,7 +211,7 @@ async fn an_interrupted_blob_is_resumed() {
 /// Otherwise the mirror would prefetch small layers, and `darner verify` would name the store as their source.
 #[tokio::test]
 async fn a_check_requests_whole_blobs_as_ranges() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(3000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     registry.check("1", dir.path()).await.unwrap();
@@ -220,10 +221,13 @@ async fn a_check_requests_whole_blobs_as_ranges() {
 
 #[tokio::test]
 async fn a_mirror_without_ranges_serves_a_cut_blob_from_the_beginning() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
-    registry.fault(&layer, &[Fault::Cut(100_000), Fault::NoRange]);
+    registry.fault(
+        &layer,
+        &[InjectedFault::Cut(100_000), InjectedFault::IgnoreRange],
+    );
     let pulled = registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
@@ -233,11 +237,43 @@ async fn a_mirror_without_ranges_serves_a_cut_blob_from_the_beginning() {
 }
 
 #[tokio::test]
+async fn wrong_bytes_before_a_cut_are_replaced() {
+    for sends_all_again in [true, false] {
+        let (content, output) = (bytes(3000, 1), output());
+        let wrong = MockResponse::new(200, content.clone()).corrupted();
+        let all = MockResponse::new(200, content.clone());
+        let is_first = AtomicBool::new(true);
+        let layer_digest = Digest::sha256(&content).to_string();
+        let registry = PullFixture::with_quirk(move |request, normal| {
+            if !request.path.ends_with(&layer_digest) {
+                normal
+            } else if is_first.swap(false, Ordering::Relaxed) {
+                wrong.clone().cut_after(2000)
+            } else if sends_all_again {
+                all.clone()
+            } else {
+                normal
+            }
+        });
+        let layer = registry.blob(&content);
+        registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
+        let pulled = registry.pull(":1", output.path(), PlatformChoice::Host);
+        pulled.await.unwrap();
+        assert_eq!(held(output.path(), &layer).unwrap(), content);
+        let requests = registry.requests(&layer).len();
+        assert_eq!(requests, if sends_all_again { 2 } else { 3 });
+    }
+}
+
+#[tokio::test]
 async fn the_next_pull_resumes_a_failed_one() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
-    registry.fault(&layer, &[Fault::Cut(200_000), Fault::Status(404)]);
+    registry.fault(
+        &layer,
+        &[InjectedFault::Cut(200_000), InjectedFault::Status(404)],
+    );
     let failed = registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
@@ -262,7 +298,7 @@ async fn the_next_pull_resumes_a_failed_one() {
 
 #[tokio::test]
 async fn a_damaged_leftover_is_thrown_away() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(300_000, 1));
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     for length in [1000, 300_000, 300_001] {
@@ -281,10 +317,10 @@ async fn a_damaged_leftover_is_thrown_away() {
 
 #[tokio::test]
 async fn wrong_bytes_are_not_kept() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let layer = registry.blob(bytes(3000, 1));
     let image = registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
-    registry.fault(&layer, &[Fault::Wrong]);
+    registry.fault(&layer, &[InjectedFault::Corrupt]);
     let failed = registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
@@ -300,9 +336,11 @@ async fn wrong_bytes_are_not_kept() {
         1,
         "wrong bytes do not get right"
     );
-    registry.fault(&layer, &[Fault::Short]);
+    let mut longer = layer.clone();
+    longer["size"] = json!(3001);
+    registry.image(Some("2"), "amd64", &[longer]);
     let failed = registry
-        .pull(":1", dir.path(), PlatformChoice::Host)
+        .pull(":2", dir.path(), PlatformChoice::Host)
         .await
         .unwrap_err();
     assert!(matches!(failed, PullError::SizeMismatch { .. }), "{failed}");
@@ -311,7 +349,7 @@ async fn wrong_bytes_are_not_kept() {
         .await
         .unwrap();
 
-    registry.fault(&image, &[Fault::Wrong]);
+    registry.fault(&image, &[InjectedFault::Corrupt]);
     let name = format!("@{}", digest(&image));
     let failed = registry
         .pull(&name, output().path(), PlatformChoice::Host)
@@ -325,7 +363,7 @@ async fn wrong_bytes_are_not_kept() {
 
 #[tokio::test]
 async fn failures_have_their_exit_status_and_say_what_to_do() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let image = registry.image(Some("1"), "amd64", &[]);
     let name = format!("@{}", digest(&image));
     for (status, expected, hint) in [
@@ -334,7 +372,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
         (404, 1, "check its spelling"),
         (503, 1, "the mirror's log"),
     ] {
-        registry.fault(&image, &[Fault::Status(status)]);
+        registry.fault(&image, &[InjectedFault::Status(status)]);
         let failed = registry
             .pull(&name, dir.path(), PlatformChoice::Host)
             .await
@@ -346,7 +384,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
             "{message}"
         );
     }
-    assert!(registry.shutdown.finish(Duration::from_secs(5)).await);
+    registry.mock.stop().await;
     let failed = registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await
@@ -361,7 +399,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
 
 #[tokio::test]
 async fn an_image_without_an_index_must_match_the_requested_platform() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     registry.image(Some("1"), "arm64", &[registry.blob(bytes(10, 1))]);
     let failed = registry
         .pull(":1", dir.path(), platform("linux/amd64"))
@@ -380,7 +418,7 @@ async fn an_image_without_an_index_must_match_the_requested_platform() {
 
 #[tokio::test]
 async fn an_index_within_an_index_is_followed_to_the_platform() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let mut inner = Vec::new();
     let mut images = Vec::new();
     for architecture in ["arm64", "amd64"] {
@@ -406,7 +444,7 @@ async fn an_index_within_an_index_is_followed_to_the_platform() {
 
 #[tokio::test]
 async fn a_layout_has_many_images_and_one_writer() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let image = registry.image(Some("1"), "amd64", &[registry.blob(bytes(10, 1))]);
     registry.image(Some("2"), "amd64", &[registry.blob(bytes(10, 2))]);
     for name in [
@@ -452,7 +490,7 @@ async fn a_layout_has_many_images_and_one_writer() {
 
 #[tokio::test]
 async fn a_directory_with_other_things_in_it_is_left_alone() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     registry.image(Some("1"), "amd64", &[]);
     fs::write(dir.path().join("thesis.txt"), "mine").unwrap();
     let failed = registry
@@ -479,7 +517,7 @@ async fn a_directory_with_other_things_in_it_is_left_alone() {
 
 #[tokio::test]
 async fn malformed_manifests_are_refused() {
-    let (registry, dir) = (Registry::start().await, output());
+    let (registry, dir) = (PullFixture::start(), output());
     let image = registry.image(None, "amd64", &[]);
     let config = registry.blob("{}");
     let mut other_size = config.clone();

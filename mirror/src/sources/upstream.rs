@@ -82,7 +82,9 @@ pub use setup::UpstreamSetup;
 pub use sign_in::{RegistryAccount, SignedIn};
 use table::{RegistryClientFactory, UpstreamTable};
 use timeouts::UpstreamRetryPolicy;
+pub use validate::content_range;
 pub(crate) use validate::declared_media_type;
+pub use version::{settled_date, validator};
 
 /// The largest manifest or index. The specification lets registries refuse larger ones.
 pub const MAX_MANIFEST: usize = 4 << 20;

@@ -77,6 +77,14 @@ impl RecordingHttpClient {
         let (mut parts, body) = response.into_parts();
         let bytes = body.bytes().await?;
         let text = String::from_utf8_lossy(&bytes);
+        // The library would take such a page for the last one.
+        if text.contains("<IsTruncated>true<") && !text.contains("<NextContinuationToken>") {
+            let why = "its list of objects is cut short, and names no next page; it must support ListObjectsV2";
+            return Err(HttpError::new(
+                HttpErrorKind::Decode,
+                std::io::Error::other(why),
+            ));
+        }
         let separated = rejected::separate(&text);
         let (rest, rejected) =
             separated.map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;

@@ -1,14 +1,15 @@
 //! The library's clients for each kind of storage.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::ObjectStore as _;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzure, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
 use object_store::path::Path;
 use object_store::signer::Signer as _;
+use object_store::{ListResult, ObjectStore as _};
 use reqwest::{Method, Url};
 
 use super::super::GetError;
@@ -65,13 +66,7 @@ impl Storage {
             StorageClient::Azure(client) => client.list_with_delimiter(Some(&prefix)),
         };
         let listed = listed.await.map_err(|error| self.failed(&error))?;
-        let directories = listed.common_prefixes.into_iter();
-        let directories = directories.map(|path| (path, true));
-        let objects = listed.objects.into_iter();
-        let objects = objects.map(|object| (object.location, false));
-        let all = directories.chain(objects);
-        let all =
-            all.filter_map(|(path, is_directory)| entry(directory, &prefix, &path, is_directory));
+        let all = entries(directory, &prefix, &listed).into_iter();
         let rejected = self.recorder.take_rejected().into_iter();
         let rejected = rejected.map(|name| ListingEntry::InvalidName(below(&prefix, &name)));
         Ok(all.chain(rejected).collect())
@@ -86,11 +81,28 @@ impl Storage {
     }
 }
 
-/// What is at `path`; `None` for the directory itself.
+/// The entries of a listing, without the empty objects that consoles and other tools make to mark folders.
+fn entries(directory: &Url, prefix: &Path, listed: &ListResult) -> Vec<ListingEntry> {
+    let parents = listed.objects.iter().map(|object| object.location.as_ref());
+    let parents = parents.flat_map(|key| key.match_indices('/').map(move |(at, _)| &key[..at]));
+    let folders = listed.common_prefixes.iter().chain([prefix]);
+    let folders: HashSet<&str> = folders.map(AsRef::as_ref).chain(parents).collect();
+    let objects = listed.objects.iter();
+    let objects =
+        objects.filter(|object| object.size > 0 || !folders.contains(object.location.as_ref()));
+    let objects = objects.map(|object| (&object.location, false));
+    let directories = listed.common_prefixes.iter().filter(|path| *path != prefix);
+    let all = directories.map(|path| (path, true)).chain(objects);
+    all.filter_map(|(path, is_directory)| entry(directory, prefix, path, is_directory))
+        .collect()
+}
+
+/// What is at `path`; `None` if it is not in the directory.
 fn entry(directory: &Url, prefix: &Path, path: &Path, is_directory: bool) -> Option<ListingEntry> {
     let names: Vec<_> = path.prefix_match(prefix)?.collect();
+    // An object with content whose key ends in a slash.
     if names.is_empty() {
-        return None;
+        return Some(ListingEntry::InvalidName(String::new()));
     }
     if !names
         .iter()
@@ -191,6 +203,8 @@ fn in_profile<'a>(text: &'a str, profile: &str) -> Vec<(&'a str, &'a str)> {
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::{MockResponse, MockServer};
+
     use super::*;
 
     #[test]
@@ -203,6 +217,59 @@ mod tests {
         for (name, _) in expected {
             assert!(name.parse::<AmazonS3ConfigKey>().is_ok(), "{name}");
         }
+    }
+
+    /// Lists `s3://bucket/d/` at a storage whose response has these elements.
+    async fn list(elements: String) -> Result<Vec<ListingEntry>, GetError> {
+        let page = format!("<ListBucketResult>{elements}</ListBucketResult>");
+        let server =
+            MockServer::start(move |_| MockResponse::typed(200, "application/xml", page.clone()));
+        let recorder = StorageResponseRecorder::default();
+        let client = AmazonS3Builder::new()
+            .with_bucket_name("bucket")
+            .with_endpoint(server.url())
+            .with_allow_http(true)
+            .with_access_key_id("key")
+            .with_secret_access_key("secret")
+            .with_http_connector(recorder.clone());
+        let client = StorageClient::S3(client.build().unwrap());
+        let storage = Storage { client, recorder };
+        storage.list(&"s3://bucket/d/".parse().unwrap()).await
+    }
+
+    fn object(key: &str, size: u64) -> String {
+        let date = "<LastModified>2026-01-01T00:00:00.000Z</LastModified>";
+        format!("<Contents><Key>{key}</Key>{date}<Size>{size}</Size></Contents>")
+    }
+
+    #[tokio::test]
+    async fn only_empty_objects_count_as_marks_of_folders() {
+        for (size, expected) in [
+            (0, &["a", "empty"][..]),
+            (1, &["a", "invalid", "a", "empty"]),
+        ] {
+            let objects = [
+                object("d/", size),
+                object("d/a", size),
+                object("d/empty", 0),
+            ];
+            let folder = "<CommonPrefixes><Prefix>d/a/</Prefix></CommonPrefixes>";
+            let listed = list(objects.concat() + folder).await.unwrap();
+            let names = listed.iter().map(|entry| match entry {
+                ListingEntry::Directory(_, path) | ListingEntry::File(_, path) => {
+                    path.to_str().unwrap()
+                }
+                ListingEntry::InvalidName(_) => "invalid",
+            });
+            assert_eq!(names.collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_listing_that_is_cut_short_is_an_error() {
+        let marker = "<IsTruncated>true</IsTruncated><NextMarker>d/a</NextMarker>";
+        let error = list(object("d/a", 1) + marker).await.unwrap_err();
+        assert!(error.full_message().contains("cut short"), "{error}");
     }
 
     #[test]

@@ -256,7 +256,7 @@ fn check_content_range(
 }
 
 /// Parses `bytes 0-9/10` or `bytes 0-9/*` into the range and the total size.
-pub(super) fn content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
+pub fn content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
     let (unit, rest) = text.split_once(' ')?;
     let (range, total) = rest.trim().split_once('/')?;
     let (first, last) = range.split_once('-')?;

@@ -1,6 +1,6 @@
 //! Which version of a file an answer is about, and whether it may be shared. Pure.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use darner_proto::file::Validator;
 use http::header::{
@@ -27,16 +27,17 @@ const HARMLESS: [&str; 5] = [
 const OF_HUB: (HeaderName, &str) = (HeaderName::from_static("x-repo-commit"), "accept");
 
 /// The validator that identifies the response's version: a strong `ETag`, else `Last-Modified`.
-pub(super) fn validator(headers: &HeaderMap) -> Option<Validator> {
+pub fn validator(headers: &HeaderMap) -> Option<Validator> {
     let text = |name| headers.get(name)?.to_str().ok();
-    if let Some(tag) = text(ETAG).and_then(Validator::strong_tag) {
-        return Some(tag);
-    }
-    let modified = text(LAST_MODIFIED)?;
-    let changed = httpdate::parse_http_date(modified).ok()?;
-    let answered = httpdate::parse_http_date(text(DATE)?).ok()?;
-    let settled = answered.duration_since(changed).ok()? >= SETTLED_AFTER;
-    settled.then(|| Validator::modified(modified)).flatten()
+    let tag = text(ETAG).and_then(Validator::strong_tag);
+    tag.or_else(|| settled_date(headers).and(Validator::modified(text(LAST_MODIFIED)?)))
+}
+
+/// `Last-Modified`, if the file cannot change again without changing it.
+pub fn settled_date(headers: &HeaderMap) -> Option<SystemTime> {
+    let date = |name| httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok();
+    let changed = date(LAST_MODIFIED)?;
+    (date(DATE)?.duration_since(changed).ok()? >= SETTLED_AFTER).then_some(changed)
 }
 
 /// Whether the answer is about the version `expected`. A date that is too young to be a validator

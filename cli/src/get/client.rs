@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use darner_mirror::frontends::files::local;
+use darner_mirror::sources::upstream::settled_date;
 use darner_proto::digest::Digest;
 use darner_service::config::HUB;
 use reqwest::header::{
-    ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderMap, HeaderName,
-    HeaderValue, IF_MODIFIED_SINCE, IF_RANGE, LAST_MODIFIED, LINK, LOCATION, RANGE,
+    ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, IF_MODIFIED_SINCE, IF_RANGE,
+    LINK, LOCATION, RANGE,
 };
 use reqwest::{Response, StatusCode, Url, redirect};
 use tokio::time::timeout;
@@ -18,25 +18,24 @@ use super::listing::ListingEntry;
 use super::objects::Objects;
 use super::{GetArgs, GetError, GetTarget};
 use crate::run::say;
+use crate::transfer::{MAX_RETRIES, ResumePoint, TransferResponse, next_chunk};
 
 /// A mirror is on this host; a file's server may be far.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Some servers generate a file before they send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The timeout between chunks of the body.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// A mirror that waits for a file still answers a ping within this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// As many as wget follows.
 const MAX_REDIRECTS: usize = 20;
-/// Consecutive retries without progress. With the backoff, the server may be down for six seconds.
-pub(super) const MAX_RETRIES: u32 = 5;
+/// The Hugging Face Hub's header with the SHA-256 of a large file, in the response that redirects to the file.
+const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
 /// How much of an error response's body is shown.
 const MAX_DETAIL: usize = 300;
 
 /// Where a file is requested from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum GetSource {
+pub(super) enum GetRoute {
     /// At the mirror.
     Mirror,
     /// At the origin server.
@@ -74,29 +73,32 @@ impl GetEndpoint {
 /// The range and the condition of a request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct GetConditions<'a> {
-    /// The offset to resume at, and the `If-Range` tag.
-    pub(super) from: Option<(u64, &'a str)>,
+    pub(super) resume: Option<ResumePoint<'a>>,
     /// `If-Modified-Since`.
     pub(super) since: Option<SystemTime>,
 }
 
-/// The bytes of a file from `at` on, as they come.
+impl GetConditions<'_> {
+    /// Whether a response with `status` answers a request with these conditions.
+    fn allow(&self, status: StatusCode) -> bool {
+        match status {
+            // 203 marks a response that a proxy has modified.
+            StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION => true,
+            StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE => {
+                self.resume.is_some()
+            }
+            StatusCode::NOT_MODIFIED => self.since.is_some(),
+            _ => false,
+        }
+    }
+}
+
+/// A response with content, or one that a request's conditions allow.
 #[derive(Debug)]
 pub(super) struct GetResponse {
-    response: Response,
+    pub(super) content: TransferResponse,
     /// The URL after redirects; `None` for a file requested by digest.
     pub(super) url: Option<Url>,
-    pub(super) at: u64,
-    /// The size of the whole file, if known.
-    pub(super) size: Option<u64>,
-    /// The version, for `If-Range`.
-    pub(super) tag: Option<String>,
-    /// Where the mirror says the first byte came from.
-    pub(super) source: Option<String>,
-    /// `Last-Modified`.
-    pub(super) modified: Option<SystemTime>,
-    /// Whether it is an HTML page.
-    pub(super) is_page: bool,
 }
 
 impl GetClient {
@@ -110,7 +112,14 @@ impl GetClient {
                 .http1_ignore_invalid_headers_in_responses(true)
         };
         let mirror_endpoint = builder().redirect(redirect::Policy::none()).no_proxy();
-        let origin_endpoint = builder().redirect(redirect::Policy::limited(MAX_REDIRECTS));
+        // The hub's redirects have the hash of the file, so `send_request` follows these.
+        let origin_endpoint =
+            builder().redirect(redirect::Policy::custom(|attempt| {
+                match attempt.previous().last().is_some_and(is_hub_url) {
+                    true => attempt.stop(),
+                    false => redirect::Policy::limited(MAX_REDIRECTS).redirect(attempt),
+                }
+            }));
         Ok(Self {
             mirror_endpoint: GetEndpoint::new(mirror_endpoint)?,
             origin_endpoint: GetEndpoint::new(origin_endpoint)?,
@@ -122,21 +131,16 @@ impl GetClient {
         })
     }
 
-    fn endpoint(&self, route: GetSource) -> &GetEndpoint {
+    fn endpoint(&self, route: GetRoute) -> &GetEndpoint {
         match route {
-            GetSource::Mirror => &self.mirror_endpoint,
-            GetSource::Server => &self.origin_endpoint,
+            GetRoute::Mirror => &self.mirror_endpoint,
+            GetRoute::Server => &self.origin_endpoint,
         }
     }
 
     /// How many consecutive retries without progress are allowed after `error`.
-    pub(super) fn max_retries(
-        &self,
-        route: GetSource,
-        target: &GetTarget,
-        error: &GetError,
-    ) -> u32 {
-        let last = self.next(route, target).is_none();
+    pub(super) fn max_retries(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> u32 {
+        let last = !self.has_fallback(route, target);
         match error {
             // A server that has never responded is unlikely to be restarting.
             GetError::Unreachable { .. }
@@ -153,25 +157,37 @@ impl GetClient {
         }
     }
 
-    /// The fallback, if any, once the retries for `error` are used up.
-    pub(super) fn fallback(
-        &self,
-        route: GetSource,
-        target: &GetTarget,
-        error: &GetError,
-    ) -> Option<GetSource> {
+    /// Whether the origin server is next, once the retries for `error` are used up.
+    pub(super) fn falls_back(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> bool {
         if error.is_unreachable() {
             self.endpoint(route)
                 .has_responded
                 .store(false, Ordering::Relaxed);
         }
-        self.next(route, target)
-            .filter(|_| error.is_request_error())
+        self.has_fallback(route, target) && error.is_request_error()
     }
 
-    fn next(&self, route: GetSource, target: &GetTarget) -> Option<GetSource> {
-        let has_server = !matches!(target, GetTarget::Digest(_)) && !self.only_mirror;
-        (route == GetSource::Mirror && has_server).then_some(GetSource::Server)
+    fn has_fallback(&self, route: GetRoute, target: &GetTarget) -> bool {
+        route == GetRoute::Mirror && !matches!(target, GetTarget::Digest(_)) && !self.only_mirror
+    }
+
+    /// Requests all of `target` and gives the response to `read`: from the mirror, and if that fails from the origin
+    /// server.
+    pub(super) async fn fetch<T>(
+        &self,
+        target: &GetTarget,
+        read: impl AsyncFn(GetResponse) -> Result<T, GetError>,
+    ) -> Result<T, GetError> {
+        let attempt = async |route| {
+            let response = self.open(route, target, GetConditions::default()).await?;
+            read(response).await
+        };
+        match attempt(GetRoute::Mirror).await {
+            Err(error) if self.falls_back(GetRoute::Mirror, target, &error) => {
+                attempt(GetRoute::Server).await
+            }
+            outcome => outcome,
+        }
     }
 
     /// What a directory of a storage has.
@@ -183,7 +199,7 @@ impl GetClient {
     /// digest instead.
     pub(super) async fn open(
         &self,
-        route: GetSource,
+        route: GetRoute,
         target: &GetTarget,
         part: GetConditions<'_>,
     ) -> Result<GetResponse, GetError> {
@@ -191,12 +207,9 @@ impl GetClient {
         let (Err(error @ GetError::Status { .. }), Some(digest)) = (&opened, self.expected) else {
             return opened;
         };
-        if route != GetSource::Mirror || matches!(target, GetTarget::Digest(_)) {
+        if route != GetRoute::Mirror || matches!(target, GetTarget::Digest(_)) {
             return opened;
         }
-        let tag = format!("\"{digest}\"");
-        let from = part.from.map(|(at, _)| (at, tag.as_str()));
-        let part = GetConditions { from, ..part };
         match self
             .send_request(route, &GetTarget::Digest(digest), part)
             .await
@@ -211,7 +224,7 @@ impl GetClient {
 
     async fn send_request(
         &self,
-        route: GetSource,
+        route: GetRoute,
         target: &GetTarget,
         part: GetConditions<'_>,
     ) -> Result<GetResponse, GetError> {
@@ -223,7 +236,7 @@ impl GetClient {
             }
             target => target,
         };
-        let mut current = target.clone();
+        let (mut current, mut digest) = (target.clone(), None);
         for _ in 0..=MAX_REDIRECTS {
             let (request, server_name) = self.request(route, &current);
             let mut request = request.header(ACCEPT_ENCODING, "identity");
@@ -233,14 +246,15 @@ impl GetClient {
             if let Some(since) = part.since {
                 request = request.header(IF_MODIFIED_SINCE, httpdate::fmt_http_date(since));
             }
-            if let Some((at, tag)) = part.from {
-                request = request
-                    .header(RANGE, format!("bytes={at}-"))
-                    .header(IF_RANGE, tag);
+            if let Some(resume) = part.resume {
+                request = request.header(RANGE, format!("bytes={}-", resume.at));
+            }
+            if let Some(validator) = part.resume.and_then(|resume| resume.if_range) {
+                request = request.header(IF_RANGE, validator);
             }
             let sent = match route {
-                GetSource::Mirror => self.send_to_mirror(request).await,
-                GetSource::Server => request.send().await,
+                GetRoute::Mirror => self.send_to_mirror(request).await,
+                GetRoute::Server => request.send().await,
             };
             let response = sent.map_err(|source| GetError::Unreachable {
                 server_name: server_name.clone(),
@@ -249,21 +263,26 @@ impl GetClient {
             self.endpoint(route)
                 .has_responded
                 .store(true, Ordering::Relaxed);
-            // The mirror passes on redirects for files that it does not share.
-            if let Some(next) =
-                redirected(&current, &response).filter(|_| route == GetSource::Mirror)
-            {
-                current = next;
-                continue;
-            }
             let url = match (&current, route) {
                 (GetTarget::Digest(_), _) => None,
-                (_, GetSource::Server) => Some(response.url().clone()),
-                (GetTarget::Url(url) | GetTarget::Object(url), GetSource::Mirror) => {
+                (_, GetRoute::Server) => Some(response.url().clone()),
+                (GetTarget::Url(url) | GetTarget::Object(url), GetRoute::Mirror) => {
                     Some((**url).clone())
                 }
             };
-            return opened(response, server_name, url, part).await;
+            if let Some(url) = &url {
+                digest = digest.or_else(|| linked_digest(url, response.headers()));
+                // The mirror passes on redirects for files that it does not share.
+                if let Some(next) = redirected(url, route, &response) {
+                    current = GetTarget::Url(Box::new(next));
+                    continue;
+                }
+            }
+            if !part.allow(response.status()) {
+                return Err(refused(response, server_name).await);
+            }
+            let content = TransferResponse { response, digest };
+            return Ok(GetResponse { content, url });
         }
         Err(GetError::Redirects(MAX_REDIRECTS))
     }
@@ -285,10 +304,10 @@ impl GetClient {
         }
     }
 
-    fn request(&self, route: GetSource, target: &GetTarget) -> (reqwest::RequestBuilder, String) {
+    fn request(&self, route: GetRoute, target: &GetTarget) -> (reqwest::RequestBuilder, String) {
         let mirror = format!("the mirror at {}", shown(&self.via));
         match (route, target) {
-            (GetSource::Server, GetTarget::Url(url)) => {
+            (GetRoute::Server, GetTarget::Url(url)) => {
                 let host = url.host_str().unwrap_or_default();
                 (
                     self.origin_endpoint.http.get((**url).clone()),
@@ -334,17 +353,22 @@ fn has_same_host(first: &GetTarget, now: &GetTarget) -> bool {
     }
 }
 
-fn redirected(target: &GetTarget, response: &Response) -> Option<GetTarget> {
-    let GetTarget::Url(url) = target else {
-        return None;
-    };
+/// The digest that the hub states for the file at `url`.
+fn linked_digest(url: &Url, headers: &HeaderMap) -> Option<Digest> {
+    let is_file = is_hub_url(url) && url.path().contains("/resolve");
+    let tag = text(headers, &LINKED_TAG).filter(|_| is_file)?;
+    Digest::from_hex("sha256", tag.trim_matches('"')).ok()
+}
+
+fn redirected(url: &Url, route: GetRoute, response: &Response) -> Option<Url> {
     let redirects = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
     let location = text(response.headers(), &LOCATION)?;
     // The mirror serves the hub's paths under `/hf`.
-    let own = location.strip_prefix("/hf").filter(|_| is_hub_url(url));
+    let is_hub_path = route == GetRoute::Mirror && is_hub_url(url);
+    let own = location.strip_prefix("/hf").filter(|_| is_hub_path);
     let next = url.join(own.unwrap_or(location)).ok()?;
     let is_safe = url.scheme() == "http" || next.scheme() == "https";
-    (redirects && is_safe).then(|| GetTarget::Url(Box::new(next)))
+    (redirects && is_safe).then_some(next)
 }
 
 /// A path of a mirror.
@@ -360,49 +384,17 @@ pub(crate) fn shown(via: &Url) -> &str {
     via.as_str().trim_end_matches('/')
 }
 
-async fn opened(
-    response: Response,
-    server_name: String,
-    url: Option<Url>,
-    part: GetConditions<'_>,
-) -> Result<GetResponse, GetError> {
-    let status = response.status();
-    let headers = response.headers().clone();
-    let length = text(&headers, &CONTENT_LENGTH).and_then(|length| length.parse().ok());
-    let (at, size) = match (status, part.from) {
-        // 203 marks a response that a proxy has modified.
-        (StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION, _) => (0, length),
-        (StatusCode::NOT_MODIFIED, _) if part.since.is_some() => (0, None),
-        (StatusCode::PARTIAL_CONTENT, Some((at, _))) => {
-            let range = text(&headers, &CONTENT_RANGE).and_then(content_range);
-            match range {
-                Some((first, size)) if first == at => (at, size),
-                // Not the requested range.
-                _ => return Err(refused(response, server_name).await),
-            }
-        }
-        // The partial file is already complete.
-        (StatusCode::RANGE_NOT_SATISFIABLE, Some((at, _)))
-            if text(&headers, &CONTENT_RANGE) == Some(&format!("bytes */{at}")) =>
-        {
-            (at, Some(at))
-        }
-        _ => return Err(refused(response, server_name).await),
-    };
-    Ok(GetResponse {
-        at,
-        size,
-        tag: tag(&headers),
-        modified: text(&headers, &LAST_MODIFIED)
-            .and_then(|date| httpdate::parse_http_date(date).ok()),
-        is_page: text(&headers, &CONTENT_TYPE).is_some_and(is_html),
-        source: text(&headers, &HeaderName::from_static("x-darner-source")).map(str::to_owned),
-        response,
-        url,
-    })
-}
-
 impl GetResponse {
+    fn headers(&self) -> &HeaderMap {
+        self.content.response.headers()
+    }
+
+    /// Whether it is an HTML page. That of a 416 is the server's explanation, not the content.
+    pub(super) fn is_page(&self) -> bool {
+        let has_content = self.content.response.status().is_success();
+        has_content && text(self.headers(), &CONTENT_TYPE).is_some_and(is_html)
+    }
+
     /// Whether it is at the URL of a directory.
     pub(super) fn is_of_directory(&self) -> bool {
         let url = self.url.as_ref();
@@ -411,28 +403,44 @@ impl GetResponse {
 
     /// Whether the response is 304 Not Modified.
     pub(super) fn is_unchanged(&self) -> bool {
-        self.response.status() == StatusCode::NOT_MODIFIED
+        self.content.response.status() == StatusCode::NOT_MODIFIED
+    }
+
+    /// `Last-Modified`, unless the file can still change within that second.
+    pub(super) fn modified(&self) -> Option<SystemTime> {
+        settled_date(self.headers())
     }
 
     /// The next page of a list.
     pub(super) fn next_page(&self) -> Option<Url> {
-        let link = text(self.response.headers(), &LINK)?;
-        let (before, _) = link.split_once("rel=\"next\"")?;
-        let (target, _) = before.rsplit_once('<')?.1.split_once('>')?;
-        self.response.url().join(target).ok()
+        let lines = self.headers().get_all(LINK).into_iter();
+        let target = lines
+            .filter_map(|line| line.to_str().ok())
+            .find_map(next_link)?;
+        self.content.response.url().join(target).ok()
     }
 
-    /// The next bytes; `None` at the end.
-    pub(super) async fn chunk(&mut self) -> Result<Option<Bytes>, GetError> {
-        if self.response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
-            return Ok(None);
+    /// The body of a list.
+    pub(super) async fn list(mut self, limit: usize) -> Result<Vec<u8>, GetError> {
+        let mut body = Vec::new();
+        while let Some(chunk) = next_chunk(&mut self.content.response).await? {
+            body.extend_from_slice(&chunk);
+            if body.len() > limit {
+                return Err(GetError::ListTooLarge { limit });
+            }
         }
-        let chunk = timeout(READ_TIMEOUT, self.response.chunk()).await;
-        let chunk = chunk.map_err(|_| GetError::Interrupted { source: None })?;
-        chunk.map_err(|source| GetError::Interrupted {
-            source: Some(source.without_url()),
-        })
+        Ok(body)
     }
+}
+
+/// The target of the link to the next page, in a `Link` header.
+fn next_link(line: &str) -> Option<&str> {
+    let mut links = line
+        .split('<')
+        .skip(1)
+        .filter_map(|link| link.split_once('>'));
+    let is_next = |parameters: &str| parameters.replace(['"', ' '], "").contains(";rel=next");
+    links.find_map(|(target, parameters)| is_next(parameters).then_some(target))
 }
 
 /// Whether this is the media type of pages for people.
@@ -442,7 +450,8 @@ fn is_html(media_type: &str) -> bool {
     pages.iter().any(|page| essence.eq_ignore_ascii_case(page))
 }
 
-async fn refused(mut response: Response, server_name: String) -> GetError {
+/// The error for a response that has no content, with the first line of its body.
+pub(crate) async fn refused(mut response: Response, server_name: String) -> GetError {
     let status = response.status();
     let first = response.chunk().await.ok().flatten().unwrap_or_default();
     let words = String::from_utf8_lossy(&first);
@@ -464,22 +473,8 @@ async fn refused(mut response: Response, server_name: String) -> GetError {
     }
 }
 
-/// What `If-Range` takes: a strong tag, or a date.
-fn tag(headers: &HeaderMap) -> Option<String> {
-    let tag = text(headers, &ETAG).filter(|tag| tag.starts_with('"'));
-    let tag = tag.or_else(|| text(headers, &LAST_MODIFIED));
-    tag.map(str::to_owned)
-}
-
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
-}
-
-/// Parses `bytes 5-9/10` into the first byte and the total size, if known.
-fn content_range(text: &str) -> Option<(u64, Option<u64>)> {
-    let (range, size) = text.strip_prefix("bytes ")?.split_once('/')?;
-    let (first, _) = range.split_once('-')?;
-    Some((first.parse().ok()?, size.parse().ok()))
 }
 
 #[cfg(test)]
@@ -500,11 +495,18 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_read() {
-        assert_eq!(content_range("bytes 5-9/10"), Some((5, Some(10))));
-        assert_eq!(content_range("bytes 5-9/*"), Some((5, None)));
-        for text in ["bytes */10", "items 0-1/2", "bytes a-9/10", ""] {
-            assert_eq!(content_range(text), None, "{text}");
+    fn mutated_links_give_a_part_of_the_header() {
+        let good = [
+            "<b>; rel=\"next\"",
+            "<a>; rel=prev, <b>; rel=next",
+            "<b>;rel=\"next\", <c>; rel=\"last\"",
+        ];
+        for line in good {
+            assert_eq!(next_link(line), Some("b"), "{line}");
         }
+        assert_eq!(next_link("<a?;rel=next>; rel=prev"), None);
+        darner_mutate::each_text("next-links", &good, |line| {
+            assert!(next_link(line).is_none_or(|target| line.contains(&format!("<{target}>"))));
+        });
     }
 }
