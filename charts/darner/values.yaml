@@ -126,6 +126,8 @@ scheduler:
 seed:
   replicas: 2
   capacity: 80GiB
+  # As mirror.keepFree. null: 20 on the kubelet's disk, about 5 on a volume of its own.
+  keepFree: null
   resources:
     requests: { cpu: 200m, memory: 128Mi }
     limits: { memory: 1Gi }
@@ -144,6 +146,9 @@ mirror:
   keepData: false
   # A third of it is for private content, unless `settings` has store.private_capacity.
   capacity: 20GiB
+  # Percent of the node's disk that the mirror keeps free, whatever its capacity. It must be above the kubelet's eviction
+  # thresholds, which are 15 % and 10 % by default. null: 20.
+  keepFree: null
   # Container runtimes reach the mirror at 127.0.0.1:<registryPort>, other nodes at
   # <node address>:<piecesPort>.
   registryPort: 7420

@@ -90,6 +90,7 @@ seed:
   nodeSelector: { pool: infra }
   tolerations: [{ key: infra, operator: Exists, effect: NoSchedule }]
 mirror:
+  keepFree: 25
   settings:
     log.filter: info,darner_mirror=debug
     limits.upload: 50MiB

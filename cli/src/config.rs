@@ -32,6 +32,7 @@ enum ConfigSubcommand {
 /// Reads the settings file, the DARNER_ variables and the flags as that command does, and every file that it reads at
 /// its start: certificates, keys, tokens, and the data directory. Run it on the command's host, as the user that the
 /// command runs as. It starts and changes nothing, and reports all faults at once, with exit status 2.
+/// A full disk or a wrong [store] runtime_content does not stop a mirror: these are warnings, with exit status 0.
 #[derive(Debug, clap::Args)]
 struct Check {
     /// The command
@@ -66,9 +67,23 @@ impl ConfigCommand {
             ConfigRoleArg::Manager => ProcessCommand::Manager,
         };
         let checked = run::check_start(command, args);
+        let warnings = match (command, &checked) {
+            (ProcessCommand::Mirror | ProcessCommand::Up, Ok(settings)) => {
+                darner_mirror::server::start_warnings(settings)
+            }
+            _ => Vec::new(),
+        };
         let printed = match (output, &checked) {
-            (OutputFormat::Text, Ok(())) => {
+            (OutputFormat::Text, Ok(_)) if warnings.is_empty() => {
                 run::result(format_args!("nothing is wrong with these settings\n"))
+            }
+            (OutputFormat::Text, Ok(_)) => {
+                for warning in &warnings {
+                    run::say(format_args!("warning: {warning}"));
+                }
+                run::result(format_args!(
+                    "the mirror starts with these settings, but is degraded\n"
+                ))
             }
             (OutputFormat::Text, Err(error)) => {
                 run::say(format_args!("{error}"));
@@ -81,10 +96,14 @@ impl ConfigCommand {
                     .into_iter()
                     .flat_map(|error| &error.faults);
                 let faults: Vec<_> = faults.map(fault_as_json).collect();
-                run::result(format_args!("{}\n", json!({ "faults": faults })))
+                let mut report = json!({ "faults": faults });
+                if !warnings.is_empty() {
+                    report["warnings"] = json!(warnings);
+                }
+                run::result(format_args!("{report}\n"))
             }
         };
-        checked.map_or(ExitCode::from(run::USAGE), |()| printed)
+        checked.map_or(ExitCode::from(run::USAGE), |_| printed)
     }
 }
 

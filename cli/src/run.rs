@@ -358,9 +358,9 @@ pub(crate) fn settings(
 pub(crate) fn check_start(
     command: config::ProcessCommand,
     args: RoleArgs,
-) -> Result<(), config::ConfigError> {
+) -> Result<Settings, config::ConfigError> {
     let start = |settings: &_| start_faults(command, settings);
-    config::check(command, &args.sources(), start).map(drop)
+    config::check(command, &args.sources(), start)
 }
 
 fn load(

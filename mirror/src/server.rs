@@ -53,9 +53,10 @@ use private::PrivateServing;
 mod check;
 mod clients;
 mod cluster;
+mod keep_free;
 mod private;
 
-pub use check::start_faults;
+pub use check::{start_faults, start_warnings};
 use clients::ClientListeners;
 use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
 
@@ -75,7 +76,7 @@ pub struct MirrorServer {
     repair: Repair,
     orders: Orders,
     held_images_reporter: HeldImagesReporter,
-    runtime: Option<(RuntimeContent, RuntimeImageList)>,
+    runtime: Option<(RuntimeContent, RuntimeImageList, HealthPart)>,
     remover: Remover,
     listening: ListenMetrics,
     part: HealthPart,
@@ -186,7 +187,7 @@ impl MirrorServer {
             leases,
             orders: directory.orders().clone(),
             held_images_reporter: held_images_reporter(&store, private.as_ref(), &directory),
-            runtime: runtime(settings, &store, private.as_ref(), resolver),
+            runtime: runtime(settings, health, &store, private.as_ref(), resolver),
             remover: remover(&store, private.as_ref(), &directory),
             store,
             private,
@@ -242,8 +243,8 @@ impl MirrorServer {
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
         shutdown.spawn(held_images_reporter.report_changes(shutdown.clone()));
         shutdown.spawn(remover.carry_out(shutdown.clone()));
-        if let Some((content, images)) = runtime {
-            shutdown.spawn(content.follow(shutdown.clone()));
+        if let Some((content, images, health)) = runtime {
+            shutdown.spawn(content.follow(health, shutdown.clone()));
             shutdown.spawn(images.learn(shutdown.clone()));
         }
         part.ready();
@@ -275,15 +276,18 @@ fn held_images_reporter(
 /// Follows the container runtime's content, if the settings name its directory.
 fn runtime(
     settings: &Settings,
+    health: &ProcessHealth,
     store: &ContentStore,
     private: Option<&PrivateServing>,
     resolver: Resolver,
-) -> Option<(RuntimeContent, RuntimeImageList)> {
+) -> Option<(RuntimeContent, RuntimeImageList, HealthPart)> {
     let folder = settings.store.runtime_content.as_ref()?;
     let private = private.map(|private| private.store().clone());
     let content = RuntimeContent::new(&settings.data_dir, folder, store.clone(), private);
     let images = RuntimeImageList::new(&content, resolver);
-    Some((content, images))
+    let part = health.part("runtime_content");
+    part.ready();
+    Some((content, images, part))
 }
 
 /// Removes content from both stores on the manager's orders.
@@ -360,7 +364,8 @@ async fn open_store(
 }
 
 pub(crate) fn options(settings: &Settings, path: PathBuf, capacity: Option<u64>) -> StoreOptions {
-    let options = StoreOptions::new(path, capacity);
+    let keep_free = keep_free::percent(settings, &path);
+    let options = StoreOptions::new(path, capacity).keeping_free(keep_free);
     let every = settings.store.scrub_every;
     if every.is_zero() {
         return options;

@@ -89,6 +89,9 @@ host_root = "/host"
 {{/* [store], of the disk space for all content: a third of it is for private content. */}}
 {{- define "darner.store" -}}
 [store]
+{{- if not (kindIs "invalid" .keepFree) }}
+keep_free = {{ int .keepFree }}
+{{- end }}
 {{- if hasKey (.settings | default dict) "store.private_capacity" }}
 capacity = {{ .capacity | quote }}
 {{- else }}

@@ -90,6 +90,8 @@ impl<'a> RuntimeContentCluster<'a> {
             .upstream("docker.io", &self.upstream.url())
             .set("data_dir", "/run/data")
             .set("store.runtime_content", "/run/content")
+            // The machine's disk may have less than the default free.
+            .set("store.keep_free", 5)
             .set("identity.token_file", "/run/token")
             .set(
                 "manager.address",
@@ -407,6 +409,8 @@ fn keeps_dropped_layers_while_there_is_room(kind: &str, clones: bool) {
         let path = small.blob_path(small.largest()?);
         let answer = TestClient::new(&warm, NAME)?.get(&path).await?;
         ensure!(answer.header(SOURCE)? == "store", "{}", answer.describe());
+        // As after the kubelet's garbage collection, there is room for a copy by now.
+        std::fs::remove_file(disk.0.join("filler"))?;
         containerd.remove(small, &small.reference(NAME)).await?;
         until_held(&warm, "the runtime's files are closed", |_, shared| {
             shared == 0.0
@@ -414,7 +418,10 @@ fn keeps_dropped_layers_while_there_is_room(kind: &str, clones: bool) {
         .await?;
         let (log, digest) = (warm.output(), small.largest()?.digest.to_string());
         let is_refusal = |line: &str| line.contains("is not kept") && line.contains(&digest);
-        ensure!(log.lines().any(is_refusal), "it was copied to a full disk");
+        ensure!(
+            log.lines().any(is_refusal),
+            "it was copied after the disk was full"
+        );
         Ok(())
     });
 }

@@ -105,17 +105,17 @@ fn remove(store: &ContentStore, key: &Digest, before: SystemTime) -> Result<u64,
         Some(written) if written <= before => {}
         _ => return Ok(0),
     }
-    let plan = plan(store, key);
+    let plan = plan(store, key)?;
     // Records first, so that no look-up returns an image whose blobs are being removed.
     store.forget(&plan.records)?;
     Ok(store.remove(&plan.contents))
 }
 
-fn plan(store: &ContentStore, key: &Digest) -> RemovalPlan {
+fn plan(store: &ContentStore, key: &Digest) -> Result<RemovalPlan, StoreError> {
     let repositories = store.repositories();
-    let manifests = manifests(store, &repositories);
+    let manifests = manifests(store, &repositories)?;
     let Some(manifest) = manifests.get(key) else {
-        return with_records(&repositories, [*key].into(), &BTreeSet::new());
+        return Ok(with_records(&repositories, [*key].into(), &BTreeSet::new()));
     };
     let mut images = BTreeSet::from([*key]);
     if let HeldManifest::Index(listed) = manifest {
@@ -141,19 +141,19 @@ fn plan(store: &ContentStore, key: &Digest) -> RemovalPlan {
         .flat_map(blobs)
         .filter(|blob| !needed.contains(blob))
         .collect();
-    with_records(&repositories, to_remove, &blobs)
+    Ok(with_records(&repositories, to_remove, &blobs))
 }
 
-/// Every manifest that is held.
+/// Every manifest that is held. Fails if one cannot be read, since it may need the blobs to be removed.
 fn manifests(
     store: &ContentStore,
     repositories: &[RepositoryRecords],
-) -> BTreeMap<Digest, HeldManifest> {
+) -> Result<BTreeMap<Digest, HeldManifest>, StoreError> {
     let all = repositories.iter().flat_map(|known| &known.manifests);
     let all: BTreeSet<_> = all.collect();
     let read = all.into_iter().filter_map(|digest| {
-        let bytes = store.peek(digest, MAX_MANIFEST)?;
-        Some((*digest, HeldManifest::read(digest, &bytes)))
+        let bytes = store.try_peek(digest, MAX_MANIFEST).transpose()?;
+        Some(bytes.map(|bytes| (*digest, HeldManifest::read(digest, &bytes))))
     });
     read.collect()
 }

@@ -5,10 +5,11 @@
 //! trusted: receivers verify everything. A file is hashed only before it replaces a store's verified copy. Content that
 //! the stores do not hold is offered only if it is known to be public: see [`origins`].
 //!
-//! containerd may remove a file at any time, so the store keeps it open, and then copies it if it has served it and
-//! there is room. Hard links would need no copy, but the rights to make them would also let the mirror change
+//! containerd may remove a file at any time. While the disk has room, the store keeps the files open that it has served,
+//! and copies them then. Hard links would need no copy, but the rights to make them would also let the mirror change
 //! containerd's files.
 
+pub(crate) mod folder;
 pub(crate) mod images;
 mod origins;
 #[cfg(test)]
@@ -17,12 +18,13 @@ mod tests;
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirEntryExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
+use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
@@ -30,9 +32,9 @@ use tokio::sync::Notify;
 
 use crate::content::names::{MAX_STALE_AGE, now_ms};
 use crate::content::store::{ContentStore, RuntimeFileOutcome};
+use folder::{RuntimeFolder, RuntimeFolderError};
 use origins::RuntimeBlobOrigins;
 
-const BLOBS: &str = "blobs/sha256";
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// By this time, a runtime with `discard_unpacked_layers` has usually removed the layers that it unpacked.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
@@ -44,7 +46,7 @@ const SHARE_OF_FILES: u64 = 4;
 /// The folder, and the stores that read from it.
 #[derive(Debug)]
 pub(crate) struct RuntimeContent {
-    folder: PathBuf,
+    folder: RuntimeFolder,
     public: ContentStore,
     private: Option<ContentStore>,
     files: HashMap<Digest, RuntimeFile>,
@@ -80,7 +82,7 @@ impl RuntimeContent {
     ) -> Self {
         let max_open = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
         Self {
-            folder: folder.join(BLOBS),
+            folder: RuntimeFolder::new(folder),
             public,
             private,
             files: HashMap::new(),
@@ -90,9 +92,9 @@ impl RuntimeContent {
         }
     }
 
-    /// Lists the folder every few seconds until the process drains.
-    pub(crate) async fn follow(mut self, shutdown: ProcessShutdown) {
-        let mut last_error = None;
+    /// Lists the folder every few seconds until the process drains, and reports what is wrong with it.
+    pub(crate) async fn follow(mut self, health: HealthPart, shutdown: ProcessShutdown) {
+        let mut last_problem = None;
         loop {
             let scan = tokio::task::spawn_blocking(move || {
                 let outcome = self.scan(Instant::now());
@@ -102,12 +104,19 @@ impl RuntimeContent {
                 return;
             };
             self = content;
-            let error = outcome.err().map(|error| error.to_string());
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                let folder = self.folder.display();
-                tracing::warn!(%folder, error, "the container runtime's content cannot be shared; check [store] runtime_content");
+            let problem = outcome.as_ref().err().map(std::mem::discriminant);
+            match outcome {
+                _ if problem == last_problem => {}
+                Ok(()) => {
+                    tracing::info!("the container runtime's content is shared again");
+                    health.ready();
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the container runtime's content cannot be shared");
+                    health.degraded(error.to_string());
+                }
             }
-            last_error = error;
+            last_problem = problem;
             tokio::select! {
                 () = tokio::time::sleep(SCAN_INTERVAL) => {}
                 () = self.confirmed.notified() => {}
@@ -117,10 +126,20 @@ impl RuntimeContent {
     }
 
     /// Compares the folder with the stores. A file that cannot be read does not hold up the others. Blocks.
-    fn scan(&mut self, now: Instant) -> io::Result<()> {
-        let listed = list(&self.folder)?;
+    fn scan(&mut self, now: Instant) -> Result<(), RuntimeFolderError> {
+        let listed = match self.folder.list() {
+            Ok(listed) => listed,
+            Err(error @ RuntimeFolderError::Unreadable(..)) => return Err(error),
+            Err(error) => {
+                self.update_files(&HashMap::new(), now);
+                return Err(error);
+            }
+        };
         self.update_files(&listed, now);
-        let mut outcome = self.origins.update(&listed, &self.public);
+        // An empty folder may be a mount point, behind which the files are still there.
+        if !listed.is_empty() {
+            self.origins.update(&listed, &self.public);
+        }
         let since = now_ms().saturating_sub(u64::try_from(MAX_STALE_AGE.as_millis()).unwrap_or(0));
         let is_origin = |source: &_, digest: &_| self.origins.accepts(source, digest);
         let public = self.public.public_contents(since, is_origin);
@@ -139,6 +158,7 @@ impl RuntimeContent {
         let deadline = Instant::now() + HASHING_TIME;
         let duplicates = duplicates.iter().take_while(|_| Instant::now() < deadline);
         let room = self.max_open.saturating_sub(open);
+        let mut outcome = Ok(());
         for digest in new.iter().chain(duplicates).take(room) {
             outcome = outcome.and(self.take(digest, public.contains(digest)));
         }
@@ -172,49 +192,27 @@ impl RuntimeContent {
         self.stores().find(|store| store.size_of(digest).is_some())
     }
 
-    fn take(&mut self, digest: &Digest, is_public: bool) -> io::Result<()> {
-        let file = match open(&self.folder.join(digest.hex())) {
-            // It has just been removed.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            file => file?,
-        };
+    fn take(&mut self, digest: &Digest, is_public: bool) -> Result<(), RuntimeFolderError> {
         let store = match self.holder(digest) {
             Some(store) => store,
             None if is_public => &self.public,
             // It has just been evicted.
             None => return Ok(()),
         };
-        let state = match store.take_from_runtime(digest, file)? {
-            RuntimeFileOutcome::Taken => RuntimeFileState::Taken,
-            RuntimeFileOutcome::Corrupt => RuntimeFileState::Corrupt,
-            RuntimeFileOutcome::Busy => return Ok(()),
+        let path = self.folder.blobs().join(digest.hex());
+        let state = match store.take_from_runtime(digest, &path) {
+            Ok(RuntimeFileOutcome::Taken) => RuntimeFileState::Taken,
+            Ok(RuntimeFileOutcome::Corrupt) => RuntimeFileState::Corrupt,
+            Ok(RuntimeFileOutcome::Busy) => return Ok(()),
+            // It has just been removed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(RuntimeFolderError::Unreadable(path, error)),
         };
         if let Some(file) = self.files.get_mut(digest) {
             file.state = state;
         }
         Ok(())
     }
-}
-
-/// The blobs with their inodes.
-fn list(folder: &Path) -> io::Result<HashMap<Digest, u64>> {
-    let entries = match std::fs::read_dir(folder) {
-        // The node may have another runtime.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(HashMap::new()),
-        entries => entries?,
-    };
-    let mut listed = HashMap::new();
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name();
-        let digest = name
-            .to_str()
-            .and_then(|name| Digest::from_hex("sha256", name).ok());
-        if entry.file_type()?.is_file() {
-            listed.extend(digest.map(|digest| (digest, entry.ino())));
-        }
-    }
-    Ok(listed)
 }
 
 fn open(path: &Path) -> io::Result<File> {

@@ -5,8 +5,10 @@
 //! it is durable. The order is: verify, sync, rename, sync the directory, add to the index,
 //! announce; for small content, the index is not waited for, see [`publish`]. After a crash, files
 //! that are not in the index are hashed before they are used. To make room, the least recently used
-//! content is evicted: [`ledger`] selects it and accounts for all space. [`terms`] pins content for
-//! a time. Open content can be read to its end even after eviction. [`scrub`] finds corrupt files.
+//! content is evicted: [`ledger`] selects it and accounts for all space, and [`shared_disk`] keeps
+//! space free for other programs. [`retention`] pins content for a time. Open content can be read to
+//! its end even after eviction. [`scrub`] finds corrupt files. A file that cannot be read is withdrawn
+//! and left in place, since the error says nothing about its bytes.
 //!
 //! The store neither downloads nor serves content. Disk access happens on threads that may block; a
 //! look-up opens one file, and piece maps are read from the index.
@@ -33,9 +35,11 @@ mod publish;
 mod records;
 mod recover;
 mod removal;
+mod reserve;
 mod retention;
 mod runtime;
 mod scrub;
+mod shared_disk;
 mod span;
 mod verify;
 mod write_back;
@@ -55,6 +59,7 @@ use tokio::sync::broadcast;
 
 pub use catalog::RepositoryRecords;
 pub use content::StoredContent;
+pub(crate) use disk::is_same_file_system;
 pub use error::StoreError;
 pub(crate) use hash_cache::MAX_HOT;
 use index::{IndexChange, IndexTable};
@@ -65,13 +70,15 @@ pub(crate) use retention::MAX_TERM_SECONDS;
 pub use retention::RetentionTerm;
 pub(crate) use runtime::RuntimeFileOutcome;
 pub use scrub::ScrubSchedule;
+use shared_disk::SharedDisk;
 pub use span::{FileSpan, MAX_SPAN};
 
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
     path: PathBuf,
     capacity: Option<u64>,
-    reserve: Option<u64>,
+    keep_free: Option<u32>,
+    neighbour: Option<Arc<SharedDisk>>,
     scrub: Option<ScrubSchedule>,
 }
 
@@ -82,7 +89,8 @@ impl StoreOptions {
         Self {
             path,
             capacity,
-            reserve: None,
+            keep_free: None,
+            neighbour: None,
             scrub: None,
         }
     }
@@ -96,11 +104,16 @@ impl StoreOptions {
         self
     }
 
-    /// For tests: the free space to leave on the disk, so that tests with sparse files do not
-    /// depend on the disk.
-    #[cfg(test)]
-    fn leaving(mut self, reserve: u64) -> Self {
-        self.reserve = Some(reserve);
+    /// The percent of the disk to keep free, also at the cost of pins and running downloads. Without it, the store
+    /// leaves a smaller reserve.
+    pub fn keeping_free(mut self, percent: Option<u32>) -> Self {
+        self.keep_free = percent;
+        self
+    }
+
+    /// Keeps one reserve together with `other`, if both are on the same file system.
+    pub fn beside(mut self, other: &ContentStore) -> Self {
+        self.neighbour = Some(other.inner.disk.clone());
         self
     }
 }
@@ -158,10 +171,28 @@ impl ContentStore {
         self.inner.write_problem()
     }
 
-    /// A function that returns the same later, without keeping the store open.
+    /// A function that returns the same later for all stores of this disk, without keeping them open.
     pub fn watch(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
-        let inner = Arc::downgrade(&self.inner);
-        move || Some(inner.upgrade()?.write_problem()?.to_string())
+        let disk = Arc::downgrade(&self.inner.disk);
+        move || {
+            let stores = disk.upgrade()?.stores();
+            let problem = stores.iter().find_map(|store| store.write_problem());
+            Some(problem?.to_string())
+        }
+    }
+
+    /// A function that reports a full disk, without keeping the store open.
+    pub fn watch_disk(&self) -> impl Fn() -> Option<String> + Send + Sync + use<> {
+        let disk = Arc::downgrade(&self.inner.disk);
+        move || Some(disk.upgrade()?.problem()?.to_string())
+    }
+
+    /// Reports a full disk for a store that is not open, or does not exist yet. Changes nothing.
+    pub fn check_disk(options: &StoreOptions) -> Option<StoreError> {
+        let space = disk::space(disk::nearest_existing(&options.path)).ok()?;
+        let used = layout::size_of_blobs(&options.path);
+        let reserve = reserve::DiskReserve::new(options.keep_free, space, used);
+        shared_disk::full(&options.path, reserve, space, used)
     }
 
     /// Opens content for reading, which counts as a use.

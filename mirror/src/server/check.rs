@@ -1,4 +1,4 @@
-//! Checks what would prevent a mirror from starting, without writing anything.
+//! Checks what would prevent a mirror from starting or degrade it, without writing anything.
 
 use darner_service::access::check_directory;
 use darner_service::config::StartFault;
@@ -8,7 +8,8 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 
-use super::upstreams;
+use super::{options, upstreams};
+use crate::content::runtime::folder::RuntimeFolder;
 use crate::content::store::ContentStore;
 use crate::frontends::proxy::check_authority;
 
@@ -43,4 +44,14 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
         StartFault::of("proxy.ca_certificate", check_authority(&settings.proxy)),
     ]);
     faults.flatten().collect()
+}
+
+/// The problems with which a mirror would start, and report itself as degraded.
+pub fn start_warnings(settings: &Settings) -> Vec<String> {
+    let store = options(settings, settings.data_dir.join("store"), None);
+    let disk = ContentStore::check_disk(&store).map(|error| error.to_string());
+    let folder = settings.store.runtime_content.as_deref();
+    let folder = folder.and_then(|path| RuntimeFolder::new(path).check().err());
+    let folder = folder.map(|error| error.to_string());
+    disk.into_iter().chain(folder).collect()
 }

@@ -117,6 +117,7 @@ pub(super) fn report_state(
     figures::report(directory.orders(), metrics);
     directory.orders().report_health(health);
     health.add_check("store", store.watch());
+    health.add_check("disk", store.watch_disk());
     let handle = directory.clone();
     health.add_check("membership", move || handle.problem());
     if let Some(gossip) = gossip.clone() {

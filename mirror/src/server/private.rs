@@ -42,7 +42,7 @@ impl PrivateServing {
         let capacity = Some(settings.store.private_capacity);
         // Its metrics would be mixed up with those of the public store.
         let store = open_at(
-            options(settings, path, capacity),
+            options(settings, path, capacity).beside(&public.store),
             MetricsRegistry::default(),
         )
         .await?;

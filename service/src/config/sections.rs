@@ -248,6 +248,7 @@ fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
 fn store(mut section: Section<'_>) -> StoreSettings {
     let capacity = section.read("capacity", parse::size);
     let private_capacity = section.read("private_capacity", parse::size_or_zero);
+    let keep_free = section.read("keep_free", |item| parse::count(item, 0..=90));
     let scrub_every = section.read("scrub_every", parse::duration);
     let scrub_share = section.read("scrub_share", |item| parse::count(item, 1..=100));
     let runtime_content = section.read("runtime_content", parse::path);
@@ -255,6 +256,7 @@ fn store(mut section: Section<'_>) -> StoreSettings {
     StoreSettings {
         capacity,
         private_capacity: private_capacity.unwrap_or(PRIVATE_CAPACITY),
+        keep_free,
         scrub_every: scrub_every.unwrap_or(SCRUB_EVERY),
         scrub_share: scrub_share.unwrap_or(SCRUB_SHARE),
         runtime_content,

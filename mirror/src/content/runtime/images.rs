@@ -50,7 +50,7 @@ impl RuntimeImageList {
     pub(crate) fn new(content: &RuntimeContent, resolver: Resolver) -> Self {
         Self {
             labels: content.origins.labels(),
-            folder: content.folder.clone(),
+            folder: content.folder.blobs(),
             confirmed: content.confirmed.clone(),
             resolver,
         }

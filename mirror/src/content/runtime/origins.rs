@@ -3,7 +3,6 @@
 //! blob from that repository, or if the public store has held the blob.
 
 use std::collections::{HashMap, HashSet};
-use std::io;
 use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
@@ -23,12 +22,16 @@ pub(super) struct RuntimeBlobOrigins {
     labels: HashMap<Digest, Vec<Source>>,
     held: HashSet<Digest>,
     held_file: PathBuf,
+    is_saved: bool,
 }
 
 impl RuntimeBlobOrigins {
     /// Missing files and invalid lines only make the node offer less. Blocks.
     pub(super) fn load(data_dir: &Path) -> Self {
-        let read = |name| std::fs::read_to_string(data_dir.join(name)).unwrap_or_default();
+        let read = |name| {
+            let bytes = std::fs::read(data_dir.join(name)).unwrap_or_default();
+            String::from_utf8_lossy(&bytes).into_owned()
+        };
         let mut labels: HashMap<_, Vec<_>> = HashMap::new();
         for (digest, source) in read(LABELS).lines().filter_map(label).take(MAX_ENTRIES) {
             labels.entry(digest).or_default().push(source);
@@ -39,6 +42,7 @@ impl RuntimeBlobOrigins {
             labels,
             held: held.take(MAX_ENTRIES).collect(),
             held_file: data_dir.join(HELD),
+            is_saved: true,
         }
     }
 
@@ -58,22 +62,22 @@ impl RuntimeBlobOrigins {
 
     /// Records which of the runtime's blobs the public store holds, and forgets those that the runtime has removed.
     /// Blocks.
-    pub(super) fn update(
-        &mut self,
-        listed: &HashMap<Digest, u64>,
-        public: &ContentStore,
-    ) -> io::Result<()> {
+    pub(super) fn update(&mut self, listed: &HashMap<Digest, u64>, public: &ContentStore) {
         let is_held =
             |digest: &&Digest| self.held.contains(digest) || public.size_of(digest).is_some();
         let held: HashSet<_> = listed.keys().filter(is_held).copied().collect();
-        if held == self.held {
-            return Ok(());
+        if held == self.held && self.is_saved {
+            return;
         }
         self.held = held;
         let lines: String = self.held.iter().map(|one| format!("{one}\n")).collect();
         let new = self.held_file.with_extension("new");
-        std::fs::write(&new, lines)?;
-        std::fs::rename(new, &self.held_file)
+        let saved =
+            std::fs::write(&new, lines).and_then(|()| std::fs::rename(new, &self.held_file));
+        self.is_saved = saved.is_ok();
+        if let Err(error) = saved {
+            tracing::debug!(%error, "cannot record which of the runtime's blobs are public; will retry");
+        }
     }
 }
 

@@ -1,3 +1,5 @@
+use std::path::PathBuf;
+
 use bytes::Bytes;
 use darner_proto::name::Source;
 use darner_service::metrics::MetricsRegistry;
@@ -34,7 +36,7 @@ fn start(directory: &Path) -> RuntimeContent {
 
 impl RuntimeContentFixture {
     fn path(&self, digest: &Digest) -> PathBuf {
-        self.content.folder.join(digest.hex())
+        self.content.folder.blobs().join(digest.hex())
     }
 
     /// As containerd does: in a new file.
@@ -201,4 +203,36 @@ fn a_full_folder_is_offered_in_one_scan_without_hashing() {
     }
     fixture.scan(Duration::ZERO);
     assert_eq!(store.keys().len(), blobs.len());
+}
+
+#[tokio::test]
+async fn a_folder_that_is_unreadable_or_away_is_reported_and_forgets_nothing() {
+    let mut fixture = fixture(&[]);
+    let (digest, store) = (fixture.put(b"one"), fixture.content.public.clone());
+    publish(&store, REPOSITORY, &digest);
+    download(&store, b"one").await;
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    drop(store);
+    let mut fixture = fixture.restart();
+    fixture.scan(Duration::ZERO);
+    let (blobs, away) = (
+        fixture.content.folder.blobs(),
+        fixture.directory.path().join("away"),
+    );
+    std::fs::rename(&blobs, &away).unwrap();
+    std::fs::write(&blobs, b"").unwrap();
+    let unreadable = fixture.content.scan(Instant::now());
+    assert!(matches!(
+        unreadable,
+        Err(RuntimeFolderError::Unreadable(..))
+    ));
+    assert_eq!(fixture.content.public.keys(), [digest]);
+    std::fs::remove_file(&blobs).unwrap();
+    let missing = fixture.content.scan(Instant::now());
+    assert!(matches!(missing, Err(RuntimeFolderError::NoBlobs(_))));
+    assert_eq!(fixture.content.public.keys(), []);
+    std::fs::rename(&away, &blobs).unwrap();
+    fixture.scan(Duration::ZERO);
+    assert_eq!(read(&fixture.content.public, &digest).await, "one");
 }

@@ -43,7 +43,7 @@ pub(super) fn begin(
     if size > MAX_SIZE {
         return Err(store.full(size));
     }
-    verify_unindexed(store, digest, size)?;
+    verify_unindexed(store, digest)?;
     let interrupted = match find_existing(store, digest, size)? {
         ExistingDownload::Live(shared) => return Ok(PartialContent { shared }),
         ExistingDownload::Interrupted => true,
@@ -79,15 +79,14 @@ pub(super) fn begin(
     }
 }
 
-/// Verifies a file that is not in the index, since it may be the wanted content.
-fn verify_unindexed(store: &Arc<StoreInner>, digest: &Digest, size: u64) -> Result<(), StoreError> {
+/// Verifies a file that waits for that, since it may be the wanted content. If it is too large or cannot be read, it
+/// stays until the download replaces it.
+fn verify_unindexed(store: &Arc<StoreInner>, digest: &Digest) -> Result<(), StoreError> {
     let found = store.ledger.lock().unverified(digest);
-    match found {
-        Some(found) if found == size && size <= MAX_INLINE_VERIFY_BYTES => {
-            store.verify_file(digest, size, || false);
-        }
-        Some(_) => store.drop_unverified(digest),
-        None => {}
+    if let Some(size) = found.filter(|size| *size <= MAX_INLINE_VERIFY_BYTES)
+        && let Ok(Some(good)) = store.file_check(digest, size, || false)()
+    {
+        store.settle_file(digest, good);
     }
     if store.ledger.lock().size_of(digest).is_some() {
         return Err(StoreError::Held(*digest));

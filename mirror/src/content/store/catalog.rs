@@ -1,11 +1,13 @@
 //! Read access to all records, for reports about what this node holds. It does not count as a use.
 
+use std::io::ErrorKind::{NotFound, UnexpectedEof};
+
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Source, Tag};
 
 use super::records::StoreRecords;
-use super::{ContentStore, TagRecord, disk};
+use super::{ContentStore, StoreError, TagRecord, disk};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RepositoryRecords {
@@ -37,10 +39,22 @@ impl ContentStore {
 
     /// Reads content of at most `max_bytes` bytes if its digest is right. Blocks.
     pub fn peek(&self, digest: &Digest, max_bytes: u64) -> Option<Bytes> {
-        let size = self.size_of(digest).filter(|size| *size <= max_bytes)?;
-        let file = self.inner.blob_file(digest).ok()?;
-        let bytes = disk::read(&file, 0..size).ok()?;
-        digest.matches(&bytes).then(|| bytes.into())
+        self.size_of(digest)?;
+        self.try_peek(digest, max_bytes).ok()?
+    }
+
+    /// Like `peek`, but fails for a file that may be intact and cannot be read.
+    pub fn try_peek(&self, digest: &Digest, max_bytes: u64) -> Result<Option<Bytes>, StoreError> {
+        let size = self.inner.ledger.lock().size_on_disk(digest);
+        let Some(size) = size.filter(|size| *size <= max_bytes) else {
+            return Ok(None);
+        };
+        let file = self.inner.blob_file(digest);
+        match file.and_then(|file| disk::read(&file, 0..size)) {
+            Ok(bytes) => Ok(digest.matches(&bytes).then(|| bytes.into())),
+            Err(error) if matches!(error.kind(), NotFound | UnexpectedEof) => Ok(None),
+            Err(error) => Err(StoreError::io("read", &self.inner.blob_path(digest), error)),
+        }
     }
 }
 

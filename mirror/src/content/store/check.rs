@@ -58,12 +58,21 @@ impl CorruptionChecks {
 }
 
 impl StoreInner {
-    /// Quarantines the content if `file` is still its file. It may have been evicted and downloaded again since it was
-    /// opened.
+    /// Whether `file` is still the content's file. It may have been evicted and downloaded again since it was opened.
+    fn is_current(&self, digest: &Digest, file: &File) -> bool {
+        let current = self.blob_file(digest);
+        current.is_ok_and(|current| disk::is_same(file, &current))
+    }
+
     pub(super) fn quarantine_file(&self, digest: &Digest, file: &File) {
-        let is_current = |current: Arc<File>| disk::is_same(file, &current);
-        if self.blob_file(digest).is_ok_and(is_current) {
+        if self.is_current(digest, file) {
             self.quarantine(digest);
+        }
+    }
+
+    pub(super) fn file_read_failed(&self, digest: &Digest, file: &File, error: &std::io::Error) {
+        if self.is_current(digest, file) {
+            self.read_failed(digest, error);
         }
     }
 }
@@ -100,7 +109,8 @@ fn check_now(store: &Arc<StoreInner>, digest: &Digest, stop: &CancellationToken)
             tracing::info!(%digest, "content that a peer reported as corrupt is intact")
         }
         Ok(None) => {}
-        Ok(Some(false)) | Err(_) => {
+        Err(error) => store.file_read_failed(digest, content.file(), &error),
+        Ok(Some(false)) => {
             store.quarantine_file(digest, content.file());
             // A new download must be checked again.
             store.checks.forget(digest);

@@ -75,10 +75,10 @@ impl StoredContent {
         let Some(store) = self.store.upgrade() else {
             return StoreError::Stopping;
         };
-        let error = StoreError::io("read", &store.layout.blob(&self.digest), source);
-        tracing::error!(digest = %self.digest, error = %error, "withdrawing unreadable content");
+        let path = store.blob_path(&self.digest);
+        store.file_read_failed(&self.digest, &self.file, &source);
+        let error = StoreError::io("read", &path, source);
         store.metrics.failed(&error);
-        store.quarantine_file(&self.digest, &self.file);
         error
     }
 

@@ -3,7 +3,6 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
@@ -60,13 +59,6 @@ pub(super) fn is_at(file: &File, path: &Path) -> bool {
 pub(super) fn is_same(one: &File, other: &File) -> bool {
     let id = |file: &File| file.metadata().ok().map(|about| (about.dev(), about.ino()));
     id(one).is_some_and(|one| id(other) == Some(one))
-}
-
-/// Opens an open file again, for reads past the page cache. Its other readers keep using the cache.
-pub(super) fn reopen_direct(file: &File) -> io::Result<File> {
-    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
 /// Opens a file for reading and writing, and creates it if it is missing.
@@ -182,6 +174,33 @@ pub(super) fn space(path: &Path) -> io::Result<DiskSpace> {
         free: found.f_bavail.saturating_mul(found.f_frsize),
         total: found.f_blocks.saturating_mul(found.f_frsize),
     })
+}
+
+/// `path`, or the directory that it would be created in.
+pub(super) fn nearest_existing(path: &Path) -> &Path {
+    let existing = path.ancestors().find(|path| path.exists());
+    existing.unwrap_or(Path::new("."))
+}
+
+/// Whether two paths take their space from the same file system, or would once they exist.
+pub(crate) fn is_same_file_system(one: &Path, other: &Path) -> bool {
+    const BTRFS: u32 = 0x9123_683e;
+    let identify = |path| {
+        let path = nearest_existing(path);
+        let about = rustix::fs::statfs(path).ok()?;
+        // Each subvolume of btrfs has a device number of its own, but all report the same size.
+        match about.f_type as u32 {
+            BTRFS => Some((BTRFS, about.f_blocks)),
+            kind => Some((kind, path.metadata().ok()?.dev())),
+        }
+    };
+    identify(one).is_some_and(|one| identify(other) == Some(one))
+}
+
+/// The process has too many open files, or the machine is out of memory.
+pub(super) fn is_shortage(error: &io::Error) -> bool {
+    let errno = Errno::from_io_error(error);
+    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
 }
 
 /// Whether the file has exactly `size` bytes and this digest; `None` if `stop` ended the check

@@ -12,6 +12,10 @@ pub enum StoreError {
         "there is no room for {needed} bytes: the store's capacity is {capacity} bytes, and it keeps some of its disk free; raise [store] capacity or free the disk"
     )]
     Full { needed: u64, capacity: u64 },
+    #[error(
+        "the disk of {path} has less than {wanted_mib} MiB free, so content is passed through instead of stored; free or enlarge the disk, or see [store] keep_free"
+    )]
+    DiskFull { path: PathBuf, wanted_mib: u64 },
     /// The bytes do not have the expected digest.
     #[error("the bytes do not have the digest {0}; they are discarded")]
     Mismatch(Digest),

@@ -44,7 +44,7 @@ impl StoreInner {
     }
 
     pub(super) fn full(&self, needed: u64) -> StoreError {
-        let capacity = self.ledger.lock().limits().capacity;
+        let capacity = self.ledger.lock().capacity();
         self.counted(StoreError::Full { needed, capacity })
     }
 

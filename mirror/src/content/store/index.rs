@@ -7,16 +7,15 @@
 
 mod writer;
 
-use std::fs::File;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use redb::backends::FileBackend;
+use redb::backends::{FileBackend, InMemoryBackend};
 use redb::{
-    Database, DatabaseError, ReadableDatabase as _, ReadableTable as _, StorageError,
-    TableDefinition, TableError,
+    Database, ReadableDatabase as _, ReadableTable as _, StorageBackend as _, TableDefinition,
+    TableError,
 };
 
 use super::disk;
@@ -114,19 +113,29 @@ pub(super) struct LoadedIndex {
 }
 
 impl StoreIndex {
-    /// Opens the index at `path`. A damaged one is moved to `aside` and replaced by an empty one.
+    /// Opens the index at `path`. One that can be read but not written, as on a full disk, is opened by a later write.
+    /// One that is damaged or unreadable is moved to `aside`, and an empty one takes its place.
     pub(super) fn open(path: &Path, aside: &Path) -> Result<(Self, LoadedIndex), StoreError> {
-        let (database, loaded) = match open_and_load(path) {
-            Ok(opened) => opened,
-            Err(IndexFault::Damaged(why)) => {
-                tracing::error!(path = %path.display(), why, "the index is damaged and was replaced; every blob is verified before it is used again");
-                std::fs::rename(path, aside)
-                    .map_err(|error| StoreError::io("move aside", path, error))?;
-                open_and_load(path).map_err(|fault| fault.into_error(path))?
+        let opened = match load_from(|| open_database(path)) {
+            Ok((database, loaded)) => Ok((Some(database), loaded)),
+            Err(IndexFault::Io(_)) => {
+                load_from(|| copy_to_memory(path)).map(|(_, loaded)| (None, loaded))
             }
-            Err(fault) => return Err(fault.into_error(path)),
+            Err(damaged) => Err(damaged),
         };
-        let shared = Arc::new(writer::IndexShared::new(path.to_owned(), database));
+        let (database, loaded) = match opened {
+            Ok(opened) => opened,
+            Err(IndexFault::Io(error)) if disk::is_shortage(&error) => {
+                return Err(StoreError::io("open the index", path, error));
+            }
+            Err(fault) => {
+                move_aside(path, aside, &fault)
+                    .map_err(|error| StoreError::io("move aside", path, error))?;
+                (open_database(path).ok(), LoadedIndex::default())
+            }
+        };
+        let shared = writer::IndexShared::new(path.to_owned(), aside.to_owned(), database);
+        let shared = Arc::new(shared);
         let writer = IndexWriter(shared.clone());
         let thread = std::thread::Builder::new()
             .name("store-index".to_owned())
@@ -167,52 +176,76 @@ impl Drop for StoreIndex {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
 enum IndexFault {
     /// The file has to be replaced.
+    #[error("{0}")]
     Damaged(String),
+    /// The file may be intact.
+    #[error(transparent)]
     Io(io::Error),
 }
 
-impl IndexFault {
-    fn into_error(self, path: &Path) -> StoreError {
-        let source = match self {
-            Self::Damaged(why) => io::Error::new(io::ErrorKind::InvalidData, why),
-            Self::Io(error) => error,
-        };
-        StoreError::io("open the index", path, source)
-    }
-}
-
-fn open_and_load(path: &Path) -> Result<(Database, LoadedIndex), IndexFault> {
-    // redb may panic when it reads a partly written file.
-    let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        let database = open_database(path).map_err(|error| fault(&error))?;
-        let loaded = load(&database).map_err(|error| IndexFault::Damaged(error.to_string()))?;
-        Ok((database, loaded))
-    }));
-    opened.unwrap_or_else(|_| Err(IndexFault::Damaged("reading it panicked".to_owned())))
-}
-
-fn open_database(path: &Path) -> Result<Database, DatabaseError> {
-    let file: File = disk::open_writable(path).map_err(StorageError::Io)?;
-    let backend = FileBackend::new(file)?;
-    Database::builder()
-        .set_cache_size(CACHE)
-        .create_with_backend(backend)
-}
-
-fn fault(error: &DatabaseError) -> IndexFault {
-    match error {
-        DatabaseError::Storage(StorageError::Io(error))
-            if !matches!(
-                error.kind(),
-                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
-            ) =>
-        {
-            IndexFault::Io(io::Error::new(error.kind(), error.to_string()))
+impl From<redb::Error> for IndexFault {
+    fn from(error: redb::Error) -> Self {
+        use io::ErrorKind::{InvalidData, UnexpectedEof};
+        match error {
+            redb::Error::Io(error) if !matches!(error.kind(), InvalidData | UnexpectedEof) => {
+                Self::Io(error)
+            }
+            redb::Error::PreviousIo | redb::Error::DatabaseAlreadyOpen => {
+                Self::Io(io::Error::other(error.to_string()))
+            }
+            error => Self::Damaged(error.to_string()),
         }
-        error => IndexFault::Damaged(error.to_string()),
     }
+}
+
+/// Runs `work` on the database. redb may panic when it reads a damaged file.
+fn guarded<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, IndexFault> {
+    match std::panic::catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => Ok(result?),
+        Err(_) => Err(IndexFault::Damaged("the database panicked".to_owned())),
+    }
+}
+
+fn move_aside(path: &Path, aside: &Path, fault: &IndexFault) -> io::Result<()> {
+    tracing::error!(path = %path.display(), why = %fault, "the index cannot be used and is replaced; after a start, blobs that it does not list are verified");
+    std::fs::rename(path, aside)
+}
+
+fn load_from(
+    open: impl FnOnce() -> Result<Database, redb::Error>,
+) -> Result<(Database, LoadedIndex), IndexFault> {
+    guarded(|| {
+        let database = open()?;
+        let loaded = load(&database)?;
+        Ok((database, loaded))
+    })
+}
+
+fn open_database(path: &Path) -> Result<Database, redb::Error> {
+    let backend = FileBackend::new(disk::open_writable(path)?)?;
+    let mut builder = Database::builder();
+    Ok(builder.set_cache_size(CACHE).create_with_backend(backend)?)
+}
+
+/// redb writes even to open a database, so a file that cannot be written is read from a copy.
+fn copy_to_memory(path: &Path) -> Result<Database, redb::Error> {
+    let backend = InMemoryBackend::new();
+    match disk::open(path) {
+        Ok(file) => {
+            let length = file.metadata()?.len();
+            backend.set_len(length)?;
+            for at in (0..length).step_by(disk::CHUNK as usize) {
+                backend.write(at, &disk::read(&file, at..length.min(at + disk::CHUNK))?)?;
+            }
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error.into()),
+    }
+    let mut builder = Database::builder();
+    Ok(builder.set_cache_size(CACHE).create_with_backend(backend)?)
 }
 
 fn load(database: &Database) -> Result<LoadedIndex, redb::Error> {

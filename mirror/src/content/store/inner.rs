@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Instant;
@@ -14,7 +14,6 @@ use std::time::Instant;
 use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Condvar, Mutex};
-use rustix::io::Errno;
 use tokio::sync::broadcast;
 
 use super::check::CorruptionChecks;
@@ -26,6 +25,8 @@ use super::layout::{self, StoreLayout};
 use super::ledger::{BlobFile, Ledger, SpaceReservation, Victim};
 use super::metrics::StoreMetrics;
 use super::records::StoreRecords;
+use super::reserve::{DiskReserve, EvictionScope};
+use super::shared_disk::SharedDisk;
 use super::wrong_bytes::WrongBytesRecords;
 use super::{
     StoreError, StoreEvent, StoreOptions, StoredContent, disk, maintenance, now_ms, recover, scrub,
@@ -52,6 +53,7 @@ pub(super) struct StoreInner {
     pub(super) wrong_bytes: WrongBytesRecords,
     pub(super) metrics: StoreMetrics,
     pub(super) hot: HotPieceBudget,
+    pub(super) disk: Arc<SharedDisk>,
     /// No capacity is configured, so it depends on the free space.
     auto_capacity: bool,
     pub(super) failures: DiskFailures,
@@ -84,10 +86,23 @@ impl StoreInner {
         });
         let found = found.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let (index, loaded) = opened?;
-        let recovered = recover::recover(&layout, &loaded, found, options)?;
+        let mut recovered = recover::recover(&layout, &loaded, found);
+        let space = measure(layout.root())?;
+        match options.capacity {
+            Some(capacity) => recovered.ledger.set_capacity(capacity),
+            None => recovered.ledger.grow(space.free),
+        }
+        let disk = match &options.neighbour {
+            Some(disk) if disk.contains(layout.root()) => disk.clone(),
+            Some(_) | None => {
+                let used = recovered.ledger.totals().bytes;
+                let reserve = DiskReserve::new(options.keep_free, space, used);
+                SharedDisk::start(layout.root(), reserve)?
+            }
+        };
         let metrics = StoreMetrics::new(metrics);
-        let limits = recovered.ledger.limits();
-        metrics.capacity(limits.capacity);
+        let capacity = recovered.ledger.capacity();
+        metrics.capacity(capacity);
         metrics.totals(recovered.ledger.totals());
         let (maintenance, stop) = sync_channel(1);
         let (scrub, scrub_stop) = sync_channel(1);
@@ -101,19 +116,22 @@ impl StoreInner {
             checks: CorruptionChecks::default(),
             metrics,
             hot: HotPieceBudget::default(),
+            disk,
             auto_capacity: options.capacity.is_none(),
             failures: DiskFailures::default(),
             _maintenance: maintenance,
             _scrub: scrub,
             layout,
         });
-        inner.submit(recovered.changes)?;
+        inner.disk.add(&inner);
+        inner.submit_best_effort(recovered.changes);
         let totals = inner.ledger.lock().totals();
         tracing::info!(
             path = %options.path.display(),
             blobs = totals.blobs,
             bytes = totals.bytes,
-            capacity = limits.capacity,
+            capacity,
+            keep_free = options.keep_free,
             took_ms = started_at.elapsed().as_millis(),
             "opened the store"
         );
@@ -161,34 +179,71 @@ impl StoreInner {
         Some(StoredContent::new(*digest, record.size, opened, store))
     }
 
+    /// Where a blob's bytes are: in the store, or in the container runtime's folder.
+    pub(super) fn blob_path(&self, digest: &Digest) -> PathBuf {
+        match self.ledger.lock().runtime_blob(digest) {
+            Some(blob) => blob.path.to_path_buf(),
+            None => self.layout.blob(digest),
+        }
+    }
+
     /// The file of a stored blob. Opening it here does not count as a use.
     pub(super) fn blob_file(&self, digest: &Digest) -> io::Result<Arc<File>> {
-        match self.ledger.lock().runtime_blob(digest) {
-            Some(blob) => Ok(blob.file),
-            None => disk::open(&self.layout.blob(digest)).map(Arc::new),
+        let of_runtime = self.ledger.lock().runtime_blob(digest);
+        match of_runtime.and_then(|blob| blob.kept) {
+            Some(file) => Ok(file),
+            None => disk::open(&self.blob_path(digest)).map(Arc::new),
         }
     }
 
     fn open_blob(&self, digest: &Digest, size: u64) -> Option<Arc<File>> {
-        let opened = disk::open(&self.layout.blob(digest))
-            .and_then(|file| Ok((file.metadata()?.len(), file)));
-        match opened {
+        let path = self.blob_path(digest);
+        match disk::open(&path).and_then(|file| Ok((file.metadata()?.len(), file))) {
             Ok((length, file)) if length == size => {
                 let file = Arc::new(file);
-                self.ledger.lock().share(digest, Arc::downgrade(&file));
-                Some(file)
+                self.ledger.lock().share(digest, &file);
+                return Some(file);
             }
-            // The content itself is intact.
-            Err(error) if is_shortage(&error) => {
-                tracing::error!(%digest, %error, "cannot open content");
-                None
-            }
-            Ok(_) | Err(_) => {
-                tracing::error!(%digest, "withdrawing content whose file is damaged");
+            Ok((found, _)) => {
+                tracing::error!(%digest, found, "withdrawing content whose file has a wrong size");
                 self.quarantine(digest);
-                None
             }
+            // The content has just moved between the store and the runtime's folder.
+            Err(_) if path != self.blob_path(digest) => return self.open_blob(digest, size),
+            Err(error) => self.read_failed(digest, &error),
         }
+        None
+    }
+
+    /// Withdraws content whose file could not be opened or read. Only a file that is missing or too short is known to
+    /// be damaged. Any other stays where it is, until it can be verified or a new download replaces it.
+    pub(super) fn read_failed(&self, digest: &Digest, error: &io::Error) {
+        if disk::is_shortage(error) {
+            tracing::error!(%digest, %error, "cannot open content");
+            return;
+        }
+        let is_runtime_backed = self.ledger.lock().runtime_blob(digest).is_some();
+        let is_missing = error.kind() == io::ErrorKind::NotFound;
+        if is_missing && is_runtime_backed {
+            return self.withdraw_runtime_blob(digest);
+        }
+        tracing::error!(%digest, %error, "withdrawing unreadable content");
+        if error.kind() == io::ErrorKind::UnexpectedEof || is_missing && self.layout.still_exists()
+        {
+            return self.quarantine(digest);
+        }
+        let mut ledger = self.ledger.lock();
+        let is_own = ledger.runtime_blob(digest).is_none();
+        let Some(size) = ledger.remove(digest) else {
+            return;
+        };
+        if is_own {
+            ledger.add_unverified(*digest, size);
+        }
+        self.metrics.totals(ledger.totals());
+        // There may be no listener.
+        let _ = self.events.send(StoreEvent::Withdrawn(*digest));
+        let _ = self.events.send(StoreEvent::Damaged(*digest, size));
     }
 
     /// The digest of the bytes stored as `digest`. For a file, it is known once the file was
@@ -230,7 +285,7 @@ impl StoreInner {
         }
         let _ = self.events.send(StoreEvent::Damaged(*digest, size));
         self.metrics.totals(ledger.totals());
-        let max_bytes = ledger.limits().capacity / QUARANTINE_SHARE;
+        let max_bytes = ledger.capacity() / QUARANTINE_SHARE;
         drop(ledger);
         let mut changes = Vec::new();
         recover::forget(digest, &mut changes);
@@ -249,10 +304,13 @@ impl StoreInner {
         }
     }
 
-    fn prune_quarantine(&self, max_bytes: u64) {
-        if let Err(error) = self.layout.prune_quarantine(MAX_QUARANTINED, max_bytes) {
-            tracing::warn!(%error, "cannot clean up the quarantine");
-        }
+    /// Returns the removed bytes.
+    pub(super) fn prune_quarantine(&self, max_bytes: u64) -> u64 {
+        let pruned = self.layout.prune_quarantine(MAX_QUARANTINED, max_bytes);
+        pruned.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot clean up the quarantine");
+            0
+        })
     }
 
     // Room.
@@ -273,9 +331,22 @@ impl StoreInner {
             return Err(self.counted(write_problem));
         }
         for round in 0..=MAX_ROUNDS {
-            let free = self.free()?;
+            let (shortage, admission) = self.disk.admit(size).map_err(|error| {
+                StoreError::io("measure the disk of", self.layout.root(), error)
+            })?;
+            if shortage > 0 {
+                drop(admission);
+                let fits = self.ledger.lock().could_hold(size);
+                if !fits || round >= relieve_rounds || shortage > self.disk.evictable() {
+                    break;
+                }
+                self.disk.evict(shortage, EvictionScope::Cache);
+                continue;
+            }
             let mut ledger = self.ledger.lock();
-            match ledger.reserve(size, free, round >= relieve_rounds) {
+            let reservation = ledger.reserve(size);
+            drop(admission);
+            match reservation {
                 SpaceReservation::Granted => {
                     self.metrics.totals(ledger.totals());
                     return Ok(());
@@ -291,16 +362,6 @@ impl StoreInner {
         Err(self.full(size))
     }
 
-    fn space(&self) -> Result<disk::DiskSpace, StoreError> {
-        let root = self.layout.root();
-        let space = disk::space(root);
-        space.map_err(|error| StoreError::io("measure the disk of", root, error))
-    }
-
-    fn free(&self) -> Result<u64, StoreError> {
-        Ok(self.space()?.free)
-    }
-
     /// Renames the files that the ledger has just dropped, after announcing their withdrawal. Takes
     /// the ledger to make sure that it is locked: afterwards the names can be reused.
     pub(super) fn stage_removals(
@@ -312,15 +373,10 @@ impl StoreInner {
         for victim in victims {
             self.metrics.evicted(victim.size());
             match victim {
-                Victim::Blob(digest, size) => {
+                Victim::Blob(digest, size) | Victim::Unverified(digest, size) => {
                     tracing::debug!(%digest, size, "evicting");
                     let _ = self.events.send(StoreEvent::Withdrawn(digest));
                     recover::forget(&digest, &mut aside.changes);
-                    aside
-                        .paths
-                        .extend(self.layout.rename_for_removal(&self.layout.blob(&digest)));
-                }
-                Victim::Unverified(digest, _) => {
                     aside
                         .paths
                         .extend(self.layout.rename_for_removal(&self.layout.blob(&digest)));
@@ -353,22 +409,21 @@ impl StoreInner {
         }
     }
 
-    /// Keeps the reserve on the disk free, and removes abandoned downloads.
+    /// Keeps the store within its capacity, and removes abandoned downloads and expired content.
     pub(super) fn tidy(&self) {
         self.log_trouble();
-        let Ok(space) = self.space() else { return };
+        let Ok(space) = measure(self.layout.root()) else {
+            return;
+        };
         let ended = self.take_expired_terms();
         let mut ledger = self.ledger.lock();
         if self.auto_capacity {
-            ledger.grow(space);
-            self.metrics.capacity(ledger.limits().capacity);
+            ledger.grow(space.free);
+            self.metrics.capacity(ledger.capacity());
         }
         let mut victims = recover::drop_stale(&mut ledger);
-        victims.extend(ended.iter().filter_map(|digest| {
-            let size = ledger.remove(digest)?;
-            Some(Victim::Blob(*digest, size))
-        }));
-        victims.extend(ledger.relieve(space.free));
+        victims.extend(ended.iter().filter_map(|digest| ledger.take(digest)));
+        victims.extend(ledger.shrink());
         if victims.is_empty() {
             return;
         }
@@ -377,32 +432,31 @@ impl StoreInner {
         self.remove_all(aside);
     }
 
-    // Files that the index does not know.
+    // Files that wait to be verified.
 
-    /// If the file cannot be opened, it is dropped.
-    pub(super) fn open_unverified(&self, digest: &Digest) -> Option<File> {
-        match disk::open(&self.layout.blob(digest)) {
-            Ok(file) => Some(file),
-            Err(error) => {
-                self.settle_file(digest, Err(error));
-                None
+    /// Returns the check of an unverified file. It blocks, and can run while the store closes.
+    pub(super) fn file_check<Stop: Fn() -> bool>(
+        &self,
+        digest: &Digest,
+        size: u64,
+        stop: Stop,
+    ) -> impl FnOnce() -> io::Result<Option<bool>> + use<Stop> {
+        let opened = match disk::open(&self.layout.blob(digest)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.layout.still_exists() => {
+                Ok(None)
             }
-        }
-    }
-
-    /// Hashes a file that is not in the index, and adds or quarantines it.
-    pub(super) fn verify_file(&self, digest: &Digest, size: u64, stop: impl Fn() -> bool) {
-        let Some(file) = self.open_unverified(digest) else {
-            return;
+            opened => opened.map(Some),
         };
-        if let Some(found) = disk::has_digest(&file, size, digest, stop).transpose() {
-            self.settle_file(digest, found);
+        let expected = self.content_digest(digest);
+        move || match (opened?, expected) {
+            (None, _) => Ok(Some(false)),
+            (Some(file), Some(expected)) => disk::has_digest(&file, size, &expected, stop),
+            (Some(_), None) => Err(io::Error::other("the file's digest is unknown")),
         }
     }
 
     /// Adds the file to the store or quarantines it, depending on the result of hashing.
-    pub(super) fn settle_file(&self, digest: &Digest, found: io::Result<bool>) {
-        let good = matches!(found, Ok(true));
+    pub(super) fn settle_file(&self, digest: &Digest, good: bool) {
         let mut ledger = self.ledger.lock();
         // Another call may have settled it first.
         let Some(size) = ledger.settle(digest, good) else {
@@ -415,24 +469,14 @@ impl StoreInner {
             self.metrics.totals(ledger.totals());
             let _ = self.events.send(StoreEvent::Held(*digest));
             drop(ledger);
-            tracing::debug!(%digest, size, "verified a file that was not in the index");
+            tracing::debug!(%digest, size, "verified a file");
             self.submit_best_effort(vec![blob_change(digest, record)]);
         } else {
             self.move_to_quarantine(digest);
             self.metrics.totals(ledger.totals());
-            let max_bytes = ledger.limits().capacity / QUARANTINE_SHARE;
+            let max_bytes = ledger.capacity() / QUARANTINE_SHARE;
             drop(ledger);
             self.prune_quarantine(max_bytes);
-        }
-    }
-
-    /// Removes a file that is not in the index without checking it.
-    pub(super) fn drop_unverified(&self, digest: &Digest) {
-        let mut ledger = self.ledger.lock();
-        if let Some(size) = ledger.settle(digest, false) {
-            let aside = self.stage_removals(&ledger, [Victim::Unverified(*digest, size)]);
-            drop(ledger);
-            self.remove_all(aside);
         }
     }
 
@@ -492,8 +536,6 @@ pub(super) fn blob_change(digest: &Digest, record: BlobRecord) -> IndexChange {
     IndexChange::set(IndexTable::Blobs, digest.to_wire(), record.encode())
 }
 
-/// The process has too many open files, or the machine is out of memory.
-fn is_shortage(error: &io::Error) -> bool {
-    let errno = Errno::from_io_error(error);
-    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+fn measure(root: &Path) -> Result<disk::DiskSpace, StoreError> {
+    disk::space(root).map_err(|error| StoreError::io("measure the disk of", root, error))
 }

@@ -12,7 +12,7 @@
 //! ```
 
 use std::fs::{DirBuilder, File, Metadata};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,6 +37,25 @@ const ALGORITHMS: [&str; 3] = ["sha256", "sha512", "file"];
 const LOCK: &str = "lock";
 const JOURNAL_SUFFIX: &str = ".pieces";
 
+/// For other tools; the store does not read them.
+const OCI_FILES: [(&str, &str); 2] = [
+    ("oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#),
+    (
+        "index.json",
+        r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#,
+    ),
+];
+
+/// The state of `format` in a directory that this version can use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FormatFile {
+    Intact,
+    /// The directory is no store yet.
+    Unwritten,
+    /// The directory has the layout of this format, but the file is missing or names none.
+    Damaged,
+}
+
 /// The paths of a store that this process has locked.
 #[derive(Debug)]
 pub(super) struct StoreLayout {
@@ -51,12 +70,17 @@ impl StoreLayout {
     pub(super) fn open(root: &Path) -> Result<Self, StoreError> {
         // Before anything else, so that not even the permissions of another version's store are
         // changed.
-        let fresh = check_format(root)?;
+        check_format(root)?;
         make_directory(root)?;
         let lock = lock(root)?;
         // The previous holder of the lock may have written it.
-        if fresh && check_format(root)? {
-            write_format(root)?;
+        match check_format(root)? {
+            FormatFile::Intact => {}
+            FormatFile::Unwritten => write_format(root)?,
+            FormatFile::Damaged => {
+                tracing::warn!(path = %root.display(), "the store's format file is damaged; writing it again");
+                log_unwritten(write_format(root));
+            }
         }
         for name in ["partial", "quarantine", "blobs"] {
             make_directory(&root.join(name))?;
@@ -64,12 +88,12 @@ impl StoreLayout {
         for algorithm in ALGORITHMS {
             make_directory(&root.join("blobs").join(algorithm))?;
         }
-        write_once(root, "oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#)?;
-        write_once(
-            root,
-            "index.json",
-            r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#,
-        )?;
+        for (name, text) in OCI_FILES {
+            let found = std::fs::read(root.join(name)).unwrap_or_default();
+            if serde_json::from_slice::<serde_json::Value>(&found).is_err() {
+                log_unwritten(write_small(root, name, text));
+            }
+        }
         disk::sync_directory(root).map_err(|error| StoreError::io("sync", root, error))?;
         Ok(Self {
             root: root.to_owned(),
@@ -195,23 +219,34 @@ impl StoreLayout {
         Ok(found)
     }
 
-    /// Keeps the latest `count` quarantined files, with at most `bytes` bytes.
-    pub(super) fn prune_quarantine(&self, count: usize, bytes: u64) -> Result<(), StoreError> {
+    /// Keeps the latest `count` quarantined files, with at most `bytes` bytes. Returns the removed bytes.
+    pub(super) fn prune_quarantine(&self, count: usize, bytes: u64) -> Result<u64, StoreError> {
         let directory = self.quarantine();
         let mut files = Vec::new();
         for_each_file(&directory, |name, metadata| {
             files.push((modified_ms(metadata), metadata.len(), name.to_owned()));
         })?;
         files.sort_unstable_by(|left, right| right.cmp(left));
-        let mut kept = 0u64;
+        let (mut kept, mut removed) = (0u64, 0);
         for (rank, (_, size, name)) in files.into_iter().enumerate() {
             kept = kept.saturating_add(size);
-            if rank >= count || kept > bytes {
-                remove(&directory.join(name));
+            if (rank >= count || kept > bytes) && disk::remove(&directory.join(name)).is_ok() {
+                removed += size;
             }
         }
-        Ok(())
+        Ok(removed)
     }
+}
+
+/// The bytes of the blobs below `root` that can be listed.
+pub(super) fn size_of_blobs(root: &Path) -> u64 {
+    let mut size = 0;
+    for algorithm in ALGORITHMS {
+        let directory = root.join("blobs").join(algorithm);
+        // There may be no store yet.
+        let _ = for_each_file(&directory, |_, metadata| size += metadata.len());
+    }
+    size
 }
 
 /// Failure is only logged, since the file does no harm.
@@ -271,51 +306,56 @@ fn make_directory(path: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Whether the directory has no format yet. Changes nothing.
-pub(super) fn check_format(root: &Path) -> Result<bool, StoreError> {
-    let path = root.join("format");
-    let text = match disk::open(&path) {
-        Ok(file) => {
-            let length = file.metadata().map(|metadata| metadata.len());
-            let length = length
-                .map_err(|error| StoreError::io("read", &path, error))?
-                .min(MAX_FORMAT_LENGTH);
-            disk::read(&file, 0..length).map_err(|error| StoreError::io("read", &path, error))?
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return check_empty(root),
-        Err(error) => return Err(StoreError::io("open", &path, error)),
-    };
-    let text = String::from_utf8_lossy(&text);
-    let found = text
-        .trim_end()
-        .strip_prefix(FORMAT_NAME)
-        .and_then(|version| version.trim_start().parse::<u32>().ok())
-        .ok_or_else(|| StoreError::NotAStore(root.to_owned()))?;
-    if found > FORMAT {
-        return Err(StoreError::Newer {
+/// Fails for a newer format, and for a directory with other contents. Changes nothing.
+pub(super) fn check_format(root: &Path) -> Result<FormatFile, StoreError> {
+    match read_format(&root.join("format"))? {
+        Some(found) if found > FORMAT => Err(StoreError::Newer {
             path: root.to_owned(),
             found,
             known: FORMAT,
-        });
+        }),
+        Some(_) => Ok(FormatFile::Intact),
+        None => recognise(root),
     }
-    Ok(false)
 }
 
-/// Whether the directory is empty, apart from the files of an interrupted first start and those of
-/// a new file system.
-fn check_empty(root: &Path) -> Result<bool, StoreError> {
+/// The number in the file; `None` if the file is missing or has none.
+fn read_format(path: &Path) -> Result<Option<u32>, StoreError> {
+    let mut text = Vec::new();
+    match disk::open(path).and_then(|file| file.take(MAX_FORMAT_LENGTH).read_to_end(&mut text)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(StoreError::io("read", path, error));
+        }
+        _ => {}
+    }
+    let text = String::from_utf8_lossy(&text);
+    let rest = text.strip_prefix(FORMAT_NAME).unwrap_or_default();
+    // A later format may say more after its number.
+    let mut parts = rest.trim_start().split(|char: char| !char.is_ascii_digit());
+    let digits = parts.next().filter(|digits| !digits.is_empty());
+    Ok(digits.map(|digits| digits.parse().unwrap_or(u32::MAX)))
+}
+
+/// Judges a directory that names no format by its entries.
+fn recognise(root: &Path) -> Result<FormatFile, StoreError> {
+    let own = ["blobs/sha256", "partial", "quarantine"];
+    if own.iter().all(|name| root.join(name).is_dir()) {
+        return Ok(FormatFile::Damaged);
+    }
     let failed = |error| StoreError::io("list", root, error);
     let entries = match std::fs::read_dir(root) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(FormatFile::Unwritten),
         entries => entries.map_err(failed)?,
     };
+    // Only the files of an interrupted first start and of a new file system may be there.
     for entry in entries {
-        let name = entry.map_err(failed)?.file_name();
-        if !matches!(name.to_str(), Some("lock" | "format.new" | "lost+found")) {
-            return Err(StoreError::NotAStore(root.to_owned()));
+        match entry.map_err(failed)?.file_name().to_str() {
+            Some(LOCK | "format.new" | "lost+found") => {}
+            Some("format") if root.join(LOCK).exists() => {}
+            _ => return Err(StoreError::NotAStore(root.to_owned())),
         }
     }
-    Ok(true)
+    Ok(FormatFile::Unwritten)
 }
 
 fn lock(root: &Path) -> Result<File, StoreError> {
@@ -336,17 +376,21 @@ fn lock(root: &Path) -> Result<File, StoreError> {
 }
 
 fn write_format(root: &Path) -> Result<(), StoreError> {
-    write_once(root, "format", &format!("{FORMAT_NAME} {FORMAT}\n"))?;
+    write_small(root, "format", &format!("{FORMAT_NAME} {FORMAT}\n"))?;
     disk::sync_directory(root).map_err(|error| StoreError::io("sync", root, error))
 }
 
-/// Writes a small file that never changes, completely or not at all.
-fn write_once(root: &Path, name: &str, text: &str) -> Result<(), StoreError> {
+/// The store works without the file, and so starts on a full disk.
+fn log_unwritten(written: Result<(), StoreError>) {
+    if let Err(error) = written {
+        tracing::warn!(%error, "a file of the store will be written at the next start");
+    }
+}
+
+/// Writes a small file, completely or not at all.
+fn write_small(root: &Path, name: &str, text: &str) -> Result<(), StoreError> {
     let path = root.join(name);
     let failed = |error| StoreError::io("write", &path, error);
-    if path.try_exists().map_err(failed)? {
-        return Ok(());
-    }
     let new = root.join(format!("{name}.new"));
     let mut file = disk::create(&new).map_err(failed)?;
     file.write_all(text.as_bytes()).map_err(failed)?;

@@ -10,18 +10,19 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
+use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use darner_proto::digest::Digest;
 
-use super::disk::DiskSpace;
 use super::encoding::BlobRecord;
 use super::partial;
 use super::retention::RetentionTerms;
-pub(super) use limits::StoreLimits;
 
 /// Files take whole blocks of this size on the file systems in use.
 const BLOCK: u64 = 4096;
+/// The highest default capacity, chosen so as not to surprise operators who configured none.
+const DEFAULT_CAPACITY: u64 = 100 << 30;
 /// Limit on victims at a time, since the ledger is locked while they are renamed.
 const VICTIMS: usize = 256;
 
@@ -46,8 +47,12 @@ struct LedgerBlob {
 pub(super) enum BlobFile {
     /// In the store; the file while it is open.
     Own(Weak<File>),
-    /// In the container runtime's content directory. The file stays open, since the runtime may remove it at any time.
-    OfRuntime(Arc<File>),
+    /// In the container runtime's content directory.
+    OfRuntime {
+        path: Arc<Path>,
+        /// Open since its first use while the disk has room, to be copied if the runtime removes it.
+        kept: Option<Arc<File>>,
+    },
 }
 
 impl BlobFile {
@@ -55,7 +60,7 @@ impl BlobFile {
     pub(super) fn open(&self) -> Option<Arc<File>> {
         match self {
             Self::Own(file) => file.upgrade(),
-            Self::OfRuntime(file) => Some(file.clone()),
+            Self::OfRuntime { kept, .. } => kept.clone(),
         }
     }
 }
@@ -65,7 +70,7 @@ impl LedgerBlob {
     fn room(&self) -> u64 {
         match self.file {
             BlobFile::Own(_) => footprint(self.size),
-            BlobFile::OfRuntime(_) => 0,
+            BlobFile::OfRuntime { .. } => 0,
         }
     }
 }
@@ -73,7 +78,8 @@ impl LedgerBlob {
 /// A blob of which the container runtime has a file.
 #[derive(Debug)]
 pub(super) struct RuntimeBlob {
-    pub(super) file: Arc<File>,
+    pub(super) path: Arc<Path>,
+    pub(super) kept: Option<Arc<File>>,
     pub(super) size: u64,
     /// Whether the mirror has read it.
     pub(super) is_used: bool,
@@ -109,6 +115,14 @@ pub(super) enum Victim {
 }
 
 impl Victim {
+    pub(super) fn digest(&self) -> Digest {
+        match self {
+            Self::Blob(digest, _) | Self::Unverified(digest, _) | Self::Partial(digest, _) => {
+                *digest
+            }
+        }
+    }
+
     pub(super) fn size(&self) -> u64 {
         match self {
             Self::Blob(_, size) | Self::Unverified(_, size) | Self::Partial(_, size) => *size,
@@ -128,7 +142,8 @@ pub(super) enum SpaceReservation {
 /// The contents of the store; blobs are sorted by last use.
 #[derive(Debug)]
 pub(super) struct Ledger {
-    limits: StoreLimits,
+    capacity: u64,
+    keeps_runtime_files: bool,
     blobs: HashMap<Digest, LedgerBlob>,
     by_use: BTreeSet<(u64, Digest)>,
     unverified: HashMap<Digest, u64>,
@@ -149,10 +164,8 @@ pub(super) fn footprint(size: u64) -> u64 {
 impl Ledger {
     pub(super) fn new() -> Self {
         Self {
-            limits: StoreLimits {
-                capacity: 0,
-                reserve: 0,
-            },
+            capacity: 0,
+            keeps_runtime_files: true,
             blobs: HashMap::new(),
             by_use: BTreeSet::new(),
             unverified: HashMap::new(),
@@ -165,19 +178,20 @@ impl Ledger {
         }
     }
 
-    pub(super) fn limit(&mut self, limits: StoreLimits) {
-        self.limits = limits;
+    pub(super) fn set_capacity(&mut self, capacity: u64) {
+        self.capacity = capacity;
     }
 
-    /// Raises the capacity if the disk has more free space than at the start. A lack of free space
-    /// is handled by the reserve instead.
-    pub(super) fn grow(&mut self, space: DiskSpace) {
-        let now = StoreLimits::new(None, space, self.used);
-        self.limits.capacity = self.limits.capacity.max(now.capacity);
+    /// Raises a default capacity to what suits a disk with `free` bytes. The store's own files count as free. The
+    /// capacity is never below them because the disk has filled up: that is a matter for the reserve.
+    pub(super) fn grow(&mut self, free: u64) {
+        let half = free.saturating_add(self.used) / 2;
+        let default = half.max(self.used).min(DEFAULT_CAPACITY);
+        self.capacity = self.capacity.max(default);
     }
 
-    pub(super) fn limits(&self) -> StoreLimits {
-        self.limits
+    pub(super) fn capacity(&self) -> u64 {
+        self.capacity
     }
 
     pub(super) fn totals(&self) -> LedgerTotals {
@@ -194,10 +208,20 @@ impl Ledger {
         self.last_stamp
     }
 
+    /// The time of the latest use, in Unix milliseconds.
+    pub(super) fn last_stamp(&self) -> u64 {
+        self.last_stamp
+    }
+
     // Blobs.
 
     pub(super) fn size_of(&self, digest: &Digest) -> Option<u64> {
         Some(self.blobs.get(digest)?.size)
+    }
+
+    /// The size of a content, whether it is verified or not.
+    pub(super) fn size_on_disk(&self, digest: &Digest) -> Option<u64> {
+        self.size_of(digest).or_else(|| self.unverified(digest))
     }
 
     pub(super) fn keys(&self) -> Vec<Digest> {
@@ -261,14 +285,14 @@ impl Ledger {
     }
 
     /// From now on the blob is read from a file of the container runtime. The space of the store's own file is free.
-    pub(super) fn take_from_runtime(&mut self, digest: Digest, size: u64, file: Arc<File>) {
+    pub(super) fn take_from_runtime(&mut self, digest: Digest, size: u64, path: Arc<Path>) {
         let last_use = self.blobs.get(&digest).map_or(0, |blob| blob.last_use);
         self.remove(&digest);
         self.of_runtime += size;
         let blob = LedgerBlob {
             size,
             last_use,
-            file: BlobFile::OfRuntime(file),
+            file: BlobFile::OfRuntime { path, kept: None },
         };
         self.blobs.insert(digest, blob);
     }
@@ -278,8 +302,9 @@ impl Ledger {
         let blob = self.blobs.get(digest)?;
         match &blob.file {
             BlobFile::Own(_) => None,
-            BlobFile::OfRuntime(file) => Some(RuntimeBlob {
-                file: file.clone(),
+            BlobFile::OfRuntime { path, kept } => Some(RuntimeBlob {
+                path: path.clone(),
+                kept: kept.clone(),
                 size: blob.size,
                 is_used: blob.last_use > 0,
             }),
@@ -299,13 +324,34 @@ impl Ledger {
     }
 
     /// Makes an open file available to other readers.
-    pub(super) fn share(&mut self, digest: &Digest, open: Weak<File>) {
-        if let Some(LedgerBlob {
-            file: BlobFile::Own(file),
-            ..
-        }) = self.blobs.get_mut(digest)
-        {
-            *file = open;
+    pub(super) fn share(&mut self, digest: &Digest, open: &Arc<File>) {
+        match self.blobs.get_mut(digest).map(|blob| &mut blob.file) {
+            Some(BlobFile::Own(file)) => *file = Arc::downgrade(open),
+            Some(BlobFile::OfRuntime { kept, .. }) if self.keeps_runtime_files => {
+                *kept = Some(open.clone());
+            }
+            Some(BlobFile::OfRuntime { .. }) | None => {}
+        }
+    }
+
+    /// Sets whether the runtime's files stay open after a use. Returns those to close.
+    pub(super) fn keep_runtime_files(&mut self, keeps: bool) -> Vec<Arc<File>> {
+        let has_kept = std::mem::replace(&mut self.keeps_runtime_files, keeps);
+        if keeps || !has_kept {
+            return Vec::new();
+        }
+        let close = |blob: &mut LedgerBlob| match &mut blob.file {
+            BlobFile::Own(_) => None,
+            BlobFile::OfRuntime { kept, .. } => kept.take(),
+        };
+        self.blobs.values_mut().filter_map(close).collect()
+    }
+
+    /// Removes a content, whether it is verified or not.
+    pub(super) fn take(&mut self, digest: &Digest) -> Option<Victim> {
+        match self.remove(digest) {
+            Some(size) => Some(Victim::Blob(*digest, size)),
+            None => Some(Victim::Unverified(*digest, self.settle(digest, false)?)),
         }
     }
 
@@ -313,7 +359,7 @@ impl Ledger {
         let blob = self.blobs.remove(digest)?;
         self.by_use.remove(&(blob.last_use, *digest));
         self.used -= blob.room();
-        if let BlobFile::OfRuntime(_) = blob.file {
+        if let BlobFile::OfRuntime { .. } = blob.file {
             self.of_runtime -= blob.size;
         }
         Some(blob.size)
@@ -330,11 +376,8 @@ impl Ledger {
         self.unverified.get(digest).copied()
     }
 
-    pub(super) fn next_unverified(&self) -> Option<(Digest, u64)> {
-        self.unverified
-            .iter()
-            .next()
-            .map(|(digest, size)| (*digest, *size))
+    pub(super) fn all_unverified(&self) -> Vec<Digest> {
+        self.unverified.keys().copied().collect()
     }
 
     /// Removes an unverified file. With `good`, its space stays reserved.
@@ -421,17 +464,12 @@ impl Ledger {
         Some(Victim::Partial(*digest, size))
     }
 
-    /// Removes downloads that are not in use: those last used before `oldest`, and beyond `count`
-    /// the least recently used ones.
-    pub(super) fn drop_stale(&mut self, oldest: u64, count: usize) -> Vec<Victim> {
-        let idle = self.idle();
-        let beyond = idle.len().saturating_sub(count);
-        let stale = idle
-            .into_iter()
-            .enumerate()
-            .filter(|(rank, (last_use, _))| *rank < beyond || *last_use < oldest);
-        stale
-            .filter_map(|(_, (_, digest))| self.drop_idle(&digest))
+    /// Removes the least recently used downloads that are not in use, until `count` are left.
+    pub(super) fn drop_idle_beyond(&mut self, count: usize) -> Vec<Victim> {
+        let mut idle = self.idle();
+        idle.truncate(idle.len().saturating_sub(count));
+        idle.iter()
+            .filter_map(|(_, digest)| self.drop_idle(digest))
             .collect()
     }
 
@@ -449,33 +487,25 @@ impl Ledger {
 
     // Room.
 
-    /// Reserves space for a file of `size` bytes on a disk with `free` bytes. `relieved` means that
-    /// eviction has already tried to free the disk for this file: if that did not help, more
-    /// eviction will not either.
-    pub(super) fn reserve(&mut self, size: u64, free: u64, relieved: bool) -> SpaceReservation {
+    /// Whether eviction could make room for `size` bytes within the capacity.
+    pub(super) fn could_hold(&self, size: u64) -> bool {
+        let fixed = self.used - self.evictable();
+        fixed.saturating_add(footprint(size)) <= self.capacity
+    }
+
+    /// Reserves space for a file of `size` bytes within the capacity.
+    pub(super) fn reserve(&mut self, size: u64) -> SpaceReservation {
         let needed = footprint(size);
         let after = self.used.saturating_add(needed);
-        let over = after.saturating_sub(self.limits.capacity);
-        let short = self
-            .limits
-            .reserve
-            .saturating_add(self.unallocated)
-            .saturating_add(needed)
-            .saturating_sub(free);
-        if over == 0 && short == 0 {
+        if after <= self.capacity {
             self.used = after;
             self.unallocated += needed;
             return SpaceReservation::Granted;
         }
-        if over.max(short) > self.evictable() || (short > 0 && relieved) {
+        if !self.could_hold(size) {
             return SpaceReservation::Full;
         }
-        let goal = if over > 0 {
-            after.saturating_sub(self.low_mark())
-        } else {
-            0
-        };
-        let victims = self.victims(goal.max(short));
+        let victims = self.victims(after - self.low_mark());
         if victims.is_empty() {
             SpaceReservation::Full
         } else {
@@ -485,14 +515,16 @@ impl Ledger {
 
     /// Eviction continues to this level, so that it does not run for every blob.
     fn low_mark(&self) -> u64 {
-        self.limits.capacity - self.limits.capacity / 10
+        self.capacity - self.capacity / 10
     }
 
-    /// Selects what to evict to restore the reserve of a disk with `free` bytes.
-    pub(super) fn relieve(&mut self, free: u64) -> Vec<Victim> {
-        let short = self.limits.reserve.saturating_sub(free);
-        let over = self.used.saturating_sub(self.limits.capacity);
-        self.victims(short.max(over))
+    /// Selects what to evict from a store that is above its capacity.
+    pub(super) fn shrink(&mut self) -> Vec<Victim> {
+        self.victims(self.used.saturating_sub(self.capacity))
+    }
+
+    pub(super) fn unallocated(&self) -> u64 {
+        self.unallocated
     }
 
     /// Records that the space of a file was allocated on the disk.
@@ -504,7 +536,7 @@ impl Ledger {
         self.used = self.used.saturating_sub(footprint(size));
     }
 
-    fn evictable(&self) -> u64 {
+    pub(super) fn evictable(&self) -> u64 {
         let busy = self
             .partials
             .values()
@@ -527,21 +559,35 @@ impl Ledger {
         victims
     }
 
-    fn next_victim(&mut self) -> Option<Victim> {
+    /// The next content to evict, and its last use. Abandoned downloads and unverified files count as never used.
+    fn eviction_candidate(&mut self) -> Option<(u64, Digest)> {
         if let Some((_, digest)) = self.idle().first() {
-            return self.drop_idle(&digest.clone());
+            return Some((0, *digest));
         }
-        if let Some((digest, size)) = self.next_unverified() {
-            self.settle(&digest, false);
-            return Some(Victim::Unverified(digest, size));
+        let mut unverified = self.unverified.keys();
+        match unverified.find(|digest| !self.is_pinned(digest)) {
+            Some(digest) => Some((0, *digest)),
+            None => self.least_recently_used(),
         }
-        let digest = self.least_recently_used()?;
-        let size = self.remove(&digest)?;
-        Some(Victim::Blob(digest, size))
+    }
+
+    /// The last use of [`Self::next_victim`].
+    pub(super) fn oldest_use(&mut self) -> Option<u64> {
+        Some(self.eviction_candidate()?.0)
+    }
+
+    pub(super) fn next_victim(&mut self) -> Option<Victim> {
+        let (_, digest) = self.eviction_candidate()?;
+        self.drop_idle(&digest).or_else(|| self.take(&digest))
+    }
+
+    pub(super) fn next_victim_even_if_pinned(&mut self) -> Option<Victim> {
+        let blobs = self.by_use.iter().map(|(_, digest)| digest);
+        let digest = *self.unverified.keys().chain(blobs).next()?;
+        self.take(&digest)
     }
 }
 
-mod limits;
 mod pins;
 #[cfg(test)]
 mod tests;

@@ -1,15 +1,19 @@
 //! The store's maintenance thread: checks the sizes of files, verifies files that are not in the
-//! index, keeps the reserve on the disk free, and removes abandoned downloads.
+//! index or were unreadable, and removes abandoned downloads and expired content.
 
+use std::collections::HashMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use darner_proto::digest::Digest;
+
 use super::StoreInner;
 use super::error::StoreError;
 
-/// The interval of maintenance: well within the half minute in which a full disk should be relieved.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// A file that cannot be read is retried after this many times the duration of the attempt, to spare a failing disk.
+const RETRY_FACTOR: u32 = 100;
 
 /// The thread ends when the sender of `stop` is dropped.
 pub(super) fn start(store: &Arc<StoreInner>, stop: Receiver<()>) -> Result<(), StoreError> {
@@ -23,8 +27,9 @@ pub(super) fn start(store: &Arc<StoreInner>, stop: Receiver<()>) -> Result<(), S
 
 fn maintain(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     check_sizes(store, stop);
+    let mut retries = HashMap::new();
     loop {
-        let more = verify_unknown(store, stop);
+        let more = verify_files(store, stop, &mut retries);
         match store.upgrade() {
             Some(store) => store.tidy(),
             None => return,
@@ -54,26 +59,44 @@ fn check_sizes(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     }
 }
 
-/// Verifies files that are not in the index for one interval. Returns whether there may be more.
-fn verify_unknown(store: &Weak<StoreInner>, stop: &Receiver<()>) -> bool {
+/// Verifies waiting files for one interval. Returns whether there are more. `retries` has the earliest next attempt
+/// for each unreadable file.
+fn verify_files(
+    store: &Weak<StoreInner>,
+    stop: &Receiver<()>,
+    retries: &mut HashMap<Digest, Instant>,
+) -> bool {
     let started_at = Instant::now();
     let stopped = || stop.try_recv() == Err(TryRecvError::Disconnected);
-    while started_at.elapsed() < INTERVAL && !stopped() {
-        let Some(held) = store.upgrade() else {
-            return false;
-        };
-        let next = held.ledger.lock().next_unverified();
-        let Some((digest, size)) = next else {
-            return false;
-        };
-        let file = held.open_unverified(&digest);
-        // Allows the store to close while a file is read.
-        drop(held);
-        let Some(file) = file else { continue };
-        let found = super::disk::has_digest(&file, size, &digest, stopped);
-        if let (Some(held), Some(found)) = (store.upgrade(), found.transpose()) {
-            held.settle_file(&digest, found);
+    let Some(mut waiting) = store.upgrade().map(|held| {
+        let ledger = held.ledger.lock();
+        retries.retain(|digest, _| ledger.unverified(digest).is_some());
+        ledger.all_unverified()
+    }) else {
+        return false;
+    };
+    waiting.retain(|digest| retries.get(digest).is_none_or(|at| *at <= started_at));
+    for digest in waiting {
+        if started_at.elapsed() >= INTERVAL {
+            return true;
+        }
+        // The store is released here, so that it can close while the file is read.
+        let check = store.upgrade().and_then(|held| {
+            let size = held.ledger.lock().unverified(&digest)?;
+            Some(held.file_check(&digest, size, stopped))
+        });
+        let Some(check) = check else { continue };
+        let checked_at = Instant::now();
+        match (check(), store.upgrade()) {
+            (Ok(Some(good)), Some(held)) => held.settle_file(&digest, good),
+            (Ok(_), _) => return false,
+            (Err(error), _) => {
+                let retry_at = Instant::now() + INTERVAL.max(checked_at.elapsed() * RETRY_FACTOR);
+                if retries.insert(digest, retry_at).is_none() {
+                    tracing::warn!(%digest, %error, "cannot verify a file; will retry");
+                }
+            }
         }
     }
-    !stopped()
+    false
 }

@@ -262,6 +262,19 @@ impl PartialShared {
         self.store.drop_partial(&self.digest);
     }
 
+    /// Discards the download to free its space, unless it is complete and about to be committed.
+    pub(super) fn cancel(&self) -> bool {
+        let mut state = self.state();
+        if state.stage != PartialStage::Open || state.held.is_full() {
+            return false;
+        }
+        state.stage = PartialStage::Discarded;
+        drop(state);
+        self.hot.lock().give_up();
+        self.store.drop_partial(&self.digest);
+        true
+    }
+
     /// Makes the written pieces durable, so that a power failure does not lose them.
     pub(super) fn sync(&self) {
         let Some(journal) = &self.journal else { return };

@@ -3,8 +3,8 @@
 use darner_proto::digest::Digest;
 
 use super::index::IndexChange;
-use super::retention::RetentionTerm;
-use super::{ContentStore, StoreError, StoreInner, now_ms};
+use super::retention::{RetentionTerm, TermClock};
+use super::{ContentStore, StoreError, StoreInner};
 
 impl ContentStore {
     /// Pins content of `size` bytes for a term, whether it is held yet or not. Terms are never
@@ -20,14 +20,18 @@ impl ContentStore {
         if !fits || !ledger.terms().takes(digest) {
             return Err(self.inner.counted(StoreError::Pinned(*digest)));
         }
-        let change = ledger.terms().set(*digest, term);
+        let change = ledger.terms().set(*digest, term, TermClock::now());
         // Locked, so that the index gets changes in their order.
         self.inner.submit(vec![change])
     }
 
     /// The term for which content is kept, if there is one.
     pub fn term(&self, digest: &Digest) -> Option<RetentionTerm> {
-        self.inner.ledger.lock().terms().get(digest)
+        self.inner
+            .ledger
+            .lock()
+            .terms()
+            .get(digest, TermClock::now())
     }
 }
 
@@ -36,7 +40,7 @@ impl StoreInner {
     /// a repository stay until they are evicted.
     pub(super) fn take_expired_terms(&self) -> Vec<Digest> {
         let mut ledger = self.ledger.lock();
-        let ended = ledger.terms().ended(now_ms());
+        let ended = ledger.terms().ended(TermClock::now());
         let terms = ended.iter().map(|digest| ledger.terms().forget(digest));
         let changes: Vec<IndexChange> = terms.collect();
         drop(ledger);

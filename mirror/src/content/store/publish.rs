@@ -62,7 +62,11 @@ impl StoreInner {
             let mut ledger = self.ledger.lock();
             std::fs::rename(from, &path)
                 .map_err(|error| failed_io("rename a file to", &path, error))
-                .map(|()| ledger.stamp(now_ms()))
+                .map(|()| {
+                    // A running check of the replaced file must not count for this one.
+                    ledger.settle(digest, false);
+                    ledger.stamp(now_ms())
+                })
         };
         let last_use = last_use.map_err(|error| self.write_failed(error, size))?;
         let directory = self.layout.blobs(digest);

@@ -9,17 +9,13 @@
 use darner_proto::digest::Digest;
 
 use super::encoding::BlobRecord;
-use super::error::StoreError;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::layout::{self, StoreLayout};
-use super::ledger::{Ledger, StoreLimits, Victim};
-use super::retention::RetentionTerms;
-use super::{StoreOptions, disk, now_ms};
+use super::ledger::{Ledger, Victim};
+use super::retention::{RetentionTerms, TermClock};
 
 /// Unfinished downloads that are kept to be continued.
 const MAX_IDLE_PARTIALS: usize = 128;
-/// Unfinished downloads are removed after this time without use.
-const MAX_IDLE_AGE_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// The contents of an opened store, and the necessary changes of its index.
 pub(super) struct RecoveredStore {
@@ -32,8 +28,7 @@ pub(super) fn recover(
     layout: &StoreLayout,
     loaded: &LoadedIndex,
     mut found: Vec<Digest>,
-    options: &StoreOptions,
-) -> Result<RecoveredStore, StoreError> {
+) -> RecoveredStore {
     let mut changes = Vec::new();
     let known = known(loaded, &mut changes);
     let mut ledger = Ledger::new();
@@ -52,17 +47,21 @@ pub(super) fn recover(
             Some(blob) => held.push(blob),
             // It cannot be verified.
             None if !digest.is_of_content() => layout::remove(&layout.blob(&digest)),
-            None => {
-                if let Some(size) = layout.size_of_blob(&digest)? {
-                    ledger.add_unverified(digest, size);
-                }
-            }
+            None => match layout.size_of_blob(&digest) {
+                Ok(Some(size)) => ledger.add_unverified(digest, size),
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%error, "a blob is left unused until the next start"),
+            },
         }
     }
     known.for_each(|(digest, _)| gone(digest));
     ledger.load(held);
-    *ledger.terms() = RetentionTerms::load(loaded);
-    for (digest, size, last_use) in layout.scan_partials()? {
+    *ledger.terms() = RetentionTerms::load(loaded, ledger.last_stamp(), TermClock::now());
+    let partials = layout.scan_partials().unwrap_or_else(|error| {
+        tracing::warn!(%error, "interrupted downloads are not continued");
+        Vec::new()
+    });
+    for (digest, size, last_use) in partials {
         if ledger.size_of(&digest).is_some() {
             discard(layout, &digest);
         } else {
@@ -74,14 +73,7 @@ pub(super) fn recover(
             discard(layout, &digest);
         }
     }
-    let space = disk::space(layout.root());
-    let space =
-        space.map_err(|error| StoreError::io("measure the disk of", layout.root(), error))?;
-    let used = ledger.totals().bytes;
-    let mut limits = StoreLimits::new(options.capacity, space, used);
-    limits.reserve = options.reserve.unwrap_or(limits.reserve);
-    ledger.limit(limits);
-    Ok(RecoveredStore { ledger, changes })
+    RecoveredStore { ledger, changes }
 }
 
 /// The blobs in the index, sorted by digest.
@@ -98,10 +90,9 @@ fn known(loaded: &LoadedIndex, changes: &mut Vec<IndexChange>) -> Vec<(Digest, B
     known
 }
 
-/// Drops unfinished downloads that are too many or too old.
+/// Drops unfinished downloads that are too many.
 pub(super) fn drop_stale(ledger: &mut Ledger) -> Vec<Victim> {
-    let oldest = now_ms().saturating_sub(MAX_IDLE_AGE_MS);
-    ledger.drop_stale(oldest, MAX_IDLE_PARTIALS)
+    ledger.drop_idle_beyond(MAX_IDLE_PARTIALS)
 }
 
 /// Removes a blob from the index.

@@ -19,9 +19,9 @@ pub struct RecordsToRemove {
 impl ContentStore {
     /// When the content was stored. Blocks.
     pub fn written_at(&self, digest: &Digest) -> Option<SystemTime> {
-        self.size_of(digest)?;
-        let file = self.inner.blob_file(digest).ok()?;
-        file.metadata().ok()?.modified().ok()
+        self.inner.ledger.lock().size_on_disk(digest)?;
+        let about = self.inner.blob_path(digest).symlink_metadata();
+        about.ok()?.modified().ok()
     }
 
     /// Removes contents, and returns the number of bytes. Open contents can still be read to their
@@ -31,7 +31,7 @@ impl ContentStore {
         let (mut changes, mut paths, mut removed) = (Vec::new(), Vec::new(), 0);
         for digest in contents {
             let mut ledger = inner.ledger.lock();
-            let Some(size) = ledger.remove(digest) else {
+            let Some(victim) = ledger.take(digest) else {
                 continue;
             };
             // There may be no listener.
@@ -40,7 +40,7 @@ impl ContentStore {
             inner.metrics.totals(ledger.totals());
             drop(ledger);
             recover::forget(digest, &mut changes);
-            removed += size;
+            removed += victim.size();
         }
         inner.remove_files(changes, paths);
         removed
@@ -53,9 +53,7 @@ impl ContentStore {
         let mut ledger = inner.ledger.lock();
         let left = ledger.drop_idle(digest);
         let aside = inner.stage_removals(&ledger, left);
-        let is_here = ledger.size_of(digest).is_some()
-            || ledger.unverified(digest).is_some()
-            || ledger.partial(digest).is_some();
+        let is_here = ledger.size_on_disk(digest).is_some() || ledger.partial(digest).is_some();
         drop(ledger);
         inner.remove_all(aside);
         !is_here

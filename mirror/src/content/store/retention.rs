@@ -2,9 +2,12 @@
 //!
 //! Until its term expires, *pinned* content is not evicted. Afterwards it is removed, pinned or
 //! not, unless it also belongs to a repository. A term can be set before its content arrives.
+//!
+//! Pinned content may be the only copy, and the wall clock may jump. So a term expires only when the
+//! monotonic clock agrees.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
 
@@ -16,6 +19,26 @@ pub(crate) const MAX_TERM_SECONDS: u64 = 100 * 365 * 24 * 3600;
 
 /// Terms are set for files and by jobs, not by pulls.
 pub(super) const MAX_TERMS: usize = 4096;
+
+/// A term that seems to have expired while the process was down lasts this long after the start, in which a wrong
+/// clock is usually corrected.
+const CLOCK_SETTLING: Duration = Duration::from_secs(10 * 60);
+
+/// A reading of both clocks.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TermClock {
+    unix_ms: u64,
+    instant: Instant,
+}
+
+impl TermClock {
+    pub(super) fn now() -> Self {
+        Self {
+            unix_ms: now_ms(),
+            instant: Instant::now(),
+        }
+    }
+}
 
 /// How long a content is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,28 +87,61 @@ impl RetentionTerm {
     }
 }
 
+#[derive(Debug, Clone, Copy)]
+struct RunningTerm {
+    term: RetentionTerm,
+    since: Instant,
+    /// By the monotonic clock.
+    lasts: Duration,
+}
+
+impl RunningTerm {
+    fn left(&self, now: TermClock) -> Duration {
+        let passed = now.instant.saturating_duration_since(self.since);
+        self.lasts.saturating_sub(passed)
+    }
+}
+
 #[derive(Debug, Default)]
-pub(super) struct RetentionTerms(HashMap<Digest, RetentionTerm>);
+pub(super) struct RetentionTerms(HashMap<Digest, RunningTerm>);
 
 impl RetentionTerms {
-    pub(super) fn load(loaded: &LoadedIndex) -> Self {
+    /// `last_use_ms` is a time that has passed, whatever the clock says now.
+    pub(super) fn load(loaded: &LoadedIndex, last_use_ms: u64, now: TermClock) -> Self {
         let terms = loaded.terms.iter().filter_map(|(key, value)| {
+            let term = RetentionTerm::decode(value)?;
+            let lasts = match term.until_ms <= now.unix_ms {
+                true => CLOCK_SETTLING,
+                false => {
+                    let from_ms = now.unix_ms.max(last_use_ms);
+                    Duration::from_millis(term.until_ms.saturating_sub(from_ms))
+                }
+            };
+            let since = now.instant;
             let digest = Digest::from_wire(key).ok()?;
-            Some((digest, RetentionTerm::decode(value)?))
+            Some((digest, RunningTerm { term, since, lasts }))
         });
         Self(terms.take(MAX_TERMS).collect())
     }
 
-    pub(super) fn get(&self, digest: &Digest) -> Option<RetentionTerm> {
-        self.0.get(digest).copied()
+    /// If the wall clock has jumped past its end, the term ends as the monotonic clock says.
+    pub(super) fn get(&self, digest: &Digest, now: TermClock) -> Option<RetentionTerm> {
+        let running = self.0.get(digest)?;
+        let mut term = running.term;
+        if term.until_ms <= now.unix_ms {
+            let left = u64::try_from(running.left(now).as_millis()).unwrap_or(u64::MAX);
+            term.until_ms = now.unix_ms.saturating_add(left);
+        }
+        Some(term)
     }
 
     pub(super) fn is_pinned(&self, digest: &Digest) -> bool {
-        self.get(digest).is_some_and(|term| term.pinned)
+        let running = self.0.get(digest);
+        running.is_some_and(|running| running.term.pinned)
     }
 
     pub(super) fn pinned(&self) -> impl Iterator<Item = &Digest> {
-        let pinned = self.0.iter().filter(|(_, term)| term.pinned);
+        let pinned = self.0.iter().filter(|(_, running)| running.term.pinned);
         pinned.map(|(digest, _)| digest)
     }
 
@@ -95,10 +151,20 @@ impl RetentionTerms {
     }
 
     /// Sets a term, but never shortens one.
-    pub(super) fn set(&mut self, digest: Digest, term: RetentionTerm) -> IndexChange {
-        let known = self.get(&digest);
+    pub(super) fn set(
+        &mut self,
+        digest: Digest,
+        term: RetentionTerm,
+        now: TermClock,
+    ) -> IndexChange {
+        let known = self.get(&digest, now);
         let term = known.map_or(term, |known| known.joined(term));
-        self.0.insert(digest, term);
+        let running = RunningTerm {
+            term,
+            since: now.instant,
+            lasts: Duration::from_millis(term.until_ms.saturating_sub(now.unix_ms)),
+        };
+        self.0.insert(digest, running);
         IndexChange::set(IndexTable::Terms, digest.to_wire(), term.encode())
     }
 
@@ -107,9 +173,11 @@ impl RetentionTerms {
         IndexChange::remove(IndexTable::Terms, digest.to_wire())
     }
 
-    /// The terms that have expired at `now_ms`.
-    pub(super) fn ended(&self, now_ms: u64) -> Vec<Digest> {
-        let ended = self.0.iter().filter(|(_, term)| term.until_ms <= now_ms);
+    /// The terms that have expired by both clocks.
+    pub(super) fn ended(&self, now: TermClock) -> Vec<Digest> {
+        let ended = self.0.iter().filter(|(_, running)| {
+            running.term.until_ms <= now.unix_ms && running.left(now).is_zero()
+        });
         ended.map(|(digest, _)| *digest).collect()
     }
 }
@@ -118,24 +186,60 @@ impl RetentionTerms {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_term_is_never_shortened_and_survives_a_restart() {
-        let digest = Digest::sha256(b"a");
-        let mut terms = RetentionTerms::default();
-        let term = |until_ms, pinned| RetentionTerm { until_ms, pinned };
-        terms.set(digest, term(10, true));
-        let change = terms.set(digest, term(5, false));
-        assert_eq!(terms.get(&digest), Some(term(10, true)));
-        assert_eq!((terms.ended(9).len(), terms.ended(10).len()), (0, 1));
-        let loaded = LoadedIndex {
+    const HOUR: u64 = 3_600_000;
+
+    fn clock(start: Instant, unix_ms: u64, passed_ms: u64) -> TermClock {
+        let instant = start + Duration::from_millis(passed_ms);
+        TermClock { unix_ms, instant }
+    }
+
+    fn term(until_ms: u64, pinned: bool) -> RetentionTerm {
+        RetentionTerm { until_ms, pinned }
+    }
+
+    fn stored(change: IndexChange) -> LoadedIndex {
+        LoadedIndex {
             terms: vec![(change.key, change.value.unwrap())],
             ..LoadedIndex::default()
-        };
-        assert_eq!(
-            RetentionTerms::load(&loaded).get(&digest),
-            Some(term(10, true))
-        );
+        }
+    }
+
+    #[test]
+    fn a_term_is_never_shortened_and_survives_a_restart() {
+        let (digest, start) = (Digest::sha256(b"a"), Instant::now());
+        let at = |ms| clock(start, ms, ms);
+        let mut terms = RetentionTerms::default();
+        terms.set(digest, term(10, true), at(0));
+        let change = terms.set(digest, term(5, false), at(0));
+        for terms in [&terms, &RetentionTerms::load(&stored(change), 0, at(1))] {
+            assert_eq!(terms.get(&digest, at(1)), Some(term(10, true)));
+            assert_eq!(
+                (terms.ended(at(9)).len(), terms.ended(at(10)).len()),
+                (0, 1)
+            );
+        }
         terms.forget(&digest);
         assert!(!terms.is_pinned(&digest));
+    }
+
+    #[test]
+    fn a_clock_jump_ends_no_term() {
+        let (digest, start) = (Digest::sha256(b"a"), Instant::now());
+        let at = |unix_ms, passed_ms| clock(start, unix_ms, passed_ms);
+        let mut terms = RetentionTerms::default();
+        let loaded = stored(terms.set(digest, term(11 * HOUR, true), at(10 * HOUR, 0)));
+        let jumped = at(100 * HOUR, 1);
+        assert_eq!(terms.ended(jumped), []);
+        assert_eq!(terms.get(&digest, jumped), Some(term(101 * HOUR - 1, true)));
+        assert_eq!(terms.ended(at(101 * HOUR, HOUR)), [digest]);
+
+        // A start with a clock that is ahead, and is corrected or not.
+        let ahead = RetentionTerms::load(&loaded, 10 * HOUR, at(100 * HOUR, 0));
+        assert_eq!(ahead.ended(jumped), []);
+        assert_eq!(ahead.ended(at(11 * HOUR - 1, HOUR)), []);
+        assert_eq!(ahead.ended(at(101 * HOUR, HOUR)), [digest]);
+        // A start with a clock that is behind does not prolong the term.
+        let behind = RetentionTerms::load(&loaded, 10 * HOUR, at(0, 0));
+        assert_eq!(behind.ended(at(11 * HOUR, HOUR)), [digest]);
     }
 }

@@ -1,5 +1,8 @@
 //! Serves content from the container runtime's file if the runtime has it too; the store then keeps no copy. When the
 //! runtime removes the file, the store copies it from the open descriptor, if the mirror has read it and there is room.
+//!
+//! A disk that is short of space makes the kubelet remove images, and it expects their blocks to be free at once. So the
+//! descriptors are closed at any shortage, and what is removed afterwards is not copied.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -27,13 +30,14 @@ pub(crate) enum RuntimeFileOutcome {
 }
 
 impl ContentStore {
-    /// Reads the content from the runtime's `file` from now on. If the store has a copy, it hashes the file first, and
+    /// Reads the content from the runtime's file at `path` from now on. If the store has a copy, it hashes the file first, and
     /// then removes the copy. Blocks.
     pub(crate) fn take_from_runtime(
         &self,
         digest: &Digest,
-        file: File,
+        path: &Path,
     ) -> io::Result<RuntimeFileOutcome> {
+        let file = disk::open(path)?;
         let (inner, size) = (&self.inner, file.metadata()?.len());
         let held = self.size_of(digest);
         if is_busy(&mut inner.ledger.lock(), digest) {
@@ -49,7 +53,11 @@ impl ContentStore {
         if is_busy(&mut ledger, digest) || ledger.size_of(digest) != held {
             return Ok(RuntimeFileOutcome::Busy);
         }
-        ledger.take_from_runtime(*digest, size, Arc::new(file));
+        ledger.take_from_runtime(*digest, size, path.into());
+        if held.is_some() {
+            ledger.share(digest, &Arc::new(file));
+        }
+        inner.disk.set_runtime_folder(path.parent().unwrap_or(path));
         inner.metrics.totals(ledger.totals());
         let own = match held {
             Some(_) => inner.layout.rename_for_removal(&inner.layout.blob(digest)),
@@ -81,17 +89,7 @@ impl ContentStore {
                 }
             }
         }
-        let mut ledger = inner.ledger.lock();
-        if ledger.runtime_blob(digest).is_none() {
-            return;
-        }
-        ledger.remove(digest);
-        let _ = inner.events.send(StoreEvent::Withdrawn(*digest));
-        inner.metrics.totals(ledger.totals());
-        drop(ledger);
-        let mut changes = Vec::new();
-        recover::forget(digest, &mut changes);
-        inner.submit_best_effort(changes);
+        inner.withdraw_runtime_blob(digest);
     }
 
     /// Whether the content is read from a file of the runtime.
@@ -126,15 +124,31 @@ fn is_busy(ledger: &mut Ledger, digest: &Digest) -> bool {
 }
 
 impl StoreInner {
+    /// Withdraws content whose file the runtime has removed.
+    pub(super) fn withdraw_runtime_blob(&self, digest: &Digest) {
+        let mut ledger = self.ledger.lock();
+        if ledger.runtime_blob(digest).is_none() {
+            return;
+        }
+        ledger.remove(digest);
+        let _ = self.events.send(StoreEvent::Withdrawn(*digest));
+        self.metrics.totals(ledger.totals());
+        drop(ledger);
+        let mut changes = Vec::new();
+        recover::forget(digest, &mut changes);
+        self.submit_best_effort(changes);
+    }
+
     pub(super) fn report_corrupt_runtime_file(&self, digest: &Digest) {
         self.metrics.quarantined();
         tracing::error!(%digest, "the container runtime's file of this content is corrupt; remove its images there and pull them again");
     }
 
     fn copy_from_runtime(&self, digest: &Digest, blob: &RuntimeBlob) -> Result<(), StoreError> {
+        let kept = blob.kept.as_ref().ok_or_else(|| self.full(blob.size))?;
         self.evict_and_reserve_within_capacity(blob.size)?;
         let path = self.layout.new_file();
-        let copied = copy(&blob.file, blob.size, digest, &path);
+        let copied = copy(kept, blob.size, digest, &path);
         self.ledger.lock().allocated(blob.size);
         let published = match copied {
             Ok(Some(file)) => self.publish(digest, &Arc::new(file), &path, blob.size),

@@ -200,13 +200,13 @@ impl Scrub {
     ) -> Result<(), ScrubStopped> {
         let store = self.store()?;
         match found {
-            Ok(true) => return Ok(()),
-            Ok(false) => tracing::error!(%digest, "scrubbing found corrupt content"),
-            Err(error) => {
-                tracing::error!(%digest, %error, "scrubbing found unreadable content");
+            Ok(true) => {}
+            Ok(false) => {
+                tracing::error!(%digest, "scrubbing found corrupt content");
+                store.quarantine_file(digest, file);
             }
+            Err(error) => store.file_read_failed(digest, file, &error),
         }
-        store.quarantine_file(digest, file);
         Ok(())
     }
 
@@ -266,17 +266,7 @@ struct ScrubFile {
 
 impl ScrubFile {
     fn open(store: &StoreInner, digest: &Digest) -> io::Result<Self> {
-        let of_runtime = store.ledger.lock().runtime_blob(digest);
-        if let Some(blob) = of_runtime {
-            return Ok(match disk::reopen_direct(&blob.file) {
-                Ok(file) => Self { file, direct: true },
-                Err(_) => Self {
-                    file: blob.file.try_clone()?,
-                    direct: false,
-                },
-            });
-        }
-        let path = store.layout.blob(digest);
+        let path = store.blob_path(digest);
         match disk::open_direct(&path) {
             Ok(file) => Ok(Self { file, direct: true }),
             Err(error) if is_invalid(&error) => Ok(Self {

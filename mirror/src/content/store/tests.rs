@@ -1,5 +1,6 @@
 mod blobs;
 mod crash;
+mod damage;
 mod eviction;
 mod files;
 mod partials;

@@ -32,8 +32,8 @@ impl StoredContent {
         blocking(move || pieces.into_iter().map(hash).collect()).await?
     }
 
-    /// The hashes of all pieces, if the whole content has its digest. Fails like [`StoredContent::read_verified`], also
-    /// for a file whose digest is unknown.
+    /// The hashes of all pieces, if the whole content has its digest. Fails like [`StoredContent::read_verified`]. A
+    /// file whose digest is unknown counts as unreadable.
     pub(crate) async fn verified_hashes(&self) -> Result<Vec<PieceHash>, StoreError> {
         let geometry = Geometry::of(self.size());
         let mut hashes = Vec::with_capacity(geometry.pieces() as usize);
@@ -50,12 +50,11 @@ impl StoredContent {
             hashes.push(hash);
         }
         let content = self.clone();
-        blocking(
-            move || match content.content_digest() == Some(whole.finish()) {
-                true => Ok(hashes),
-                false => Err(content.corrupt()),
-            },
-        )
+        blocking(move || match content.content_digest() {
+            Some(expected) if expected == whole.finish() => Ok(hashes),
+            Some(_) => Err(content.corrupt()),
+            None => Err(content.unreadable(std::io::Error::other("the file's digest is unknown"))),
+        })
         .await?
     }
 }

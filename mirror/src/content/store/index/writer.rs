@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use redb::{Database, ReadableDatabase as _};
 
-use super::{IndexChange, IndexTable, StoreError, open_database};
+use super::{IndexChange, IndexFault, IndexTable, StoreError, guarded, move_aside, open_database};
 
 /// Changes for which no caller waits are written within this time: the most that a power failure
 /// loses.
@@ -30,6 +30,8 @@ pub(super) struct IndexShared {
     /// `None` after a failed write, until it was reopened.
     database: RwLock<Option<Database>>,
     path: PathBuf,
+    /// Where a damaged file is moved.
+    aside: PathBuf,
 }
 
 #[derive(Debug, Default)]
@@ -74,13 +76,14 @@ impl WriteQueue {
 }
 
 impl IndexShared {
-    pub(super) fn new(path: PathBuf, database: Database) -> Self {
+    pub(super) fn new(path: PathBuf, aside: PathBuf, database: Option<Database>) -> Self {
         Self {
             queue: Mutex::default(),
             wake: Condvar::new(),
             ended: Condvar::new(),
-            database: RwLock::new(Some(database)),
+            database: RwLock::new(database),
             path,
+            aside,
         }
     }
 
@@ -128,7 +131,7 @@ impl IndexShared {
             }
         }
         drop(queue);
-        match self.read(table, key) {
+        match guarded(|| self.read(table, key)) {
             Ok(value) => value,
             Err(error) => {
                 tracing::warn!(?table, %error, "cannot read the index");
@@ -158,7 +161,7 @@ impl IndexWriter {
     /// Writes until the index is closed.
     pub(super) fn run(self) {
         while let Some(closing) = self.wait() {
-            let result = self.write();
+            let result = guarded(|| self.write());
             self.end(result);
             if closing {
                 return;
@@ -192,13 +195,7 @@ impl IndexWriter {
         Some(queue.closing)
     }
 
-    fn write(&self) -> Result<(), String> {
-        // redb may panic if its file was damaged. That must not end the store.
-        let written = std::panic::catch_unwind(AssertUnwindSafe(|| self.try_write()));
-        written.unwrap_or_else(|_| Err("the database panicked".to_owned()))
-    }
-
-    fn try_write(&self) -> Result<(), String> {
+    fn write(&self) -> Result<(), redb::Error> {
         self.reopen()?;
         let batch: Vec<_> = {
             let queue = self.0.queue();
@@ -208,26 +205,31 @@ impl IndexWriter {
             batch
         };
         let database = self.0.database.read();
-        let database = database.as_ref().ok_or("it is not open")?;
-        write_batch(database, &batch).map_err(|error| error.to_string())
+        let database = database.as_ref().ok_or(redb::Error::PreviousIo)?;
+        write_batch(database, &batch)
     }
 
     /// After a failed write, the database must be reopened.
-    fn reopen(&self) -> Result<(), String> {
+    fn reopen(&self) -> Result<(), redb::Error> {
         let mut database = self.0.database.write();
         if database.is_none() {
-            let opened = open_database(&self.0.path).map_err(|error| error.to_string())?;
-            *database = Some(opened);
+            *database = Some(open_database(&self.0.path)?);
         }
         Ok(())
     }
 
-    fn end(&self, result: Result<(), String>) {
+    fn end(&self, result: Result<(), IndexFault>) {
         if result.is_err() {
             let mut database = self.0.database.write();
             // Dropping it writes too, and may fail like the write did.
             let failed = database.take();
             let _ = std::panic::catch_unwind(AssertUnwindSafe(|| drop(failed)));
+        }
+        // Damage in a part that the start does not read would fail every write. The next one creates a new file.
+        if let Err(fault @ IndexFault::Damaged(_)) = &result
+            && let Err(error) = move_aside(&self.0.path, &self.0.aside, fault)
+        {
+            tracing::warn!(%error, "cannot move the damaged index to the quarantine");
         }
         let mut queue = self.0.queue();
         let batch = std::mem::take(&mut queue.writing);
@@ -241,9 +243,9 @@ impl IndexWriter {
             }
             Err(why) => {
                 if queue.failure.is_none() {
-                    tracing::error!(path = %self.0.path.display(), why, "cannot write the index; retrying");
+                    tracing::error!(path = %self.0.path.display(), %why, "cannot write the index; retrying");
                 }
-                queue.failure = Some(why.into());
+                queue.failure = Some(why.to_string().into());
                 for (table_key, value) in batch {
                     queue.waiting.entry(table_key).or_insert(value);
                 }

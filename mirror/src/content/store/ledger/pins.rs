@@ -1,6 +1,6 @@
 use darner_proto::digest::Digest;
 
-use super::{Ledger, LedgerBlob, footprint};
+use super::{Ledger, footprint};
 use crate::content::store::retention::RetentionTerms;
 
 /// At most 1/N of the store may be pinned. The rest is for pulls.
@@ -12,11 +12,11 @@ impl Ledger {
     }
 
     pub(in crate::content::store) fn pinned_bytes(&self) -> u64 {
-        let pinned = self
-            .terms
-            .pinned()
-            .filter_map(|digest| self.blobs.get(digest));
-        pinned.map(LedgerBlob::room).sum()
+        let room = |digest| match self.blobs.get(digest) {
+            Some(blob) => Some(blob.room()),
+            None => self.unverified(digest).map(footprint),
+        };
+        self.terms.pinned().filter_map(room).sum()
     }
 
     /// Whether the blob must not be evicted.
@@ -30,16 +30,16 @@ impl Ledger {
             true => 0,
             false => footprint(size),
         };
-        self.pinned_bytes() + more <= self.limits.capacity / PINNED_SHARE
+        self.pinned_bytes() + more <= self.capacity / PINNED_SHARE
     }
 
-    /// The least recently used blob that may be evicted. Pinned blobs that are passed over are
-    /// moved to the end, so that they are not looked at each time.
-    pub(super) fn least_recently_used(&mut self) -> Option<Digest> {
+    /// The least recently used blob that may be evicted, with its last use. Pinned blobs that are
+    /// passed over are moved to the end, so that they are not looked at each time.
+    pub(super) fn least_recently_used(&mut self) -> Option<(u64, Digest)> {
         for _ in 0..self.by_use.len() {
-            let (_, digest) = *self.by_use.first()?;
+            let (last_use, digest) = *self.by_use.first()?;
             if !self.terms.is_pinned(&digest) {
-                return Some(digest);
+                return Some((last_use, digest));
             }
             self.touch(&digest, 0);
         }

@@ -9,81 +9,31 @@ fn digest(number: u32) -> Digest {
     Digest::sha256(&number.to_be_bytes())
 }
 
-fn space(free: u64, total: u64) -> DiskSpace {
-    DiskSpace { free, total }
-}
-
 #[test]
-fn limits_suit_large_and_small_disks() {
-    let large = StoreLimits::new(None, space(900 * GIB, 1000 * GIB), 0);
-    assert_eq!(large.capacity, 100 * GIB);
-    assert_eq!(large.reserve, 50 * GIB);
-    let laptop = StoreLimits::new(None, space(40 * GIB, 100 * GIB), 0);
-    assert_eq!((laptop.capacity, laptop.reserve), (20 * GIB, 5 * GIB));
-    let tiny = StoreLimits::new(None, space(64 * MIB, 64 * MIB), 0);
-    assert_eq!((tiny.capacity, tiny.reserve), (32 * MIB, 16 * MIB));
-    let configured = StoreLimits::new(Some(7 * GIB), space(40 * GIB, 100 * GIB), 0);
-    assert_eq!(configured.capacity, 7 * GIB);
-    // A restart with a full store changes nothing.
-    let restarted = StoreLimits::new(None, space(24 * GIB, 100 * GIB), 16 * GIB);
-    assert_eq!(restarted, laptop);
-    // Neither does a restart while other programs fill the disk.
-    let full = StoreLimits::new(None, space(0, 100 * GIB), 16 * GIB);
-    assert_eq!(full.capacity, 16 * GIB);
+fn the_default_capacity_suits_large_and_small_disks() {
+    for (free, used, expected) in [
+        (900 * GIB, 0, 100 * GIB),
+        (40 * GIB, 0, 20 * GIB),
+        (64 * MIB, 0, 32 * MIB),
+        // A restart with a full store changes nothing.
+        (24 * GIB, 16 * GIB, 20 * GIB),
+        // Neither does a restart while other programs fill the disk.
+        (0, 16 * GIB, 16 * GIB),
+    ] {
+        let mut ledger = Ledger::new();
+        ledger.used = used;
+        ledger.grow(free);
+        assert_eq!(ledger.capacity(), expected);
+    }
 }
 
 #[test]
 fn a_store_that_began_on_a_full_disk_grows_when_there_is_room() {
     let mut ledger = Ledger::new();
-    ledger.limit(StoreLimits::new(None, space(GIB, 100 * GIB), 0));
-    assert_eq!(ledger.limits().capacity, GIB / 2);
-    ledger.grow(space(40 * GIB, 100 * GIB));
-    assert_eq!(ledger.limits().capacity, 20 * GIB);
-    ledger.grow(space(GIB, 100 * GIB));
-    assert_eq!(ledger.limits().capacity, 20 * GIB);
-}
-
-#[test]
-fn evicts_when_other_programs_fill_the_disk() {
-    let mut ledger = Ledger::new();
-    ledger.limit(StoreLimits {
-        capacity: GIB,
-        reserve: 100 * MIB,
-    });
-    for number in 0..10 {
-        assert_eq!(
-            ledger.reserve(10 * MIB, GIB, false),
-            SpaceReservation::Granted
-        );
-        ledger.allocated(10 * MIB);
-        let last_use = ledger.stamp(u64::from(number));
-        let size = 10 * MIB;
-        ledger.hold(digest(number), BlobRecord { size, last_use }, Weak::new());
+    for (free, capacity) in [(GIB, GIB / 2), (40 * GIB, 20 * GIB), (GIB, 20 * GIB)] {
+        ledger.grow(free);
+        assert_eq!(ledger.capacity(), capacity);
     }
-    assert_eq!(ledger.relieve(100 * MIB), []);
-    let gone = ledger.relieve(85 * MIB);
-    assert_eq!(
-        gone,
-        [0, 1].map(|number| Victim::Blob(digest(number), 10 * MIB))
-    );
-    // The disk is still short of space after the store has freed what it could.
-    assert_eq!(
-        ledger.reserve(10 * MIB, 50 * MIB, true),
-        SpaceReservation::Full
-    );
-    assert!(matches!(
-        ledger.reserve(10 * MIB, 105 * MIB, false),
-        SpaceReservation::After(victims) if victims == [Victim::Blob(digest(2), 10 * MIB)]
-    ));
-    // Reserved space that is not used yet is not granted again.
-    assert_eq!(
-        ledger.reserve(10 * MIB, 110 * MIB, false),
-        SpaceReservation::Granted
-    );
-    assert!(matches!(
-        ledger.reserve(10 * MIB, 110 * MIB, false),
-        SpaceReservation::After(_)
-    ));
 }
 
 #[derive(Debug, Clone)]
@@ -117,7 +67,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 /// Reserves space like the store. Returns whether there was enough.
 fn evict_and_reserve(ledger: &mut Ledger, size: u64) -> bool {
     loop {
-        match ledger.reserve(size, u64::MAX, false) {
+        match ledger.reserve(size) {
             SpaceReservation::Granted => break,
             SpaceReservation::Full => return false,
             SpaceReservation::After(victims) => assert!(!victims.is_empty()),
@@ -177,7 +127,7 @@ proptest! {
     #[test]
     fn used_space_equals_the_sum_of_entries(steps in steps()) {
         let mut ledger = Ledger::new();
-        ledger.limit(StoreLimits { capacity: MIB, reserve: 0 });
+        ledger.set_capacity(MIB);
         for step in &steps {
             let before = ledger.used;
             apply(&mut ledger, step);

@@ -156,3 +156,41 @@ async fn metrics_match_events() {
         assert!(text.lines().any(|found| found == line), "{line} in\n{text}");
     }
 }
+
+#[tokio::test]
+async fn stores_on_one_disk_are_evicted_in_one_order() {
+    use crate::content::store::reserve::EvictionScope::{Cache, Everything};
+    let fixture = fixture(10 * PIECE);
+    let public = &fixture.store;
+    let path = fixture.directory.path().join("private");
+    let beside = options(&path, 10 * PIECE).beside(public);
+    let private = &ContentStore::open(beside, &MetricsRegistry::default()).unwrap();
+    let mut held = Vec::new();
+    for (seed, store) in (0..).zip([public, private, public, private]) {
+        held.push((store, put(store, PIECE, seed).await));
+        // Uses are compared by the millisecond.
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    let term = RetentionTerm::lasting(std::time::Duration::from_secs(600), true);
+    public.set_term(&held[0].1, PIECE, term).unwrap();
+    let sample = Sample::new(2 * PIECE, 9);
+    let running = private.begin(&sample.digest, sample.size()).await.unwrap();
+    let corrupt = path.join("quarantine/corrupt");
+    std::fs::write(&corrupt, b"x").unwrap();
+    let evict = |scope| {
+        public.inner.disk.evict(1, scope);
+        let is_held = |(store, digest): &(&ContentStore, Digest)| store.size_of(digest).is_some();
+        held.iter().map(is_held).collect::<Vec<_>>()
+    };
+    assert_eq!(evict(Everything), [true, true, true, true]);
+    assert!(!corrupt.exists());
+    assert_eq!(evict(Everything), [true, false, true, true]);
+    assert_eq!(evict(Cache), [true, false, false, true]);
+    assert_eq!(evict(Cache), [true, false, false, false]);
+    assert_eq!(evict(Cache), [true, false, false, false]);
+    sample.write(&running, [0]).await;
+    assert_eq!(evict(Everything), [true, false, false, false]);
+    let late = sample.write_one(&running, 1, sample.piece(1), 1).await;
+    assert!(matches!(late, Err(StoreError::Gone(_))), "{late:?}");
+    assert_eq!(evict(Everything), [false; 4]);
+}

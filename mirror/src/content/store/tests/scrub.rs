@@ -172,8 +172,7 @@ async fn a_corrupt_file_of_the_runtime_is_found() {
     let (content, path) = (bytes(MIB + 1, 1), directory.path().join("blob"));
     let (digest, mut events) = (Digest::sha256(&content), store.events());
     std::fs::write(&path, content).unwrap();
-    let file = std::fs::File::open(&path).unwrap();
-    store.take_from_runtime(&digest, file).unwrap();
+    store.take_from_runtime(&digest, &path).unwrap();
     rot(&path, MIB);
     assert_eq!(until_damaged(&mut events).await, (digest, MIB + 1));
 }

@@ -52,7 +52,7 @@ fn opens_within(path: &Path, bound: Duration, times: usize) -> ContentStore {
 fn open_large(path: &Path) -> (Duration, ContentStore) {
     let started = Instant::now();
     let store = ContentStore::open(
-        options(path, BLOBS * SIZE).leaving(0),
+        options(path, BLOBS * SIZE).keeping_free(Some(0)),
         &MetricsRegistry::default(),
     )
     .unwrap();

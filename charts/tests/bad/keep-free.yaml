@@ -1,0 +1,3 @@
+# refused: keepFree
+mirror:
+  keepFree: 100

@@ -1,0 +1,219 @@
+//! The file system that the public and the private store share with other programs.
+//!
+//! The stores keep one reserve free together, and evict for it in one order: the quarantine, abandoned downloads,
+//! unverified files, the least recently used blobs, running downloads, pinned blobs. [`super::reserve`] decides how
+//! much and how far. A thread measures the disk every second.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use super::disk::{self, DiskSpace};
+use super::ledger::{Ledger, Victim, footprint};
+use super::reserve::{DiskPressure, DiskReserve, EvictionScope};
+use super::{StoreError, StoreInner};
+
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+/// XFS frees the blocks of a removed file in the background.
+const FREEING_TIME: Duration = Duration::from_millis(50);
+
+#[derive(Debug)]
+pub(super) struct SharedDisk {
+    /// The directory of the first store.
+    path: PathBuf,
+    reserve: DiskReserve,
+    stores: Mutex<Vec<Weak<StoreInner>>>,
+    admission: Mutex<()>,
+    /// The container runtime's blobs, which may be on another disk.
+    runtime_folder: OnceLock<PathBuf>,
+    _thread: SyncSender<()>,
+}
+
+impl SharedDisk {
+    pub(super) fn start(path: &Path, reserve: DiskReserve) -> Result<Arc<Self>, StoreError> {
+        let (thread, stop) = sync_channel(1);
+        let disk = Arc::new(Self {
+            path: path.to_owned(),
+            reserve,
+            stores: Mutex::default(),
+            admission: Mutex::default(),
+            runtime_folder: OnceLock::new(),
+            _thread: thread,
+        });
+        let weak = Arc::downgrade(&disk);
+        std::thread::Builder::new()
+            .name("store-reserve".to_owned())
+            .spawn(move || keep_reserve(&weak, &stop))
+            .map_err(|error| StoreError::io("start a thread for", path, error))?;
+        Ok(disk)
+    }
+
+    pub(super) fn add(&self, store: &Arc<StoreInner>) {
+        self.stores.lock().push(Arc::downgrade(store));
+    }
+
+    pub(super) fn contains(&self, path: &Path) -> bool {
+        disk::is_same_file_system(&self.path, path)
+    }
+
+    pub(super) fn set_runtime_folder(&self, folder: &Path) {
+        self.runtime_folder.get_or_init(|| folder.to_owned());
+    }
+
+    pub(super) fn stores(&self) -> Vec<Arc<StoreInner>> {
+        let stores = self.stores.lock();
+        stores.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    fn sum(&self, of: impl Fn(&Ledger) -> u64) -> u64 {
+        let stores = self.stores();
+        stores.iter().map(|store| of(&store.ledger.lock())).sum()
+    }
+
+    /// The bytes to free before a file of `size` bytes fits. No other file is admitted while the guard lives.
+    pub(super) fn admit(&self, size: u64) -> io::Result<(u64, MutexGuard<'_, ()>)> {
+        let admission = self.admission.lock();
+        let needed = footprint(size).saturating_add(self.sum(Ledger::unallocated));
+        let shortage = self.reserve.shortage(disk::space(&self.path)?, needed);
+        Ok((shortage, admission))
+    }
+
+    /// The bytes that [`EvictionScope::Cache`] can free.
+    pub(super) fn evictable(&self) -> u64 {
+        self.sum(Ledger::evictable)
+    }
+
+    /// [`StoreError::DiskFull`] if eviction cannot restore the reserve.
+    pub(super) fn problem(&self) -> Option<StoreError> {
+        let space = disk::space(&self.path).ok()?;
+        full(&self.path, self.reserve, space, self.evictable())
+    }
+
+    /// Evicts at least `bytes`, if `scope` has that many. Returns the evicted bytes.
+    pub(super) fn evict(&self, bytes: u64, scope: EvictionScope) -> u64 {
+        let stores = self.stores();
+        let mut evicted = 0;
+        for store in &stores {
+            evicted += store.prune_quarantine(0);
+        }
+        while evicted < bytes {
+            let next = evict_least_recently_used(&stores).or_else(|| match scope {
+                EvictionScope::Cache => None,
+                EvictionScope::Everything => {
+                    let cancelled = stores.iter().find_map(|store| store.cancel_download());
+                    cancelled.or_else(|| stores.iter().find_map(|store| store.evict_pinned()))
+                }
+            });
+            let Some(size) = next else { break };
+            evicted += footprint(size);
+        }
+        evicted
+    }
+
+    fn relieve(&self, pressure: &mut DiskPressure) -> io::Result<()> {
+        let space = disk::space(&self.path)?;
+        let has_room = self.reserve.shortage(space, 0) == 0 && !self.is_runtime_short();
+        for store in self.stores() {
+            // Closed after the ledger is unlocked, since closing a removed file frees its blocks.
+            let closed = store.ledger.lock().keep_runtime_files(has_room);
+            drop(closed);
+        }
+        let Some((bytes, scope)) = pressure.measured(self.reserve, space, Instant::now()) else {
+            return Ok(());
+        };
+        let evicted = self.evict(bytes, scope);
+        if evicted > 0 {
+            std::thread::sleep(FREEING_TIME);
+            let gained = disk::space(&self.path)?.free.saturating_sub(space.free);
+            pressure.evicted(evicted, gained, Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Whether the runtime's own disk has less than the share to keep free.
+    fn is_runtime_short(&self) -> bool {
+        let (DiskReserve::KeepFree(_), Some(folder)) = (self.reserve, self.runtime_folder.get())
+        else {
+            return false;
+        };
+        disk::space(folder).is_ok_and(|space| self.reserve.shortage(space, 0) > 0)
+    }
+}
+
+pub(super) fn full(
+    path: &Path,
+    reserve: DiskReserve,
+    space: DiskSpace,
+    evictable: u64,
+) -> Option<StoreError> {
+    let wanted = reserve.unreachable(space, evictable)?;
+    Some(StoreError::DiskFull {
+        path: path.to_owned(),
+        wanted_mib: wanted.div_ceil(1 << 20),
+    })
+}
+
+/// Returns the victim's size.
+fn evict_least_recently_used(stores: &[Arc<StoreInner>]) -> Option<u64> {
+    let uses = stores
+        .iter()
+        .filter_map(|store| Some((store.ledger.lock().oldest_use()?, store)));
+    let (_, store) = uses.min_by_key(|(last_use, _)| *last_use)?;
+    store.evict_one(Ledger::next_victim)
+}
+
+impl StoreInner {
+    fn evict_one(&self, select: impl FnOnce(&mut Ledger) -> Option<Victim>) -> Option<u64> {
+        let mut ledger = self.ledger.lock();
+        let victim = select(&mut ledger)?;
+        let aside = self.stage_removals(&ledger, [victim]);
+        drop(ledger);
+        self.remove_all(aside);
+        Some(victim.size())
+    }
+
+    /// Cancels the largest running download. Its clients retry, and the content is then passed through.
+    fn cancel_download(&self) -> Option<u64> {
+        let live = self.ledger.lock().live();
+        let mut live: Vec<_> = live.iter().filter_map(Weak::upgrade).collect();
+        live.sort_by_key(|download| std::cmp::Reverse(download.size()));
+        let size = live.iter().find(|download| download.cancel())?.size();
+        tracing::warn!(
+            size,
+            "cancelled a download, because other programs need the disk"
+        );
+        Some(size)
+    }
+
+    fn evict_pinned(&self) -> Option<u64> {
+        self.evict_one(|ledger| {
+            let victim = ledger.next_victim_even_if_pinned()?;
+            let digest = victim.digest();
+            tracing::warn!(%digest, "evicting pinned content, because other programs need the disk");
+            Some(victim)
+        })
+    }
+}
+
+/// Runs until the disk's last store is closed.
+fn keep_reserve(disk: &Weak<SharedDisk>, stop: &Receiver<()>) {
+    let (mut pressure, mut was_full) = (DiskPressure::default(), false);
+    while stop.recv_timeout(MEASURE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let Some(disk) = disk.upgrade() else { return };
+        // The stores report a directory that is missing.
+        if disk.relieve(&mut pressure).is_err() {
+            continue;
+        }
+        let problem = disk.problem();
+        match &problem {
+            Some(error) if !was_full => tracing::warn!(%error, "the disk is full"),
+            None if was_full => tracing::info!("the disk has room again"),
+            Some(_) | None => {}
+        }
+        was_full = problem.is_some();
+    }
+}
