@@ -10,6 +10,7 @@ mod fetch;
 pub mod follower;
 pub(crate) mod integrity;
 pub mod metrics;
+mod parent;
 pub(crate) mod pass_through;
 mod priority;
 pub(crate) mod read;

@@ -4,29 +4,23 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
 use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceRun};
-use darner_proto::scheduler::FailureKind;
 use darner_service::traces::TraceParent;
 use futures_util::StreamExt as _;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
+use super::parent::{FetchError, MinThroughputGuard, ParentClient, failure_of};
 use super::state::{DownloadEvent, RequestEnd};
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, ServedFrom};
 use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;
-
-/// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up. A parent that
-/// is limited to 128 KiB/s still passes with eight uploads at once.
-const MIN_BYTES: usize = 32 << 10;
-const WINDOW: Duration = Duration::from_secs(2);
 
 /// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for all of them.
 const VERIFY_BATCH: usize = 16;
@@ -58,12 +52,7 @@ async fn follow(
     parent: &Host,
     sources: &[ContentOrigin],
 ) -> Result<(), PeerError> {
-    let size = context.shared.geometry.size();
-    let task = &context.shared.task;
-    let frames = context
-        .peers
-        .availability(parent, task, size, sources)
-        .await?;
+    let frames = client(context, parent).availability(sources).await?;
     let mut frames = std::pin::pin!(frames);
     while let Some(frame) = frames.next().await {
         let frame = frame?;
@@ -72,9 +61,6 @@ async fn follow(
         }
         if let Some(waiting) = frame.waiting {
             context.waited(waiting, frame.waiting_age).await;
-        }
-        if frame.size != size {
-            return Err(darner_proto::invalid::Invalid::new("size", "is not the content's").into());
         }
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();
@@ -96,6 +82,15 @@ async fn follow(
         }
     }
     Err(PeerError::Silent)
+}
+
+fn client<'a>(context: &'a DownloadContext, parent: &'a Host) -> ParentClient<'a> {
+    ParentClient {
+        peers: &context.peers,
+        parent,
+        digest: &context.shared.task,
+        geometry: context.shared.geometry,
+    }
 }
 
 /// Returns the run and whether it is trusted. Skips the signature check if a trusted run had the same hashes.
@@ -136,77 +131,20 @@ pub(super) async fn fetch(
         .await;
 }
 
-#[derive(Debug)]
-pub(super) enum FetchError {
-    Peer(PeerError),
-    WrongBytes,
-    WrongLength,
-    Slow,
-    Store,
-}
-
-impl FetchError {
-    pub(super) fn kind(&self) -> FailureKind {
-        match self {
-            Self::Peer(error) => failure_of(error),
-            Self::WrongBytes => FailureKind::WrongBytes,
-            Self::WrongLength => FailureKind::WrongLength,
-            Self::Slow => FailureKind::Slow,
-            Self::Store => FailureKind::Unreachable,
-        }
-    }
-}
-
-impl From<PieceWriteError> for FetchError {
-    fn from(write_error: PieceWriteError) -> Self {
-        match write_error {
-            PieceWriteError::WrongBytes => Self::WrongBytes,
-            PieceWriteError::Store => Self::Store,
-        }
-    }
-}
-
-impl From<PeerError> for FetchError {
-    fn from(error: PeerError) -> Self {
-        Self::Peer(error)
-    }
-}
-
-fn failure_of(error: &PeerError) -> FailureKind {
-    match error {
-        PeerError::NotHeld => FailureKind::NotHeld,
-        PeerError::Silent => FailureKind::Slow,
-        PeerError::Invalid(_) => FailureKind::WrongLength,
-        PeerError::Unreachable(_)
-        | PeerError::Broken(_)
-        | PeerError::Another(_)
-        | PeerError::Busy { .. }
-        | PeerError::Status(_) => FailureKind::Unreachable,
-    }
-}
-
 async fn run_of_pieces(
     context: &Arc<DownloadContext>,
     request: u64,
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
 ) -> Result<(), FetchError> {
-    let shared = &context.shared;
-    let ranges = ranges_of(want);
-    let peers = &context.peers;
     let wait = match context.urgency.is_awaited() {
         true => Wait::Queued,
         false => Wait::Background,
     };
-    let response = peers.pieces(parent, &shared.task, &ranges, wait);
-    let body = response.await?;
+    let body = client(context, parent)
+        .pieces(&ranges_of(want), wait)
+        .await?;
     let pieces = body.pieces.clone();
-    let bytes = shared
-        .geometry
-        .bytes_of_run(pieces.start, pieces.end - pieces.start);
-    if (body.size, body.left()) != (shared.geometry.size(), bytes.end - bytes.start) {
-        return Err(FetchError::WrongLength);
-    }
     context
         .send(DownloadEvent::Chosen {
             request,
@@ -280,14 +218,15 @@ impl IncomingPieces<'_> {
         let (mut reported, mut reported_at) = (0, Instant::now());
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
-            let read = throughput.read(&mut self.body, piece.room(length)).await?;
-            let received_at = Instant::now();
-            let limits = async {
-                context.bandwidth.download.take(read as u64).await;
-                context.shared.pace.take(read as u64).await;
+            let limits = |read| {
+                context.throttled(async move {
+                    context.bandwidth.download.take(read).await;
+                    context.shared.pace.take(read).await;
+                })
             };
-            context.throttled(limits).await;
-            throughput.extend_deadline(received_at.elapsed());
+            throughput
+                .read(&mut self.body, piece.room(length), limits)
+                .await?;
             if reported_at.elapsed() >= HEARTBEAT_INTERVAL {
                 context
                     .report_partial_piece((piece.len() - reported) as u64)
@@ -298,44 +237,6 @@ impl IncomingPieces<'_> {
         // No wake-up here: watchers are woken once the piece is verified.
         context.shared.view().received_bytes += (length - reported) as u64;
         Ok(piece.freeze())
-    }
-}
-
-/// Enforces a minimum throughput on a parent's response.
-pub(super) struct MinThroughputGuard {
-    deadline: Instant,
-    in_window: usize,
-}
-
-impl MinThroughputGuard {
-    pub(super) fn begin() -> Self {
-        Self {
-            deadline: Instant::now() + WINDOW,
-            in_window: 0,
-        }
-    }
-
-    /// Reads at least one byte.
-    pub(super) async fn read(
-        &mut self,
-        body: &mut PieceBody,
-        room: impl BufMut,
-    ) -> Result<usize, FetchError> {
-        let read = timeout_at(self.deadline, body.read(room)).await;
-        let read = read.map_err(|_| FetchError::Slow)??;
-        if read == 0 {
-            return Err(FetchError::WrongLength);
-        }
-        self.in_window += read;
-        if self.in_window >= MIN_BYTES {
-            *self = Self::begin();
-        }
-        Ok(read)
-    }
-
-    /// Waiting for our own limit is not the parent's fault.
-    pub(super) fn extend_deadline(&mut self, waited: Duration) {
-        self.deadline += waited;
     }
 }
 

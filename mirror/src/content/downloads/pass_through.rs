@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,19 +14,19 @@ use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::Source;
-use darner_proto::peer::{Availability, Wait};
+use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::rendezvous;
 use darner_proto::scheduler::FailureKind;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::StreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 
-use super::fetch::{FetchError, MinThroughputGuard};
+use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentClient};
 use super::{Downloads, ServedFrom};
+use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;
-use crate::sources::swarm::{PeerError, Peers};
 
 /// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
 /// them.
@@ -58,7 +57,7 @@ pub(crate) struct PeerPassThrough {
 
 /// The availability stream of the current host, and the pieces it has announced.
 struct PassThroughOffer {
-    frames: Pin<Box<dyn Stream<Item = Result<Availability, PeerError>> + Send>>,
+    frames: AvailabilityStream,
     has: PieceSet,
     received_bytes: u64,
 }
@@ -149,25 +148,29 @@ impl PeerPassThrough {
         None
     }
 
+    fn client<'a>(&'a self, parent: &'a Host) -> ParentClient<'a> {
+        ParentClient {
+            peers: &self.tasks.parts().peers,
+            parent,
+            digest: &self.task,
+            geometry: self.geometry,
+        }
+    }
+
     async fn piece(&mut self, host: &Host, index: u32) -> Result<Bytes, FetchError> {
         let hash = self.offered(host, index).await?;
-        let mut body = request_piece(&self.tasks.parts().peers, host, &self.task, index).await?;
-        let bytes = self.geometry.bytes_of(index);
-        let length = bytes.end - bytes.start;
-        if (body.size, body.left()) != (self.geometry.size(), length) {
-            return Err(FetchError::WrongLength);
-        }
-        let length = usize::try_from(length).map_err(|_| FetchError::WrongLength)?;
+        let mut body = request_piece(self.client(host), index).await?;
+        let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
+        let bandwidth = &self.tasks.parts().bandwidth;
         // Not a pooled buffer: a slow client would withhold it from downloads.
         let mut piece = BytesMut::with_capacity(length);
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
             let left = length - piece.len();
-            let read = throughput.read(&mut body, (&mut piece).limit(left)).await?;
-            let received_at = Instant::now();
-            let bandwidth = &self.tasks.parts().bandwidth;
-            bandwidth.download.take(read as u64).await;
-            throughput.extend_deadline(received_at.elapsed());
+            let limit = |read| bandwidth.download.take(read);
+            throughput
+                .read(&mut body, (&mut piece).limit(left), limit)
+                .await?;
         }
         match piece_map::hash(&piece) == hash {
             true => Ok(piece.freeze()),
@@ -180,11 +183,9 @@ impl PeerPassThrough {
         let mut offer = match self.offer.take() {
             Some(offer) => offer,
             None => {
-                let (peers, sources) = (&self.tasks.parts().peers, [self.source.clone().into()]);
-                let size = self.geometry.size();
-                let frames = peers.availability(host, &self.task, size, &sources);
+                let sources = [self.source.clone().into()];
                 PassThroughOffer {
-                    frames: Box::pin(frames.await?),
+                    frames: self.client(host).availability(&sources).await?,
                     has: PieceSet::empty(self.geometry.pieces()),
                     received_bytes: 0,
                 }
@@ -198,9 +199,6 @@ impl PeerPassThrough {
                 return Ok(hash);
             }
             let frame = offer.frames.next().await.ok_or(PeerError::NotHeld)??;
-            if frame.size != self.geometry.size() {
-                return Err(FetchError::WrongLength);
-            }
             if frame.received_bytes > offer.received_bytes || frame.waiting.is_some() {
                 progressed_at = Instant::now();
             }
@@ -244,17 +242,13 @@ impl PeerPassThrough {
 }
 
 /// Requests one piece, retrying while the host is busy.
-async fn request_piece(
-    peers: &Peers,
-    host: &Host,
-    task: &Digest,
-    index: u32,
-) -> Result<PieceBody, PeerError> {
-    let (want, started_at) = (index..index + 1, Instant::now());
+async fn request_piece(client: ParentClient<'_>, index: u32) -> Result<PieceBody, FetchError> {
+    let started_at = Instant::now();
     loop {
-        let response = peers.pieces(host, task, std::slice::from_ref(&want), Wait::Queued);
-        match response.await {
-            Err(PeerError::Busy { again }) if started_at.elapsed() < STALL_TIMEOUT => {
+        match client.pieces(&[index..index + 1], Wait::Queued).await {
+            Err(FetchError::Peer(PeerError::Busy { again }))
+                if started_at.elapsed() < STALL_TIMEOUT =>
+            {
                 sleep(again.unwrap_or_default().max(BUSY_PAUSE)).await;
             }
             answer => return answer,

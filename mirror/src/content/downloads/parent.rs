@@ -1,0 +1,163 @@
+//! The requests of a child to one parent, and what their responses must look like: for downloads, and for content that is
+//! passed through.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::BufMut;
+use darner_proto::digest::Digest;
+use darner_proto::file::ContentOrigin;
+use darner_proto::geometry::Geometry;
+use darner_proto::id::Host;
+use darner_proto::invalid::Invalid;
+use darner_proto::peer::{Availability, Wait};
+use darner_proto::scheduler::FailureKind;
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use tokio::time::{Instant, timeout_at};
+
+use super::write_queue::PieceWriteError;
+use crate::sources::swarm::peers::PieceBody;
+use crate::sources::swarm::{PeerError, Peers};
+
+/// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up. A parent that
+/// is limited to 128 KiB/s still passes with eight uploads at once.
+const MIN_BYTES: usize = 32 << 10;
+const WINDOW: Duration = Duration::from_secs(2);
+
+pub(super) type AvailabilityStream = BoxStream<'static, Result<Availability, PeerError>>;
+
+/// Asks one parent about one content.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ParentClient<'a> {
+    pub(super) peers: &'a Peers,
+    pub(super) parent: &'a Host,
+    pub(super) digest: &'a Digest,
+    pub(super) geometry: Geometry,
+}
+
+impl ParentClient<'_> {
+    /// Which pieces the parent has, with their signed hashes. A seed that lacks the content reads it from `origins`.
+    pub(super) async fn availability(
+        self,
+        origins: &[ContentOrigin],
+    ) -> Result<AvailabilityStream, PeerError> {
+        let size = self.geometry.size();
+        let frames = self
+            .peers
+            .availability(self.parent, self.digest, size, origins)
+            .await?;
+        let checked = frames.map(move |frame| match frame {
+            Ok(frame) if frame.size != size => {
+                Err(Invalid::new("size", "is not the content's").into())
+            }
+            frame => frame,
+        });
+        Ok(checked.boxed())
+    }
+
+    /// Requests a run of pieces out of `wanted`. The parent chooses which.
+    pub(super) async fn pieces(
+        self,
+        wanted: &[Range<u32>],
+        wait: Wait,
+    ) -> Result<PieceBody, FetchError> {
+        let body = self
+            .peers
+            .pieces(self.parent, self.digest, wanted, wait)
+            .await?;
+        let Range { start, end } = body.pieces;
+        let bytes = self.geometry.bytes_of_run(start, end - start);
+        match (body.size, body.left()) == (self.geometry.size(), bytes.end - bytes.start) {
+            true => Ok(body),
+            false => Err(FetchError::WrongLength),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum FetchError {
+    Peer(PeerError),
+    WrongBytes,
+    WrongLength,
+    Slow,
+    Store,
+}
+
+impl FetchError {
+    pub(super) fn kind(&self) -> FailureKind {
+        match self {
+            Self::Peer(error) => failure_of(error),
+            Self::WrongBytes => FailureKind::WrongBytes,
+            Self::WrongLength => FailureKind::WrongLength,
+            Self::Slow => FailureKind::Slow,
+            Self::Store => FailureKind::Unreachable,
+        }
+    }
+}
+
+impl From<PieceWriteError> for FetchError {
+    fn from(write_error: PieceWriteError) -> Self {
+        match write_error {
+            PieceWriteError::WrongBytes => Self::WrongBytes,
+            PieceWriteError::Store => Self::Store,
+        }
+    }
+}
+
+impl From<PeerError> for FetchError {
+    fn from(error: PeerError) -> Self {
+        Self::Peer(error)
+    }
+}
+
+pub(super) fn failure_of(error: &PeerError) -> FailureKind {
+    match error {
+        PeerError::NotHeld => FailureKind::NotHeld,
+        PeerError::Silent => FailureKind::Slow,
+        PeerError::Invalid(_) => FailureKind::WrongLength,
+        PeerError::Unreachable(_)
+        | PeerError::Broken(_)
+        | PeerError::Another(_)
+        | PeerError::Busy { .. }
+        | PeerError::Status(_) => FailureKind::Unreachable,
+    }
+}
+
+/// Enforces a minimum throughput on a parent's response.
+pub(super) struct MinThroughputGuard {
+    deadline: Instant,
+    in_window: usize,
+}
+
+impl MinThroughputGuard {
+    pub(super) fn begin() -> Self {
+        Self {
+            deadline: Instant::now() + WINDOW,
+            in_window: 0,
+        }
+    }
+
+    /// Reads at least one byte, and then waits for this node's own `limits` on that many bytes.
+    pub(super) async fn read<Limits: Future<Output = ()>>(
+        &mut self,
+        body: &mut PieceBody,
+        room: impl BufMut,
+        limits: impl FnOnce(u64) -> Limits,
+    ) -> Result<(), FetchError> {
+        let read = timeout_at(self.deadline, body.read(room)).await;
+        let read = read.map_err(|_| FetchError::Slow)??;
+        if read == 0 {
+            return Err(FetchError::WrongLength);
+        }
+        self.in_window += read;
+        if self.in_window >= MIN_BYTES {
+            *self = Self::begin();
+        }
+        let received_at = Instant::now();
+        limits(read as u64).await;
+        // That wait is not the parent's fault.
+        self.deadline += received_at.elapsed();
+        Ok(())
+    }
+}
