@@ -91,6 +91,8 @@ struct HubState {
     corrupts: AtomicBool,
     seen: Mutex<Vec<HubRequest>>,
     sent: Mutex<BTreeMap<&'static str, u64>>,
+    /// The file whose first byte is wrong the next time that it is sent.
+    corrupts_once: Mutex<Option<&'static str>>,
 }
 
 #[derive(Debug, Clone)]
@@ -178,6 +180,11 @@ impl ModelHub {
     /// Sets whether files are sent with a wrong byte.
     pub fn corrupt(&self, corrupts: bool) {
         self.state.corrupts.store(corrupts, Ordering::Relaxed);
+    }
+
+    /// Sends the first byte of a file wrong, once.
+    pub fn corrupt_start_once(&self, path: &'static str) {
+        *self.state.corrupts_once.lock() = Some(path);
     }
 
     /// The key by which nodes know a file.
@@ -567,6 +574,14 @@ impl HubState {
             && let Some((last, rest)) = bytes.split_last()
         {
             bytes = [rest, &[!last]].concat().into();
+        }
+        let has_start = method == Method::GET && part.as_ref().is_none_or(|part| part.start == 0);
+        let once = self
+            .corrupts_once
+            .lock()
+            .take_if(|once| has_start && *once == file);
+        if let Some((first, rest)) = once.and(bytes.split_first()) {
+            bytes = [&[!first], rest].concat().into();
         }
         let length = bytes.len();
         let state = self.clone();

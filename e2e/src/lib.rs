@@ -15,6 +15,7 @@ pub mod clock;
 pub mod cluster;
 pub mod containerd;
 pub mod copier;
+pub mod damage;
 pub mod darner;
 pub mod docker;
 pub mod file_commands;

@@ -69,3 +69,4 @@ mod upstream_off;
 mod upstreams;
 mod vanished_hosts;
 mod without_servers;
+mod wrong_bytes;

@@ -1,26 +1,14 @@
 //! The scrub finds corrupt content and restores it from another node, without upstream and unnoticed by clients.
 
-use std::fs::{OpenOptions, Permissions};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, ensure};
 use darner_e2e::client::{SOURCE, TestClient};
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
+use darner_e2e::damage::flip_bit;
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
-
-/// Flips a bit in the middle of a file, as a failing disk would.
-fn flip_bit(path: &Path) -> Result<()> {
-    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let middle = file.metadata()?.size() / 2;
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, middle)?;
-    file.write_all_at(&[byte[0] ^ 1], middle)?;
-    Ok(file.sync_all()?)
-}
 
 fn is_intact(path: &Path, digest: &Digest) -> bool {
     std::fs::read(path).is_ok_and(|bytes| digest.matches(&bytes))
