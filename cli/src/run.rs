@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::fmt;
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -15,7 +15,7 @@ use darner_service::admin::AdminListener;
 use darner_service::config::{self, Flag, Sources, StartFault};
 use darner_service::health::ProcessHealth;
 use darner_service::identity::{IdentityMetrics, warn_insecure};
-use darner_service::kubernetes::{self, DaemonSet, NodeEvents};
+use darner_service::kubernetes::{self, NodeEvents};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::{LogSettings, Settings};
 use darner_service::shutdown::ProcessShutdown;
@@ -25,6 +25,8 @@ use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::start_faults;
+
+mod uninstall;
 
 /// Wrong usage or settings.
 pub(crate) const USAGE: u8 = 2;
@@ -172,16 +174,9 @@ impl RoleProcess {
         };
         starting.ready();
         let until_signal = async {
-            let daemon_set = DaemonSet::of(&self.settings);
             tokio::select! {
                 () = signals.next() => {}
                 never = log_readiness(&self.health) => match never {},
-                () = async {
-                    if let Some(daemon_set) = &daemon_set {
-                        daemon_set.find().await;
-                    }
-                    std::future::pending().await
-                } => {}
                 never = self.health.report(&self.metrics, self.events()) => match never {},
                 () = async {
                     self.health.ready().await;
@@ -189,17 +184,11 @@ impl RoleProcess {
                     std::future::pending().await
                 } => {}
             }
-            let exit_code = self.end(&mut signals).await;
-            if let Some(daemon_set) = daemon_set
-                && daemon_set.is_deleted().await
-            {
-                self.remove_data();
-            }
-            exit_code
+            self.end(&mut signals).await
         };
         tokio::select! {
             never = admin => match never {},
-            exit_code = until_signal => exit_code,
+            exit_code = uninstall::around(self.command, &self.settings, until_signal) => exit_code,
         }
     }
 
@@ -279,27 +268,6 @@ impl RoleProcess {
                 tracing::warn!("stopped at once, at the second signal");
                 ExitCode::from(INTERRUPTED)
             }
-        }
-    }
-
-    /// Empties the data directory, which itself is mounted.
-    fn remove_data(&self) {
-        let data_dir = &self.settings.data_dir;
-        let removed = fs::read_dir(data_dir).and_then(|mut entries| {
-            entries.try_for_each(|entry| {
-                let entry = entry?;
-                match entry.file_type()?.is_dir() {
-                    true => fs::remove_dir_all(entry.path()),
-                    false => fs::remove_file(entry.path()),
-                }
-            })
-        });
-        let path = data_dir.display();
-        match removed {
-            Ok(()) => {
-                tracing::info!(%path, "the DaemonSet was deleted: the data directory is empty")
-            }
-            Err(error) => tracing::error!(%path, %error, "the data directory cannot be emptied"),
         }
     }
 

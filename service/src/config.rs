@@ -120,9 +120,12 @@ impl Sources {
     /// The directory in an environment variable. Relative paths are ignored, as the XDG base directory
     /// specification demands.
     fn directory(&self, variable: &str) -> Option<PathBuf> {
+        Some(PathBuf::from(self.variable(variable)?)).filter(|path| path.is_absolute())
+    }
+
+    fn variable(&self, name: &str) -> Option<&OsString> {
         let mut all = self.environment.iter();
-        let (_, value) = all.find(|(name, _)| name == variable)?;
-        Some(PathBuf::from(value)).filter(|path| path.is_absolute())
+        all.find_map(|(other, value)| (other == name).then_some(value))
     }
 }
 

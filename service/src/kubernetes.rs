@@ -1,28 +1,36 @@
-//! A client of the Kubernetes API that uses the service account of the pod: the token and the authority
-//! in its files.
+//! The Kubernetes API, used with the service account of the pod. The `kube` library speaks the protocol, and retries
+//! a throttled request when `Retry-After` says. This module bounds time and size, and names what failed.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use reqwest::Method;
-use serde_json::Value;
-use url::Url;
+use http::{Response, StatusCode};
+use http_body_util::Limited;
+use k8s_openapi::NamespaceResourceScope;
+use kube::client::{ClientBuilder, DynBody};
+use kube::{Api, Client, Config, Resource};
+use tower::util::MapResponseLayer;
 
+use crate::pem::{self, PemError};
+use crate::settings;
 use crate::text_file::{self, TextFileError};
-use crate::{pem, settings};
 
 mod daemon_set;
 mod events;
 mod secret;
 #[cfg(test)]
 pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
 
 pub use daemon_set::DaemonSet;
 pub use events::{NodeEvents, NodeStatus, node_status};
 pub(crate) use secret::is_key;
 pub use secret::{KubernetesSecret, cluster_key};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a request with all its retries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough for a page of EndpointSlices, with some 500 bytes for each address.
 const MAX_BODY: usize = 16 << 20;
 
@@ -34,18 +42,6 @@ pub struct KubernetesApi {
     account: PathBuf,
 }
 
-#[derive(Debug)]
-pub(crate) struct KubernetesRequest<'a> {
-    pub(crate) method: Method,
-    /// The segments of the path.
-    pub(crate) path: &'a [&'a str],
-    pub(crate) query: &'a [(&'a str, &'a str)],
-    /// A new object, or with `PATCH` a JSON merge patch.
-    pub(crate) body: Option<Value>,
-    /// The permission that the service account needs, such as `list endpointslices`.
-    pub(crate) permission: &'static str,
-}
-
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
     /// The files of the service account are missing or damaged.
@@ -55,25 +51,34 @@ pub enum KubernetesError {
         #[source]
         source: TextFileError,
     },
-    /// The address of the API is not valid.
+    #[error("ca.crt of the service account {0}")]
+    Authority(#[from] PemError),
     #[error("the address of the Kubernetes API is not a URL")]
-    Address(#[from] url::ParseError),
-    /// The API server cannot be reached.
-    #[error("the Kubernetes API cannot be reached")]
-    Api(#[from] reqwest::Error),
-    /// The API server returned an error.
+    Address(#[from] http::uri::InvalidUri),
+    /// The connection failed, or the response cannot be read.
+    #[error("the request to the Kubernetes API failed")]
+    Request(#[source] Box<kube::Error>),
     #[error(
-        "the Kubernetes API returned {status}; the service account needs permission to {permission}"
+        "the Kubernetes API is overloaded: it throttled the request, or did not respond, for {REQUEST_TIMEOUT:?}"
     )]
-    Refused {
-        status: reqwest::StatusCode,
+    Overloaded,
+    #[error(
+        "the Kubernetes API returned 401 Unauthorized; the pod's token has expired, or its service account was deleted"
+    )]
+    Unauthorized,
+    #[error(
+        "the Kubernetes API returned 403 Forbidden; the service account needs permission to {permission}"
+    )]
+    Forbidden {
         /// Such as `list endpointslices`.
         permission: &'static str,
     },
-    #[error("the response of the Kubernetes API is longer than {MAX_BODY} bytes")]
-    Long,
-    #[error("the response of the Kubernetes API cannot be parsed")]
-    Unreadable(#[from] serde_json::Error),
+    /// The API server itself says that the object does not exist.
+    #[error("the Kubernetes API has no object of that name")]
+    NotFound,
+    /// Any other error status.
+    #[error("the Kubernetes API returned {0}")]
+    Status(StatusCode),
     /// A key of a Secret has a wrong value.
     #[error("the Secret {name} has a wrong {key}: {why}")]
     Content {
@@ -86,8 +91,21 @@ pub enum KubernetesError {
 }
 
 impl KubernetesError {
-    fn has_status(&self, wanted: reqwest::StatusCode) -> bool {
-        matches!(self, Self::Refused { status, .. } if *status == wanted)
+    fn new(error: kube::Error, permission: &'static str) -> Self {
+        let kube::Error::Api(status) = &error else {
+            return Self::Request(Box::new(error));
+        };
+        // A proxy's 404 has no reason, and the API server's 404 for a path that it does not serve names no object.
+        let details = status.details.as_ref();
+        let is_missing =
+            status.reason == "NotFound" && details.is_none_or(|details| !details.name.is_empty());
+        match StatusCode::from_u16(status.code) {
+            Ok(StatusCode::UNAUTHORIZED) => Self::Unauthorized,
+            Ok(StatusCode::FORBIDDEN) => Self::Forbidden { permission },
+            Ok(StatusCode::NOT_FOUND) if is_missing => Self::NotFound,
+            Ok(status) => Self::Status(status),
+            Err(_) => Self::Request(Box::new(error)),
+        }
     }
 }
 
@@ -105,55 +123,35 @@ impl KubernetesApi {
         self.account.join("token").exists()
     }
 
-    pub(crate) fn namespace(&self) -> Result<String, KubernetesError> {
-        Ok(self.read("namespace")?.trim().to_owned())
-    }
-
-    /// Sends a request, and returns the body of a successful response.
-    pub(crate) async fn call(
-        &self,
-        request: KubernetesRequest<'_>,
-    ) -> Result<Vec<u8>, KubernetesError> {
-        // The token is renewed in place, so it is read each time.
-        let token = self.read("token")?;
-        let authority = pem::tidy(&self.read("ca.crt")?);
-        let client = reqwest::Client::builder()
-            .tls_certs_only(reqwest::Certificate::from_pem_bundle(authority.as_bytes())?)
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .timeout(TIMEOUT)
-            .build()?;
-        let kind = match request.method {
-            Method::PATCH => "application/merge-patch+json",
-            _ => "application/json",
+    /// Takes `namespace/name`, or a `name` in the namespace of the pod. Returns the objects of that namespace, and the
+    /// name alone.
+    pub(crate) fn locate<'a, K>(&self, name: &'a str) -> Result<(Api<K>, &'a str), KubernetesError>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        let (namespace, name) = match name.split_once('/') {
+            Some((namespace, name)) => (namespace.to_owned(), name),
+            None => (self.read("namespace")?, name),
         };
-        let mut outgoing = client
-            .request(request.method, self.address(request.path, request.query)?)
-            .bearer_auth(token.trim());
-        if let Some(body) = request.body {
-            let header = outgoing.header(reqwest::header::CONTENT_TYPE, kind);
-            outgoing = header.body(body.to_string());
-        }
-        let response = outgoing.send().await?;
-        if !response.status().is_success() {
-            return Err(KubernetesError::Refused {
-                status: response.status(),
-                permission: request.permission,
-            });
-        }
-        body(response).await
+        Ok((Api::namespaced(self.client()?, namespace.trim()), name))
     }
 
-    fn address(&self, path: &[&str], query: &[(&str, &str)]) -> Result<Url, KubernetesError> {
-        let mut url = Url::parse(&self.url)?;
-        if let Ok(mut segments) = url.path_segments_mut() {
-            segments.pop_if_empty();
-            segments.extend(path);
-        }
-        if !query.is_empty() {
-            url.query_pairs_mut().extend_pairs(query);
-        }
-        Ok(url)
+    /// A client for a few requests. The kubelet renews token and authority in place, so each client reads them again.
+    fn client(&self) -> Result<Client, KubernetesError> {
+        let mut config = Config::new(self.url.parse()?);
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.auth_info.token = Some(self.read("token")?.trim().to_owned().into());
+        let authorities = match self.url.starts_with("https:") {
+            true => pem::certificates(&pem::tidy(&self.read("ca.crt")?))?,
+            false => Vec::new(),
+        };
+        config.root_cert = Some(authorities.iter().map(|der| der.to_vec()).collect());
+        let bounded = MapResponseLayer::new(|response: Response<Box<DynBody>>| {
+            response.map(|body| Limited::new(body, MAX_BODY))
+        });
+        let builder = ClientBuilder::try_from(config);
+        let builder = builder.map_err(|error| KubernetesError::Request(Box::new(error)))?;
+        Ok(builder.with_layer(&bounded).build())
     }
 
     fn read(&self, name: &str) -> Result<String, KubernetesError> {
@@ -162,21 +160,12 @@ impl KubernetesApi {
     }
 }
 
-/// Splits `namespace/name`; a `name` alone is in the namespace of the pod.
-pub(crate) fn parts(name: &str) -> (Option<&str>, &str) {
-    match name.split_once('/') {
-        Some((namespace, name)) => (Some(namespace), name),
-        None => (None, name),
-    }
-}
-
-async fn body(mut response: reqwest::Response) -> Result<Vec<u8>, KubernetesError> {
-    let mut body = Vec::new();
-    while let Some(part) = response.chunk().await? {
-        if body.len() + part.len() > MAX_BODY {
-            return Err(KubernetesError::Long);
-        }
-        body.extend_from_slice(&part);
-    }
-    Ok(body)
+/// Waits for a request, for which the service account needs `permission`, such as `list endpointslices`.
+pub(crate) async fn call<T>(
+    permission: &'static str,
+    request: impl Future<Output = kube::Result<T>>,
+) -> Result<T, KubernetesError> {
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+    let response = response.map_err(|_| KubernetesError::Overloaded)?;
+    response.map_err(|error| KubernetesError::new(error, permission))
 }

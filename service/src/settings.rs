@@ -82,7 +82,7 @@ pub struct MirrorSettings {
     /// A seed's share of the upstream reads, relative to the other seeds. Default: `100`.
     pub weight: u32,
     /// Kubernetes DaemonSet of this mirror, `name` or `namespace/name`. A mirror that ends after it was deleted
-    /// empties its data directory.
+    /// removes its files from the data directory. The pod's service account must be allowed to get and watch it.
     pub daemon_set: Option<String>,
 }
 
@@ -353,8 +353,8 @@ pub struct GossipSettings {
     /// to begin with. The pod's service account must be allowed to list `endpointslices` of
     /// `discovery.k8s.io`.
     pub kubernetes_service: Option<String>,
-    /// URL of the Kubernetes API, here and for Secrets and events. Default:
-    /// `"https://kubernetes.default.svc"`.
+    /// URL of the Kubernetes API, here and for Secrets and events. Default: from `KUBERNETES_SERVICE_HOST` and
+    /// `KUBERNETES_SERVICE_PORT`, else `"https://kubernetes.default.svc"`.
     pub kubernetes_api: String,
     /// Directory with `token`, `ca.crt` and `namespace` of the pod's service account. Default:
     /// `"/var/run/secrets/kubernetes.io/serviceaccount"`.

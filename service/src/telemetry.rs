@@ -10,7 +10,7 @@ use std::io;
 use std::panic::PanicHookInfo;
 use std::time::SystemTime;
 
-use tracing_subscriber::filter::{EnvFilter, ParseError};
+use tracing_subscriber::filter::{EnvFilter, FilterExt as _, ParseError, filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
@@ -80,6 +80,10 @@ where
                 filter: log.filter.clone(),
                 source,
             })?;
+    // The Kubernetes client logs responses that it cannot parse, which may hold Secrets. Its callers log its errors.
+    let filter = filter.and(filter_fn(|event| {
+        !event.target().starts_with("kube_client")
+    }));
     tracing_subscriber::registry()
         .with(layer(log.format, terminal, writer).with_filter(filter))
         .try_init()

@@ -74,7 +74,7 @@ helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
 {{- end -}}
 {{- if and (eq (index . 1) "mirror") (not (index . 0).Values.mirror.keepData) -}}
 {{- $name := printf "%s-mirror" (include "darner.name" (index . 0)) -}}
-{{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets") "resourceNames" (list $name) "verbs" (list "get")) -}}
+{{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets") "resourceNames" (list $name) "verbs" (list "get" "watch")) -}}
 {{- end -}}
 {{ with $rules }}{{ toJson . }}{{ end }}
 {{- end }}

@@ -91,7 +91,7 @@ const SEPARATE: [&str; 3] = ["content::store", "sources::upstream", "sources::sw
 
 /// Outside libraries that have owners, by path from the workspace's root. The rig and the demo talk
 /// to the product from outside and are left out.
-const OWNERS: [(&str, &[&str]); 8] = [
+const OWNERS: [(&str, &[&str]); 9] = [
     ("maud", &["manager/src/console"]),
     (
         "axum",
@@ -122,11 +122,13 @@ const OWNERS: [(&str, &[&str]); 8] = [
     ("foca", &["service/src/gossip"]),
     (
         "reqwest",
+        &["mirror/src/sources/upstream", "manager/src/oidc"],
+    ),
+    (
+        "kube",
         &[
-            "mirror/src/sources/upstream",
             "service/src/gossip/endpoint_slices",
             "service/src/kubernetes",
-            "manager/src/oidc",
         ],
     ),
     ("redb", &["mirror/src/content/store"]),

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darner_proto::id::{DEFAULT_WEIGHT, HostId, MAX_WEIGHT, Role};
+use darner_proto::id::{DEFAULT_WEIGHT, HostId, MAX_WEIGHT, Role, parse_address};
 use darner_proto::name::RegistryName;
 
 use super::read::{Section, SettingsReader};
@@ -66,7 +66,7 @@ pub(super) fn read(
     let scheduler = scheduler(top.section("scheduler"), command);
     let manager = manager(top.section("manager"), command);
     let oidc = oidc::read(top.section("oidc"), sources.file.as_deref(), reader);
-    let gossip = gossip(top.section("gossip"));
+    let gossip = gossip(top.section("gossip"), sources);
     let runtimes = runtimes(top.section("runtimes"));
     let store = store(top.section("store"));
     let limits = limits(top.section("limits"));
@@ -223,7 +223,7 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
     }
 }
 
-fn gossip(mut section: Section<'_>) -> GossipSettings {
+fn gossip(mut section: Section<'_>, sources: &Sources) -> GossipSettings {
     let enabled = section.read("enabled", parse::boolean);
     let join = section.read("join", parse::advertised_list);
     let service = section.read("kubernetes_service", parse::kubernetes_service);
@@ -234,9 +234,22 @@ fn gossip(mut section: Section<'_>) -> GossipSettings {
         enabled: enabled.unwrap_or(false),
         join: join.unwrap_or_default(),
         kubernetes_service: service,
-        kubernetes_api: api.unwrap_or(KUBERNETES_API.to_owned()),
+        kubernetes_api: api
+            .or_else(|| pod_api(sources))
+            .unwrap_or(KUBERNETES_API.to_owned()),
         kubernetes_account: account.unwrap_or(KUBERNETES_ACCOUNT.into()),
     }
+}
+
+/// The address that Kubernetes gives every pod. It needs no DNS, and the API server's certificate is valid for it.
+fn pod_api(sources: &Sources) -> Option<String> {
+    let host = sources.variable("KUBERNETES_SERVICE_HOST")?.to_str()?;
+    let port = sources.variable("KUBERNETES_SERVICE_PORT")?.to_str()?;
+    let address = match host.contains(':') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    };
+    Some(format!("https://{}", parse_address(address).ok()?))
 }
 
 fn runtimes(mut section: Section<'_>) -> RuntimesSettings {

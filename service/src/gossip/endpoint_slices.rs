@@ -1,17 +1,17 @@
 //! The endpoints of a Kubernetes service, from the EndpointSlices of the cluster's API
 //! (`discovery.k8s.io/v1`).
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use darner_proto::gossip::MAX_MEMBERS;
-use reqwest::Method;
-use serde::Deserialize;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use kube::api::ListParams;
 
-use crate::kubernetes::{KubernetesApi, KubernetesError, KubernetesRequest, parts};
+use crate::kubernetes::{KubernetesApi, KubernetesError, call};
 use crate::settings;
 
 /// Slices per page; a slice has at most a thousand addresses, mostly a hundred.
-const PAGE: &str = "100";
+const PAGE: u32 = 100;
 /// More than any cluster needs.
 const MAX_PAGES: usize = 100;
 /// The name of the port to use, if a service has several.
@@ -35,101 +35,40 @@ impl KubernetesService {
     }
 }
 
-#[derive(Debug, Deserialize)]
-struct EndpointSliceList {
-    #[serde(default)]
-    metadata: ListMeta,
-    #[serde(default)]
-    items: Vec<EndpointSlice>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct ListMeta {
-    #[serde(rename = "continue")]
-    rest: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct EndpointSlice {
-    #[serde(default)]
-    endpoints: Option<Vec<SliceEndpoint>>,
-    #[serde(default)]
-    ports: Option<Vec<SlicePort>>,
-}
-
-#[derive(Debug, Deserialize)]
-struct SliceEndpoint {
-    addresses: Vec<String>,
-    #[serde(default)]
-    conditions: EndpointConditions,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct EndpointConditions {
-    terminating: Option<bool>,
-}
-
-#[derive(Debug, Deserialize)]
-struct SlicePort {
-    name: Option<String>,
-    port: Option<u16>,
-}
-
 /// `host:port` of every endpoint that is not terminating. Endpoints need not be ready: the first
 /// mirrors become ready only after they have found each other.
 pub(super) async fn addresses(service: &KubernetesService) -> Result<Vec<String>, KubernetesError> {
-    let (namespace, name) = parts(&service.name);
-    let namespace = match namespace {
-        Some(namespace) => namespace.to_owned(),
-        None => service.api.namespace()?,
-    };
-    let path = [
-        "apis",
-        "discovery.k8s.io",
-        "v1",
-        "namespaces",
-        &namespace,
-        "endpointslices",
-    ];
+    let (slices, name) = service.api.locate::<EndpointSlice>(&service.name)?;
     let selector = format!("kubernetes.io/service-name={name}");
-    let (mut found, mut rest) = (Vec::new(), None::<String>);
+    let mut next = ListParams::default().labels(&selector).limit(PAGE);
+    let mut found = Vec::new();
     for _ in 0..MAX_PAGES {
-        let mut query = vec![("labelSelector", selector.as_str()), ("limit", PAGE)];
-        query.extend(rest.as_deref().map(|rest| ("continue", rest)));
-        let request = KubernetesRequest {
-            method: Method::GET,
-            path: &path,
-            query: &query,
-            body: None,
-            permission: "list endpointslices",
-        };
-        let page: EndpointSliceList = serde_json::from_slice(&service.api.call(request).await?)?;
-        found.extend(page.items.iter().flat_map(EndpointSlice::addresses));
+        let page = call("list endpointslices", slices.list(&next)).await?;
+        found.extend(page.items.iter().flat_map(addresses_in));
         found.truncate(MAX_MEMBERS);
-        rest = page.metadata.rest.filter(|rest| !rest.is_empty());
-        if rest.is_none() || found.len() == MAX_MEMBERS {
+        next.continue_token = page.metadata.continue_.filter(|rest| !rest.is_empty());
+        if next.continue_token.is_none() || found.len() == MAX_MEMBERS {
             break;
         }
     }
     Ok(found)
 }
 
-impl EndpointSlice {
-    /// Skips endpoints without an IP address, and slices without the port.
-    fn addresses(&self) -> Vec<String> {
-        let ports = self.ports.as_deref().unwrap_or_default();
-        let named = ports.iter().find(|port| port.name.as_deref() == Some(PORT));
-        let only = ports.first().filter(|_| ports.len() == 1);
-        let Some(port) = named.or(only).and_then(|port| port.port) else {
-            return Vec::new();
-        };
-        let endpoints = self.endpoints.iter().flatten();
-        let staying = endpoints.filter(|one| one.conditions.terminating != Some(true));
-        let addresses = staying.flat_map(|one| &one.addresses);
-        let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
-        let with_port = addresses.map(|address| std::net::SocketAddr::new(address, port));
-        with_port.map(|address| address.to_string()).collect()
-    }
+/// Skips endpoints without an IP address, and slices without the port.
+fn addresses_in(slice: &EndpointSlice) -> Vec<String> {
+    let ports = slice.ports.as_deref().unwrap_or_default();
+    let named = ports.iter().find(|port| port.name.as_deref() == Some(PORT));
+    let only = ports.first().filter(|_| ports.len() == 1);
+    let Some(port) = named.or(only).and_then(|port| port.port?.try_into().ok()) else {
+        return Vec::new();
+    };
+    let stays =
+        |one: &&Endpoint| one.conditions.as_ref().and_then(|is| is.terminating) != Some(true);
+    let staying = slice.endpoints.iter().filter(stays);
+    let addresses = staying.flat_map(|one| &one.addresses);
+    let addresses = addresses.filter_map(|address| address.parse().ok());
+    let with_port = addresses.map(|address| SocketAddr::new(address, port));
+    with_port.map(|address| address.to_string()).collect()
 }
 
 #[cfg(test)]

@@ -1,20 +1,32 @@
 //! Whether the DaemonSet of this pod has been deleted, as `helm uninstall` does. No later pod will then use the data
 //! that this pod keeps on its node.
+//!
+//! Only the API server's own word counts, about a DaemonSet that this process has seen. An uninstall also deletes the
+//! pod's Role and service account, so a request at the pod's end is mostly refused, and a refusal proves nothing. A watch
+//! is authorised only when it begins: it still delivers the deletion.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
-use reqwest::{Method, StatusCode};
-use serde::Deserialize;
+use futures_util::TryStreamExt as _;
+use k8s_openapi::api::apps::v1 as apps;
+use kube::api::{PartialObjectMeta, WatchEvent, WatchParams};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{KubernetesApi, KubernetesError, KubernetesRequest, parts};
+use super::{KubernetesApi, KubernetesError, call};
 use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
-/// Pause between requests to an API server that does not respond.
-const RETRY: Duration = Duration::from_secs(2);
-/// Requests at the end of the process, which has a minute in all.
-const MAX_SHUTDOWN_ATTEMPTS: usize = 5;
+const PERMISSION: &str = "get and watch daemonsets";
+/// The time from one watch to the next: doubling from the first to the last while they end sooner.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The API server ends a watch after this time. A connection that lasts a minute longer is dead.
+const WATCH_SECONDS: u32 = 1800;
+const WATCH_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 60);
+
+type DaemonSetMetadata = PartialObjectMeta<apps::DaemonSet>;
 
 /// The DaemonSet that a mirror's pod belongs to.
 #[derive(Debug)]
@@ -22,130 +34,110 @@ pub struct DaemonSet {
     api: KubernetesApi,
     /// `name`, or `namespace/name`.
     name: String,
-    /// This pod has read it: a later refusal means that its service account is being deleted too.
-    is_readable: AtomicBool,
+    state: Mutex<DaemonSetState>,
 }
 
-#[derive(Deserialize)]
-struct DaemonSetObject {
-    metadata: Metadata,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Metadata {
-    deletion_timestamp: Option<String>,
+/// What the API server last said.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DaemonSetState {
+    /// The name may be mistyped.
+    NeverSeen,
+    Exists,
+    Deleted,
 }
 
 impl DaemonSet {
     /// The DaemonSet that `settings` name.
     pub fn of(settings: &Settings) -> Option<Self> {
-        Some(Self {
-            api: KubernetesApi::of(&settings.gossip),
-            name: settings.mirror.daemon_set.clone()?,
-            is_readable: AtomicBool::new(false),
-        })
+        let name = settings.mirror.daemon_set.clone()?;
+        Some(Self::new(KubernetesApi::of(&settings.gossip), name))
     }
 
-    /// Reads it once, so that a refusal at the end can be understood.
-    pub async fn find(&self) {
-        while let Err(error) = self.read().await {
-            if let KubernetesError::Refused { .. } = error {
-                let (error, name) = (with_causes(&error), &self.name);
-                tracing::warn!(error, name, "the DaemonSet of this mirror cannot be read");
-                return;
+    fn new(api: KubernetesApi, name: String) -> Self {
+        let state = Mutex::new(DaemonSetState::NeverSeen);
+        Self { api, name, state }
+    }
+
+    /// Watches the DaemonSet until the future is dropped.
+    pub async fn follow(&self) -> Infallible {
+        let (mut pause, mut last_error) = (RETRY.0, None);
+        loop {
+            let next = Instant::now() + pause;
+            let watched = timeout(WATCH_TIMEOUT, self.watch()).await;
+            let error = watched.ok().and_then(Result::err);
+            let error = error.map(|error| with_causes(&error));
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                let name = &self.name;
+                tracing::warn!(error, name, "the DaemonSet cannot be watched; retrying");
             }
-            tokio::time::sleep(RETRY).await;
+            last_error = error;
+            pause = match Instant::now() < next {
+                true => (pause * 2).min(RETRY.1),
+                false => RETRY.0,
+            };
+            sleep_until(next).await;
         }
-        self.is_readable.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it has been deleted. If the API server does not respond, it has not.
+    /// Whether the API server says, or last said, that the DaemonSet was deleted.
     pub async fn is_deleted(&self) -> bool {
-        for _ in 0..MAX_SHUTDOWN_ATTEMPTS {
-            match self.read().await {
-                Ok(object) => return object.metadata.deletion_timestamp.is_some(),
-                Err(KubernetesError::Refused { status, .. }) if status.is_client_error() => {
-                    return status == StatusCode::NOT_FOUND
-                        || self.is_readable.load(Ordering::Relaxed);
-                }
-                Err(_) => tokio::time::sleep(RETRY).await,
-            }
+        let read = self.read().await;
+        let is_deleted = *self.state.lock() == DaemonSetState::Deleted;
+        if let (Err(error), false) = (read, is_deleted) {
+            let (error, name) = (with_causes(&error), &self.name);
+            tracing::warn!(
+                error,
+                name,
+                "the DaemonSet cannot be read, so the data directory is kept"
+            );
         }
-        false
+        is_deleted
     }
 
-    async fn read(&self) -> Result<DaemonSetObject, KubernetesError> {
-        let (namespace, name) = parts(&self.name);
-        let namespace = match namespace {
-            Some(namespace) => namespace.to_owned(),
-            None => self.api.namespace()?,
+    async fn read(&self) -> Result<(), KubernetesError> {
+        let (sets, name) = self.api.locate::<DaemonSetMetadata>(&self.name)?;
+        let read = call(PERMISSION, sets.get(name)).await;
+        let mut state = self.state.lock();
+        *state = match read {
+            Ok(set) => DaemonSetState::of(&set),
+            Err(KubernetesError::NotFound) if *state != DaemonSetState::NeverSeen => {
+                DaemonSetState::Deleted
+            }
+            Err(error) => return Err(error),
         };
-        let request = KubernetesRequest {
-            method: Method::GET,
-            path: &[
-                "apis",
-                "apps",
-                "v1",
-                "namespaces",
-                &namespace,
-                "daemonsets",
-                name,
-            ],
-            query: &[],
-            body: None,
-            permission: "get daemonsets",
-        };
-        Ok(serde_json::from_slice(&self.api.call(request).await?)?)
+        Ok(())
+    }
+
+    /// Reads first: a service account may have only that permission, and a watch does not repeat a missed deletion.
+    async fn watch(&self) -> Result<(), KubernetesError> {
+        self.read().await?;
+        let (sets, name) = self.api.locate::<DaemonSetMetadata>(&self.name)?;
+        let only = WatchParams::default().fields(&format!("metadata.name={name}"));
+        let only = only.timeout(WATCH_SECONDS).disable_bookmarks();
+        // Version 0 lets the API server answer from its cache.
+        let mut events = pin!(call(PERMISSION, sets.watch(&only, "0")).await?);
+        let failed = |error| KubernetesError::new(error, PERMISSION);
+        while let Some(event) = events.try_next().await.map_err(failed)? {
+            *self.state.lock() = match event {
+                WatchEvent::Added(set) | WatchEvent::Modified(set) => DaemonSetState::of(&set),
+                WatchEvent::Deleted(_) => DaemonSetState::Deleted,
+                WatchEvent::Bookmark(_) => continue,
+                WatchEvent::Error(status) => return Err(failed(kube::Error::Api(status))),
+            };
+        }
+        Ok(())
+    }
+}
+
+impl DaemonSetState {
+    /// A deletion in the foreground keeps the object, marked, until its pods have ended.
+    fn of(set: &DaemonSetMetadata) -> Self {
+        match set.metadata.deletion_timestamp {
+            Some(_) => Self::Deleted,
+            None => Self::Exists,
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU16, Ordering};
-
-    use super::super::testing::serve;
-    use super::*;
-
-    #[tokio::test]
-    async fn a_refusal_counts_as_a_deletion_once_it_could_be_read() {
-        let status = Arc::new(AtomicU16::new(403));
-        let shared_status = status.clone();
-        let server = serve(move |received| {
-            assert_eq!(
-                received.path,
-                "apis/apps/v1/namespaces/mirrors/daemonsets/darner"
-            );
-            let status = shared_status.load(Ordering::Relaxed);
-            let time = match status {
-                202 => r#","deletionTimestamp":"2026-12-24T00:00:00Z""#,
-                _ => "",
-            };
-            (
-                status,
-                format!(r#"{{"metadata":{{"name":"darner"{time}}}}}"#),
-            )
-        })
-        .await;
-        let set = DaemonSet {
-            api: server.api.clone(),
-            name: "darner".to_owned(),
-            is_readable: AtomicBool::new(false),
-        };
-        set.find().await;
-        assert!(!set.is_deleted().await, "it never could be read");
-        status.store(200, Ordering::Relaxed);
-        set.find().await;
-        for (code, is_deleted) in [
-            (200, false),
-            (202, true),
-            (404, true),
-            (403, true),
-            (401, true),
-        ] {
-            status.store(code, Ordering::Relaxed);
-            assert_eq!(set.is_deleted().await, is_deleted, "{code}");
-        }
-    }
-}
+mod tests;

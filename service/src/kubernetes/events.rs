@@ -1,15 +1,17 @@
 //! Kubernetes events of the node that a mirror runs on, which `kubectl describe node` shows.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use darner_proto::id::Role;
-use reqwest::Method;
-use serde::Deserialize;
-use serde_json::json;
+use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::Api;
+use kube::api::{GetParams, ObjectMeta, PostParams};
 use tokio::time::Instant;
 
-use super::{KubernetesApi, KubernetesError, KubernetesRequest};
+use super::{KubernetesApi, KubernetesError, call};
 use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
@@ -36,31 +38,6 @@ pub struct NodeEvents {
 struct DegradedPart {
     since: Instant,
     published: Option<Instant>,
-}
-
-#[derive(Debug, Deserialize)]
-struct NodeObject {
-    status: NodeObjectStatus,
-}
-
-#[derive(Debug, Deserialize)]
-struct NodeObjectStatus {
-    #[serde(rename = "nodeInfo")]
-    info: KubeletNodeInfo,
-    #[serde(default)]
-    images: Vec<NodeImage>,
-}
-
-#[derive(Debug, Deserialize)]
-struct NodeImage {
-    #[serde(default)]
-    names: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct KubeletNodeInfo {
-    #[serde(rename = "containerRuntimeVersion")]
-    runtime: String,
 }
 
 /// The status of a node, as its kubelet reports it.
@@ -114,38 +91,37 @@ impl NodeEvents {
     }
 
     async fn send(&self, part: &str, reason: &str) -> Result<(), KubernetesError> {
-        let now = SystemTime::now();
-        let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let (node, time) = (
-            &self.node,
-            humantime::format_rfc3339_seconds(now).to_string(),
-        );
-        let message: String = format!("{part}: {reason}")
-            .chars()
-            .take(MAX_MESSAGE)
-            .collect();
-        let event = json!({
-            "apiVersion": "v1",
-            "kind": "Event",
-            "metadata": { "name": format!("{node}.darner-{:x}", since.as_nanos()), "namespace": NAMESPACE },
-            // The kubelet's events of a node have its name as the uid too, and `kubectl describe` looks for that.
-            "involvedObject": { "apiVersion": "v1", "kind": "Node", "name": node, "uid": node },
-            "type": "Warning",
-            "reason": "MirrorDegraded",
-            "message": message,
-            "source": { "component": "darner", "host": node },
-            "firstTimestamp": time,
-            "lastTimestamp": time,
-            "count": 1,
-        });
-        let request = KubernetesRequest {
-            method: Method::POST,
-            path: &["api", "v1", "namespaces", NAMESPACE, "events"],
-            query: &[],
-            body: Some(event),
-            permission: "create events in the namespace default",
+        let (node, now) = (&self.node, Timestamp::now());
+        let message = format!("{part}: {reason}");
+        let event = Event {
+            metadata: ObjectMeta {
+                name: Some(format!("{node}.darner-{:x}", now.as_nanosecond())),
+                ..ObjectMeta::default()
+            },
+            involved_object: ObjectReference {
+                api_version: Some("v1".to_owned()),
+                kind: Some("Node".to_owned()),
+                name: Some(node.clone()),
+                // The kubelet's events of a node have its name as the uid too, and `kubectl describe` looks for that.
+                uid: Some(node.clone()),
+                ..ObjectReference::default()
+            },
+            type_: Some("Warning".to_owned()),
+            reason: Some("MirrorDegraded".to_owned()),
+            message: Some(message.chars().take(MAX_MESSAGE).collect()),
+            source: Some(EventSource {
+                component: Some("darner".to_owned()),
+                host: Some(node.clone()),
+            }),
+            first_timestamp: Some(Time(now)),
+            last_timestamp: Some(Time(now)),
+            count: Some(1),
+            ..Event::default()
         };
-        self.api.call(request).await.map(drop)
+        let events = Api::namespaced(self.api.client()?, NAMESPACE);
+        let permission = "create events in the namespace default";
+        call(permission, events.create(&PostParams::default(), &event)).await?;
+        Ok(())
     }
 }
 
@@ -154,19 +130,18 @@ impl NodeEvents {
 /// # Errors
 /// The request failed.
 pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, KubernetesError> {
-    let request = KubernetesRequest {
-        method: Method::GET,
-        path: &["api", "v1", "nodes", node],
-        // Lets the API server answer from its cache.
-        query: &[("resourceVersion", "0")],
-        body: None,
-        permission: "get nodes",
-    };
-    let node: NodeObject = serde_json::from_slice(&api.call(request).await?)?;
-    let images = node.status.images.into_iter();
+    let nodes = Api::<Node>::all(api.client()?);
+    // Lets the API server answer from its cache.
+    let cached = GetParams::any();
+    let node = call("get nodes", nodes.get_with(node, &cached)).await?;
+    let status = node.status.unwrap_or_default();
+    let images = status.images.into_iter().flatten();
     Ok(NodeStatus {
-        runtime: node.status.info.runtime,
-        images: images.flat_map(|image| image.names).collect(),
+        runtime: status
+            .node_info
+            .unwrap_or_default()
+            .container_runtime_version,
+        images: images.filter_map(|image| image.names).flatten().collect(),
     })
 }
 

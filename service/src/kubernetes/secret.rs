@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use reqwest::{Method, StatusCode};
-use serde::Deserialize;
+use http::StatusCode;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret as SecretObject;
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
 
-use super::{KubernetesApi, KubernetesError, KubernetesRequest, parts};
+use super::{KubernetesApi, KubernetesError, call};
 use crate::identity::token::hex;
 use crate::secret::Secret;
 use crate::settings::Settings;
@@ -30,21 +30,6 @@ pub struct KubernetesSecret {
     api: KubernetesApi,
     /// `name`, or `namespace/name`.
     name: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct SecretObject {
-    #[serde(default)]
-    metadata: SecretMetadata,
-    /// Values in base64.
-    #[serde(default)]
-    data: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-struct SecretMetadata {
-    #[serde(default, rename = "resourceVersion")]
-    version: Option<String>,
 }
 
 impl KubernetesSecret {
@@ -89,8 +74,8 @@ impl KubernetesSecret {
                     return Ok(held);
                 }
                 // Another process changed it meanwhile.
-                Err(error) if error.has_status(StatusCode::CONFLICT) && tries < MAX_ATTEMPTS => {
-                    tries += 1
+                Err(KubernetesError::Status(StatusCode::CONFLICT)) if tries < MAX_ATTEMPTS => {
+                    tries += 1;
                 }
                 Err(error) => return Err(error),
             }
@@ -99,23 +84,17 @@ impl KubernetesSecret {
 
     /// The version of the Secret, `None` if it does not exist, and its data.
     async fn read(&self) -> Result<(Option<String>, BTreeMap<String, Secret>), KubernetesError> {
-        let object = match self.call(Method::GET, None).await {
-            Ok(object) => object,
-            Err(error) if error.has_status(StatusCode::NOT_FOUND) => {
-                return Ok((None, BTreeMap::new()));
-            }
-            Err(error) => return Err(error),
+        let (secrets, name) = self.api.locate::<SecretObject>(&self.name)?;
+        let object = match call(PERMISSION, secrets.get(name)).await {
+            Err(KubernetesError::NotFound) => return Ok((None, BTreeMap::new())),
+            read => read?,
         };
-        let object: SecretObject = serde_json::from_slice(&object)?;
-        let decode = |(key, text): (String, String)| {
-            let bytes = STANDARD.decode(text).ok();
-            match bytes.and_then(|bytes| String::from_utf8(bytes).ok()) {
-                Some(text) => Ok((key, Secret::new(text))),
-                None => Err(self.bad(key, "is not text")),
-            }
+        let decode = |(key, ByteString(bytes)): (String, _)| match String::from_utf8(bytes) {
+            Ok(text) => Ok((key, Secret::new(text))),
+            Err(_) => Err(self.bad(key, "is not text")),
         };
         let held = object.data.unwrap_or_default().into_iter().map(decode);
-        let version = object.metadata.version.unwrap_or_default();
+        let version = object.metadata.resource_version.unwrap_or_default();
         Ok((Some(version), held.collect::<Result<_, _>>()?))
     }
 
@@ -125,42 +104,27 @@ impl KubernetesSecret {
         version: Option<String>,
         generated: &BTreeMap<String, String>,
     ) -> Result<(), KubernetesError> {
-        let (method, metadata) = match version {
-            Some(version) => (Method::PATCH, json!({ "resourceVersion": version })),
-            None => {
-                let labels = json!({ "app.kubernetes.io/managed-by": "darner" });
-                let name = parts(&self.name).1;
-                (Method::POST, json!({ "name": name, "labels": labels }))
-            }
+        let (secrets, name) = self.api.locate::<SecretObject>(&self.name)?;
+        if let Some(version) = version {
+            let keys =
+                json!({ "metadata": { "resourceVersion": version }, "stringData": generated });
+            let (options, keys) = (PatchParams::default(), Patch::Merge(keys));
+            return call(PERMISSION, secrets.patch(name, &options, &keys))
+                .await
+                .map(drop);
+        }
+        let label = ("app.kubernetes.io/managed-by".into(), "darner".into());
+        let secret = SecretObject {
+            metadata: ObjectMeta {
+                name: Some(name.to_owned()),
+                labels: Some([label].into()),
+                ..ObjectMeta::default()
+            },
+            string_data: Some(generated.clone()),
+            ..SecretObject::default()
         };
-        let body = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": generated });
-        self.call(method, Some(body)).await.map(drop)
-    }
-
-    async fn call(
-        &self,
-        method: Method,
-        body: Option<serde_json::Value>,
-    ) -> Result<Vec<u8>, KubernetesError> {
-        let (namespace, name) = parts(&self.name);
-        let namespace = match namespace {
-            Some(namespace) => namespace.to_owned(),
-            None => self.api.namespace()?,
-        };
-        let path = ["api", "v1", "namespaces", &namespace, "secrets", name];
-        let path = match method {
-            // New objects are posted to the collection.
-            Method::POST => &path[..path.len() - 1],
-            _ => &path[..],
-        };
-        let request = KubernetesRequest {
-            method,
-            path,
-            query: &[],
-            body,
-            permission: PERMISSION,
-        };
-        self.api.call(request).await
+        call(PERMISSION, secrets.create(&PostParams::default(), &secret)).await?;
+        Ok(())
     }
 
     /// An error about a key of this Secret.

@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -38,9 +38,44 @@ pub(crate) struct FakeApi {
     pub(crate) account: TempDir,
 }
 
-/// Serves `answer` to requests with the pod's token.
+pub(crate) type FakeResponse = Response<Full<Bytes>>;
+
+pub(crate) fn response(status: u16, body: String) -> FakeResponse {
+    let mut response = Response::new(Full::new(Bytes::from(body)));
+    *response.status_mut() = StatusCode::from_u16(status).expect("a status");
+    response
+}
+
+/// An error about the object `name`, as the API server writes it.
+pub(crate) fn failure(code: u16, reason: &str, name: &str) -> (u16, String) {
+    let status = json!({
+        "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
+        "message": reason, "reason": reason, "details": { "name": name }, "code": code,
+    });
+    (code, status.to_string())
+}
+
+/// The response of API Priority and Fairness, which is plain text.
+pub(crate) fn throttled(seconds: u32) -> FakeResponse {
+    let mut response = response(429, "Too many requests".to_owned());
+    let headers = response.headers_mut();
+    headers.insert(header::RETRY_AFTER, seconds.into());
+    response
+}
+
+/// Serves the status and body of `answer` to requests with the pod's token.
 pub(crate) async fn serve(
     answer: impl Fn(FakeApiRequest) -> (u16, String) + Send + Sync + 'static,
+) -> FakeApi {
+    serve_responses(move |request| {
+        let (status, body) = answer(request);
+        response(status, body)
+    })
+    .await
+}
+
+pub(crate) async fn serve_responses(
+    answer: impl Fn(FakeApiRequest) -> FakeResponse + Send + Sync + 'static,
 ) -> FakeApi {
     let answer = Arc::new(answer);
     let authority_key = KeyPair::generate().expect("a key");
@@ -72,13 +107,9 @@ pub(crate) async fn serve(
                     return;
                 };
                 let service = service_fn(async |request| {
-                    let (status, body) = match parse_authorized(request).await {
-                        Some(parsed) => answer(parsed),
-                        None => (403, "{}".to_owned()),
-                    };
-                    let mut response = Response::new(Full::new(Bytes::from(body)));
-                    *response.status_mut() = StatusCode::from_u16(status).expect("a status");
-                    Ok::<_, Infallible>(response)
+                    let (status, body) = failure(401, "Unauthorized", "");
+                    let parsed = parse_authorized(request).await;
+                    Ok::<_, Infallible>(parsed.map_or_else(|| response(status, body), &*answer))
                 });
                 let server = hyper::server::conn::http1::Builder::new();
                 let _ = server.serve_connection(TokioIo::new(tls), service).await;

@@ -46,10 +46,7 @@ async fn all_mirrors_behind_the_service_are_found_page_by_page_as_the_pods_servi
     std::fs::write(fake.account.path().join("token"), "another").expect("written");
     let refused = addresses(&service(&fake)).await;
     let refused = refused.expect_err("refused").to_string();
-    assert!(
-        refused.contains("403") && refused.contains("list endpointslices"),
-        "{refused}"
-    );
+    assert!(refused.contains("401"), "{refused}");
 }
 
 #[tokio::test]
@@ -58,7 +55,10 @@ async fn an_api_server_with_a_certificate_of_another_authority_gets_no_token() {
     let authority = other.account.path().join("ca.crt");
     std::fs::copy(authority, fake.account.path().join("ca.crt")).expect("copied");
     let error = addresses(&service(&fake)).await;
-    assert!(matches!(error, Err(KubernetesError::Api(_))), "{error:?}");
+    assert!(
+        matches!(error, Err(KubernetesError::Request(_))),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]

@@ -1,9 +1,11 @@
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::Method;
 use parking_lot::Mutex;
-use serde_json::Value;
 
-use super::super::testing::{FakeApi, FakeApiRequest, NAMESPACE, serve};
+use super::super::testing::{FakeApi, FakeApiRequest, NAMESPACE, failure, serve};
 use super::*;
 
 /// The Secrets of a fake API server, with the version of each.
@@ -25,14 +27,14 @@ impl FakeSecretStore {
                     json!({ "metadata": { "resourceVersion": version.to_string() }, "data": held });
                 return (200, data.to_string());
             }
-            (&Method::GET | &Method::PATCH, None) => return (404, "{}".to_owned()),
+            (&Method::GET | &Method::PATCH, None) => return failure(404, "NotFound", name),
             (&Method::POST, None) => 0,
             (&Method::PATCH, Some((version, _))) => *version,
-            _ => return (409, "{}".to_owned()),
+            _ => return failure(409, "AlreadyExists", name),
         };
         let of = request.body["metadata"]["resourceVersion"].as_str();
         if of.is_some_and(|of| of != wanted.to_string()) {
-            return (409, "{}".to_owned());
+            return failure(409, "Conflict", name);
         }
         let (_, mut held) = existing.unwrap_or_default();
         let new = request.body["stringData"].as_object().into_iter().flatten();
@@ -44,7 +46,7 @@ impl FakeSecretStore {
         });
         held.extend(new);
         self.0.insert(name.to_owned(), (wanted + 1, held));
-        (200, Value::Null.to_string())
+        (200, json!({ "metadata": { "name": name } }).to_string())
     }
 }
 
