@@ -21,6 +21,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use darner_service::identity::local::LocalTlsServer;
 use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity, Protocol};
+use darner_service::listener::{AcceptError, ConnectionSlot, Listener, SlotInUse, SlotUsage};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceSpan};
 use futures_util::future::BoxFuture;
@@ -33,7 +34,6 @@ use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use metrics::ConnectionRefusal;
@@ -42,8 +42,6 @@ pub(crate) use sendfile::BodyOutlet;
 use sendfile::PlainConnection;
 use timeouts::{ConnectionActivity, HEAD_TIMEOUT, HeldResource, ResponseInProgress, TimedStream};
 
-/// If the process has no file descriptors left, one may become free soon.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Requests of clients and peers are far below these limits.
 const MAX_HEADERS: usize = 64;
 const MAX_HEAD_BYTES: usize = 16 << 10;
@@ -63,12 +61,27 @@ const LINGER: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientAddress(pub(crate) Option<IpAddr>);
 
+/// What the listener knows of a connection.
+#[derive(Debug)]
+struct ClientConnection {
+    address: ClientAddress,
+    /// `None` for a connection within another.
+    slot: Option<ConnectionSlot>,
+}
+
+impl ClientConnection {
+    fn activity(&self) -> ConnectionActivity {
+        ConnectionActivity::new(self.slot.as_ref().map(|slot| slot.usage().clone()))
+    }
+}
+
 /// The name and the limits of one listener.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FrontOptions {
     /// The name in metrics and logs.
     pub(crate) name: &'static str,
-    /// Further connections are closed immediately, so that clients fall back to another source.
+    /// A further connection replaces an idle one. If none is idle it is closed, so that its client falls back to another
+    /// source.
     pub(crate) max_connections: usize,
     /// A client that reads nothing for this long is disconnected.
     pub(crate) stall_timeout: Duration,
@@ -115,7 +128,12 @@ pub(crate) async fn accept(
     shutdown: ProcessShutdown,
 ) {
     let options = front.options();
-    let permits = Arc::new(Semaphore::new(options.max_connections));
+    let listener = match Listener::new(listener, options.max_connections) {
+        Ok(listener) => listener,
+        Err(error) => {
+            return tracing::error!(listener = options.name, %error, "cannot accept connections");
+        }
+    };
     let copies = buffered_body::BufferPool::default();
     let mut failing = false;
     loop {
@@ -123,46 +141,41 @@ pub(crate) async fn accept(
             accepted = listener.accept() => accepted,
             () = shutdown.draining() => return,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, slot, from) = match accepted {
+            Ok(accepted) => accepted,
             Err(error) => {
-                metrics.refused(options.name, ConnectionRefusal::Accept);
-                if is_client_error(&error) {
-                    continue;
-                }
+                let refusal = match error {
+                    AcceptError::Full => ConnectionRefusal::TooMany,
+                    AcceptError::System(_) => ConnectionRefusal::Accept,
+                };
+                metrics.refused(options.name, refusal);
                 // Log each series of failures once.
-                if !failing {
-                    tracing::error!(listener = options.name, %error, "cannot accept connections; retrying");
+                if !std::mem::replace(&mut failing, true) {
+                    tracing::warn!(listener = options.name, %error, "accepting a connection failed");
                 }
-                failing = true;
-                tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         failing = false;
-        let Ok(permit) = permits.clone().try_acquire_owned() else {
-            metrics.refused(options.name, ConnectionRefusal::TooMany);
-            continue;
-        };
         let (front, metrics, ending) = (front.clone(), metrics.clone(), shutdown.clone());
         let copies = copies.clone();
         shutdown.spawn(async move {
-            let _permit = permit;
-            connection(stream, front, copies, metrics, ending).await;
+            let replaced = slot.replaced();
+            let client = ClientConnection {
+                address: ClientAddress(Some(from.ip())),
+                slot: Some(slot),
+            };
+            tokio::select! {
+                () = connection(stream, client, front, copies, metrics, ending) => {}
+                () = replaced => {}
+            }
         });
     }
 }
 
-/// Whether accepting failed because of a single client.
-fn is_client_error(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset
-    )
-}
-
 async fn connection(
     stream: TcpStream,
+    client: ClientConnection,
     front: Arc<dyn Front>,
     copies: buffered_body::BufferPool,
     metrics: ListenMetrics,
@@ -170,9 +183,7 @@ async fn connection(
 ) {
     let options = front.options();
     let _connected = metrics.connection(options.name);
-    let address = stream.peer_addr().ok();
-    let address = ClientAddress(address.map(|address| address.ip().to_canonical()));
-    tune(&stream, address);
+    tune(&stream, client.address);
     if let Some(max_unsent) = options.max_unsent_bytes
         && let Err(error) = SockRef::from(&stream).set_tcp_notsent_lowat(max_unsent)
     {
@@ -186,12 +197,12 @@ async fn connection(
         let Ok(stream) = accepted else { return };
         let outlet = BodyOutlet::of_bytes(copies);
         if stream.is_http2() {
-            let serving = multiplexed::serve(stream, outlet, address, front, shutdown);
+            let serving = multiplexed::serve(stream, outlet, client, front, shutdown);
             // Boxed, so that other connections need no memory for its state.
             return Box::pin(serving).await;
         }
         let caller = stream.caller();
-        return serve(stream, outlet, caller, address, front, shutdown).await;
+        return serve(stream, outlet, caller, client, front, shutdown).await;
     }
     let mut first = [0];
     let peeked = tokio::select! {
@@ -211,7 +222,7 @@ async fn connection(
                         stream,
                         BodyOutlet::of_bytes(copies),
                         caller,
-                        address,
+                        client,
                         front,
                         shutdown,
                     )
@@ -238,7 +249,7 @@ async fn connection(
         stream,
         outlet,
         PeerCaller::PlainText,
-        address,
+        client,
         front,
         shutdown,
     )
@@ -252,12 +263,15 @@ pub(crate) async fn serve_within(
     shutdown: ProcessShutdown,
 ) {
     let outlet = BodyOutlet::of_bytes(buffered_body::BufferPool::default());
-    let address = ClientAddress(None);
+    let client = ClientConnection {
+        address: ClientAddress(None),
+        slot: None,
+    };
     serve(
         stream,
         outlet,
         PeerCaller::PlainText,
-        address,
+        client,
         front,
         shutdown,
     )
@@ -268,17 +282,14 @@ async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     outlet: BodyOutlet,
     caller: PeerCaller,
-    address: ClientAddress,
+    client: ClientConnection,
     front: Arc<dyn Front>,
     shutdown: ProcessShutdown,
 ) {
     let options = front.options();
-    let activity = ConnectionActivity::default();
-    let stream = TokioIo::new(TimedStream::new(
-        stream,
-        activity.clone(),
-        options.stall_timeout,
-    ));
+    let (activity, address) = (client.activity(), client.address);
+    let stream = TimedStream::new(stream, activity.clone(), options.stall_timeout);
+    let stream = TokioIo::new(stream.in_slot(client.slot));
     let service = service_fn(move |request| {
         let caller = caller.clone();
         respond(front.clone(), request, &outlet, caller, address, &activity)
@@ -320,6 +331,13 @@ fn respond(
     request.extensions_mut().insert(address);
     let answering = Arc::new(activity.begin());
     request.extensions_mut().insert(KeptOpen(answering.clone()));
+    let in_use = activity.slot().map(SlotUsage::begin);
+    if let Some(slot) = activity
+        .slot()
+        .filter(|_| request.method() == http::Method::CONNECT)
+    {
+        slot.becomes_tunnel();
+    }
     let (outlet, activity) = (outlet.for_request(), activity.clone());
     async move {
         let span = server_span(front.as_ref(), &request);
@@ -330,6 +348,7 @@ fn respond(
             _hold_until_sent: until_sent.map(|UntilSent(held)| HoldUntilSent { held, activity }),
             body,
             _answering: answering,
+            _in_use: in_use,
             span,
         }))
     }
@@ -376,6 +395,7 @@ struct TrackedBody {
     _hold_until_sent: Option<HoldUntilSent>,
     body: Body,
     _answering: Arc<ResponseInProgress>,
+    _in_use: Option<SlotInUse>,
     /// The request's span, which ends with the body.
     span: TraceSpan,
 }
@@ -404,7 +424,8 @@ impl Drop for HoldUntilSent {
     }
 }
 
-/// A request extension: while it exists, the connection does not count as idle. For tunnels.
+/// A request extension: while it exists, the connection has no timeout for requests. For tunnels, which a full listener
+/// may still replace.
 #[derive(Debug, Clone)]
 pub(crate) struct KeptOpen(
     #[expect(dead_code, reason = "held, never looked at")] Arc<ResponseInProgress>,

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketType};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,8 +22,8 @@ use tonic::transport::server::{Connected, Server};
 
 use crate::identity::{AcceptedCallers, PeerRole, PeerStream, ProcessIdentity, Protocol};
 use crate::shutdown::ProcessShutdown;
-pub use slots::client_network;
-use slots::{ConnectionSlot, ConnectionSlots};
+pub use slots::{ConnectionSlot, SlotInUse, SlotUsage, client_network};
+use slots::{ConnectionSlots, FileBudget};
 
 /// Accepted connections that wait for the server.
 const ACCEPT_QUEUE: usize = 64;
@@ -42,6 +43,16 @@ pub struct Listener {
 pub struct ListenerConnection<S = TcpStream> {
     io: S,
     slot: ConnectionSlot,
+}
+
+/// Why a client got no connection.
+#[derive(Debug, thiserror::Error)]
+pub enum AcceptError {
+    /// The connection was closed at once, so that its client tries another server.
+    #[error("all connections are in use")]
+    Full,
+    #[error(transparent)]
+    System(#[from] io::Error),
 }
 
 /// Which peers a gRPC listener accepts.
@@ -91,7 +102,7 @@ pub fn try_bind(listen: SocketAddr) -> io::Result<()> {
 }
 
 fn has_no_ipv6(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
+    error.raw_os_error() == Some(Errno::AFNOSUPPORT.raw_os_error())
 }
 
 impl Listener {
@@ -100,12 +111,18 @@ impl Listener {
     /// # Errors
     /// The error of the operating system.
     pub async fn bind(listen: SocketAddr, connections: usize) -> io::Result<Self> {
-        let tcp = bind(listen).await?;
-        let address = tcp.local_addr()?;
+        Self::new(bind(listen).await?, connections)
+    }
+
+    /// Takes a bound socket, for at most `connections` connections.
+    ///
+    /// # Errors
+    /// The error of the operating system.
+    pub fn new(tcp: TcpListener, connections: usize) -> io::Result<Self> {
         Ok(Self {
+            address: tcp.local_addr()?,
             tcp,
-            slots: ConnectionSlots::new(connections),
-            address,
+            slots: ConnectionSlots::new(connections, FileBudget::of_process()),
         })
     }
 
@@ -113,31 +130,42 @@ impl Listener {
         self.address
     }
 
-    /// Accepts the next connection, and returns the address of the client. If all slots belong to
-    /// members of the cluster, further connections are closed at once, so that their clients try
-    /// another server.
-    pub async fn next(&self) -> (ListenerConnection, SocketAddr) {
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.tcp.accept() => accepted,
-                () = self.slots.until_check() => {
-                    self.slots.close_idle();
-                    continue;
+    /// Accepts a connection, and returns its slot and the address of the client. The caller closes the connection when
+    /// the slot is replaced.
+    ///
+    /// # Errors
+    /// One attempt failed. The next may follow at once.
+    pub async fn accept(&self) -> Result<(TcpStream, ConnectionSlot, SocketAddr), AcceptError> {
+        self.slots.until_closed().await;
+        let (tcp, from) = match self.tcp.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                let errno = Errno::from_io_error(&error);
+                if matches!(errno, Some(Errno::MFILE | Errno::NFILE)) {
+                    self.slots.free_files();
                 }
-            };
-            match accepted {
-                Ok((tcp, from)) => {
-                    // A socket on `[::]` reports IPv4 clients with IPv6-mapped addresses.
-                    let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-                    if let Some(slot) = self.slots.take(from.ip()) {
-                        return (ListenerConnection::new(tcp, slot), from);
-                    }
-                    tracing::warn!(address = %self.address, "connection refused: all connections are in use by members of the cluster");
-                }
-                Err(error) => {
-                    tracing::warn!(address = %self.address, %error, "accepting a connection failed");
+                if !matches!(errno, Some(Errno::CONNABORTED | Errno::CONNRESET)) {
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
+                return Err(error.into());
+            }
+        };
+        // A socket on `[::]` reports IPv4 clients with IPv6-mapped addresses.
+        let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+        let slot = self.slots.take(from.ip()).ok_or(AcceptError::Full)?;
+        Ok((tcp, slot, from))
+    }
+
+    /// Accepts the next connection, and returns the address of the client. Meanwhile closes connections that have been
+    /// idle for too long.
+    pub async fn next(&self) -> (ListenerConnection, SocketAddr) {
+        loop {
+            tokio::select! {
+                accepted = self.accept() => match accepted {
+                    Ok((tcp, slot, from)) => return (ListenerConnection::new(tcp, slot), from),
+                    Err(error) => tracing::warn!(address = %self.address, %error, "accepting a connection failed"),
+                },
+                () = self.slots.until_check() => self.slots.close_idle(),
             }
         }
     }
@@ -263,7 +291,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for ListenerConnection<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, into);
+        self.slot.received(into.filled().len() - before);
         self.unless_replaced(context, read)
     }
 }
@@ -359,9 +389,17 @@ mod tests {
     #[tokio::test]
     async fn a_connection_above_a_limit_reached_by_members_is_closed_at_once() {
         let listener = bind().await;
-        let _first = TcpStream::connect(listener.address()).await.unwrap();
+        let mut first = TcpStream::connect(listener.address()).await.unwrap();
         let (held, _) = listener.next().await;
-        let held = held.authorize(&policy(AcceptedCallers::Known)).await;
+        let mut held = held
+            .authorize(&policy(AcceptedCallers::Known))
+            .await
+            .unwrap();
+        first
+            .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            .await
+            .unwrap();
+        held.read_exact(&mut [0; 24]).await.unwrap();
         let mut second = TcpStream::connect(listener.address()).await.unwrap();
         let mut rest = Vec::new();
         tokio::select! {

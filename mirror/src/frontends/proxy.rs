@@ -29,7 +29,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use intercept::{InterceptError, Interceptor};
 use tokio::net::TcpListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use url::Url;
@@ -45,8 +44,6 @@ use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
 
 /// For the response to CONNECT, and for the TLS handshake after it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// As many as connections to the listener.
-const MAX_TUNNELS: usize = 2048;
 
 #[derive(Debug)]
 pub struct ForwardProxyListener {
@@ -60,7 +57,6 @@ struct ProxyFront {
     files: FileFront,
     images: Arc<RegistryFront>,
     upstreams: Upstreams,
-    tunnels: Arc<Semaphore>,
     interceptor: Option<Interceptor>,
     shutdown: ProcessShutdown,
 }
@@ -108,7 +104,6 @@ impl ForwardProxyListener {
                 files,
                 images,
                 upstreams: parts.upstreams.clone(),
-                tunnels: Arc::new(Semaphore::new(MAX_TUNNELS)),
                 shutdown: parts.shutdown.clone(),
             }),
         })
@@ -222,16 +217,11 @@ impl ProxyFront {
                 .filter(|_| interceptor.is_some())
                 .unwrap_or(&url),
         )?;
-        let permit = self.tunnels.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| {
-            let message = "too many connections are open";
-            FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, message)
-        })?;
         if let Some(interceptor) = interceptor {
             let acceptor = interceptor.acceptor(host).await.map_err(|error| {
                 FileRefusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
             })?;
-            self.serve_intercepted(acceptor, url, request, permit);
+            self.serve_intercepted(acceptor, url, request);
             return Ok(Response::new(Body::empty()));
         }
         let deadline = Instant::now() + ANSWER_TIMEOUT;
@@ -245,7 +235,7 @@ impl ProxyFront {
         let upgrade = hyper::upgrade::on(request);
         let shutdown = self.shutdown.clone();
         self.shutdown.spawn(async move {
-            let _held = (permit, kept_open);
+            let _held = kept_open;
             tunnel::run(upgrade, stream, shutdown).await;
         });
         Ok(Response::new(Body::empty()))
@@ -257,13 +247,12 @@ impl ProxyFront {
         acceptor: TlsAcceptor,
         base: Url,
         mut request: Request<Incoming>,
-        permit: OwnedSemaphorePermit,
     ) {
         let kept_open = request.extensions_mut().remove::<KeptOpen>();
         let upgrade = hyper::upgrade::on(request);
         let (front, shutdown) = (self.clone(), self.shutdown.clone());
         self.shutdown.spawn(async move {
-            let _held = (permit, kept_open);
+            let _held = kept_open;
             let Ok(client) = upgrade.await else { return };
             let handshake = acceptor.accept(TokioIo::new(client));
             match timeout(ANSWER_TIMEOUT, handshake).await {

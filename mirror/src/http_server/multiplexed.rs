@@ -9,8 +9,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
-use super::timeouts::ConnectionActivity;
-use super::{BodyOutlet, ClientAddress, Front, MAX_HEAD_BYTES, respond};
+use super::{BodyOutlet, ClientConnection, Front, MAX_HEAD_BYTES, respond};
 
 /// A child has one stream open for each content that it downloads, and may cancel them all at once.
 const MAX_STREAMS: u32 = 1024;
@@ -20,12 +19,12 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) async fn serve(
     stream: PeerStream,
     outlet: BodyOutlet,
-    address: ClientAddress,
+    client: ClientConnection,
     front: Arc<dyn Front>,
     shutdown: ProcessShutdown,
 ) {
     let options = front.options();
-    let (activity, caller) = (ConnectionActivity::default(), stream.caller());
+    let (activity, address, caller) = (client.activity(), client.address, stream.caller());
     let service = service_fn(|request| {
         let caller = caller.clone();
         respond(front.clone(), request, &outlet, caller, address, &activity)

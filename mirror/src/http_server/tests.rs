@@ -296,19 +296,46 @@ async fn tls_on_a_plain_port_gets_an_http_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beyond_the_bound_connections_are_closed_at_once() {
+async fn a_full_listener_closes_the_connection_idle_longest() {
+    for (sent, is_answered) in [("", false), ("GET /te", false), (&get("/text"), true)] {
+        let server = HttpTestServer::start(false).await;
+        // The oldest connection has a response in progress.
+        let mut downloading = server.connect().await;
+        let whole = get(&format!("/0-{SIZE}"));
+        downloading.write_all(whole.as_bytes()).await.unwrap();
+        downloading.peek(&mut [0]).await.unwrap();
+        let mut idle = Vec::new();
+        for _ in 1..MAX_CONNECTIONS {
+            let mut stream = server.connect().await;
+            stream.write_all(sent.as_bytes()).await.unwrap();
+            if is_answered {
+                answer(&mut stream).await;
+            }
+            idle.push(stream);
+        }
+        let mut new = server.connect().await;
+        new.write_all(get("/text").as_bytes()).await.unwrap();
+        assert_eq!(answer(&mut new).await, TEXT.as_bytes());
+        let closed = timeout(HEAD_TIMEOUT / 2, idle[0].read_u8()).await;
+        assert!(matches!(closed, Ok(Err(_))), "{sent:?}");
+        assert!(answer(&mut downloading).await == server.bytes(0..SIZE));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listener_without_idle_connections_refuses_at_once() {
     let server = HttpTestServer::start(false).await;
     let mut open = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
         let mut stream = server.connect().await;
-        stream.write_all(get("/0-1").as_bytes()).await.unwrap();
-        answer(&mut stream).await;
+        let whole = get(&format!("/0-{SIZE}"));
+        stream.write_all(whole.as_bytes()).await.unwrap();
+        stream.peek(&mut [0]).await.unwrap();
         open.push(stream);
     }
     let mut refused = server.connect().await;
-    let mut got = Vec::new();
-    let _ = refused.read_to_end(&mut got).await;
-    assert!(got.is_empty());
+    let _ = refused.write_all(get("/text").as_bytes()).await;
+    refused.read_u8().await.unwrap_err();
 }
 
 proptest! {

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use darner_service::listener::{ConnectionSlot, SlotInUse, SlotUsage};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
@@ -25,6 +26,7 @@ pub(super) struct ConnectionActivity(Arc<ActivityState>);
 
 #[derive(Debug, Default)]
 struct ActivityState {
+    slot: Option<SlotUsage>,
     requests: AtomicU64,
     responses: AtomicU64,
     held_until_sent: Mutex<Option<HeldResource>>,
@@ -37,6 +39,17 @@ pub(super) type HeldResource = Arc<dyn Any + Send + Sync>;
 pub(super) struct ResponseInProgress(ConnectionActivity);
 
 impl ConnectionActivity {
+    pub(super) fn new(slot: Option<SlotUsage>) -> Self {
+        Self(Arc::new(ActivityState {
+            slot,
+            ..ActivityState::default()
+        }))
+    }
+
+    pub(super) fn slot(&self) -> Option<&SlotUsage> {
+        self.0.slot.as_ref()
+    }
+
     pub(super) fn begin(&self) -> ResponseInProgress {
         self.0.requests.fetch_add(1, Ordering::AcqRel);
         ResponseInProgress(self.clone())
@@ -84,7 +97,7 @@ enum ExpectedInput {
     Nothing,
 }
 
-/// Fails with [`io::ErrorKind::TimedOut`] if the client is too slow.
+/// Fails with [`io::ErrorKind::TimedOut`] if the client is too slow, or its slot was given to another connection.
 #[derive(Debug)]
 pub(super) struct TimedStream<S> {
     inner: S,
@@ -94,7 +107,9 @@ pub(super) struct TimedStream<S> {
     /// How long a write may make no progress.
     stall_timeout: Duration,
     /// Set while a write makes no progress.
-    writing: Option<Pin<Box<Sleep>>>,
+    writing: Option<(Pin<Box<Sleep>>, Option<SlotInUse>)>,
+    /// Kept with the stream, which outlives the HTTP server as a tunnel.
+    slot: Option<ConnectionSlot>,
 }
 
 impl<S> TimedStream<S> {
@@ -106,7 +121,12 @@ impl<S> TimedStream<S> {
             reading: Box::pin(tokio::time::sleep(HEAD_TIMEOUT)),
             stall_timeout,
             writing: None,
+            slot: None,
         }
+    }
+
+    pub(super) fn in_slot(self, slot: Option<ConnectionSlot>) -> Self {
+        Self { slot, ..self }
     }
 
     /// Starts the timeout for `next`, unless it is running.
@@ -118,6 +138,11 @@ impl<S> TimedStream<S> {
     }
 
     fn read_pending(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(slot) = &mut self.slot
+            && slot.poll_replaced(context).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
         // The end of a response may still be in transit, as long as the client keeps reading.
         if self.activity.is_responding() || self.writing.is_some() {
             self.waiting = ExpectedInput::Nothing;
@@ -128,6 +153,17 @@ impl<S> TimedStream<S> {
         }
         ready!(self.reading.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    fn sent(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if let (Poll::Ready(Ok(1..)), Some(slot)) = (&written, &self.slot) {
+            slot.sent();
+        }
+        self.written(context, written)
     }
 
     /// Returns the result of a write, or fails if it has made no progress for too long.
@@ -141,9 +177,10 @@ impl<S> TimedStream<S> {
             return written;
         }
         let time = self.stall_timeout;
-        let stalled = self
-            .writing
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(time)));
+        let (stalled, _) = self.writing.get_or_insert_with(|| {
+            let in_use = self.activity.slot().map(SlotUsage::begin);
+            (Box::pin(tokio::time::sleep(time)), in_use)
+        });
         ready!(stalled.as_mut().poll(context));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -174,7 +211,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write(context, bytes);
-        self.written(context, written)
+        self.sent(context, written)
     }
 
     fn poll_write_vectored(
@@ -183,7 +220,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.inner).poll_write_vectored(context, slices);
-        self.written(context, written)
+        self.sent(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
