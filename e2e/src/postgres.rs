@@ -1,5 +1,6 @@
 //! A PostgreSQL server on a socket in a directory of its own.
 
+use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,6 +22,32 @@ pub struct Postgres {
 impl Postgres {
     /// Creates a database and starts the server.
     pub async fn start() -> Result<Self> {
+        Self::start_after("initdb", &["--auth=trust".as_ref()]).await
+    }
+
+    /// Starts a read-only server that replicates this one.
+    pub async fn standby(&self) -> Result<Self> {
+        let primary = self.directory.path().as_os_str();
+        let options = [
+            "-R".as_ref(),
+            "--checkpoint=fast".as_ref(),
+            "-h".as_ref(),
+            primary,
+        ];
+        Self::start_after("pg_basebackup", &options).await
+    }
+
+    /// Makes a standby the primary.
+    pub async fn promote(&self) -> Result<()> {
+        let mut promote = self.command("pg_ctl")?;
+        promote
+            .args(["promote", "-D"])
+            .arg(self.directory.path().join("data"));
+        process::run(promote).await.map(drop)
+    }
+
+    /// `program` creates the data directory.
+    async fn start_after(program: &str, options: &[&OsStr]) -> Result<Self> {
         let mut new = Self {
             programs: programs()?,
             directory: tempfile::tempdir()?,
@@ -32,17 +59,27 @@ impl Postgres {
             chown.arg("nobody").arg(new.directory.path());
             process::run(chown).await?;
         }
-        let mut initdb = new.command("initdb")?;
-        initdb.args(["--no-sync", "--auth=trust", "--username=darner", "-D"]);
-        initdb.arg(new.directory.path().join("data"));
-        process::run(initdb).await?;
+        let mut create = new.command(program)?;
+        create
+            .args(options)
+            .args(["--no-sync", "--username=darner", "-D"]);
+        create.arg(new.directory.path().join("data"));
+        process::run(create).await?;
         new.resume().await?;
         Ok(new)
     }
 
     pub fn url(&self) -> String {
-        let host = self.directory.path().display().to_string();
-        format!("postgres://darner@{}/postgres", host.replace('/', "%2F"))
+        format!("postgres://darner@{}/postgres", self.host())
+    }
+
+    /// The socket's directory, as a URL names it.
+    pub fn host(&self) -> String {
+        self.directory
+            .path()
+            .display()
+            .to_string()
+            .replace('/', "%2F")
     }
 
     /// Stops the server at once, like a crash. Committed data is kept.

@@ -258,11 +258,19 @@ impl ManagerDatabase {
         open.file.as_ref().and_then(sqlite::SqliteFile::shortcoming)
     }
 
-    /// Reopens a database that was opened in a degraded mode.
+    /// Reopens a SQLite file that was opened in a degraded mode, or connects to the PostgreSQL server that accepts writes
+    /// now.
     ///
     /// # Errors
     /// It cannot be reopened.
-    pub async fn reopen_if_degraded(&self) -> Result<(), DatabaseError> {
+    pub async fn recover(&self) -> Result<(), DatabaseError> {
+        if let DatabaseLocation::Postgres(url) = &self.shared.location {
+            // Closing the old pool would wait for connections to a dead server. They end with their last use.
+            if let Some(pool) = Box::pin(postgres::writable_pool(url)).await {
+                self.shared.open.lock().await.pool = pool;
+            }
+            return Ok(());
+        }
         let mut open = self.shared.open.lock().await;
         let degraded = open.file.as_ref().and_then(sqlite::SqliteFile::shortcoming);
         match degraded {

@@ -15,6 +15,7 @@ pub mod kubernetes;
 pub mod listener;
 pub mod metrics;
 pub mod pem;
+pub mod postgres_url;
 pub mod rate;
 mod replace;
 pub mod secret;

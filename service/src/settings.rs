@@ -307,7 +307,8 @@ pub struct ManagerSettings {
     /// registries. Without it nothing is encrypted, and passwords of registries are refused.
     pub seal_key: Option<Secret>,
     /// File with the URL of a PostgreSQL database to use instead of SQLite:
-    /// `postgres://user:password@host/database`. Several managers may share it. `?sslmode=verify-full` at its
+    /// `postgres://user:password@host/database`. Of several hosts, `one:5432,other:5432`, the manager uses
+    /// the first that accepts writes, also after a failover. Several managers may share it. `?sslmode=verify-full` at its
     /// end turns on TLS and checks the certificate.
     pub postgres_url: Option<Secret>,
 }

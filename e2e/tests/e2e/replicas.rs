@@ -140,3 +140,22 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
         Ok(())
     });
 }
+
+#[test]
+fn a_manager_follows_a_failover_to_another_host_of_its_url() {
+    scene::run("replicas_failover", async |scene| {
+        let mut primary = Postgres::start().await?;
+        let standby = primary.standby().await?;
+        let hosts = [standby.host(), primary.host()].join(",");
+        let url = format!("postgres://darner@{hosts}/postgres?target_session_attrs=read-write");
+        std::fs::write(scene.path("postgres-url"), url)?;
+        let manager = manager(scene, "manager").await?;
+        manager.join_token("mirror")?;
+        primary.pause().await?;
+        let has_logged = |what| manager.output().contains(what);
+        wait::until_true("the failure", || has_logged("the database cannot be used")).await?;
+        standby.promote().await?;
+        wait::until_true("a write", || has_logged("database works again")).await?;
+        manager.join_token("seed").map(drop)
+    });
+}

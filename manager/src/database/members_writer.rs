@@ -118,7 +118,7 @@ impl MembersWriter {
 
     async fn try_write(&mut self, members: &Members) -> Result<(), DatabaseError> {
         if self.failing || self.database.shortcoming().await.is_some() {
-            self.database.reopen_if_degraded().await?;
+            self.database.recover().await?;
         }
         if self.needs_probe {
             self.database.probe_write().await?;

@@ -1,14 +1,22 @@
 //! PostgreSQL, 15 or later, for several managers over one database.
+//!
+//! After a failover, connections may lead to a server that is dead or read-only. A read-only connection serves one
+//! request, so that reading goes on, and is then closed. While writes fail, [`writable_pool`] looks for the server that
+//! accepts them.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use darner_service::postgres_url;
 use darner_service::secret::Secret;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesOrdered;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};
 use sqlx::migrate::Migrator;
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{AnyPool, ConnectOptions as _, Connection as _};
+use sqlx::{AnyConnection, AnyPool, ConnectOptions as _, Connection as _, Row as _};
 use tokio::time::timeout;
+use url::Url;
 
 use super::{CONNECTIONS, DatabaseError};
 
@@ -28,7 +36,13 @@ pub(super) async fn open(url: &Secret) -> Result<AnyPool, DatabaseError> {
         name: name(),
         source,
     };
-    let pool = pool(url).map_err(unopened)?;
+    let servers = servers(url).map_err(unopened)?;
+    let writable = match servers.len() {
+        1 => None,
+        _ => first_writable(&servers).await,
+    };
+    // Without a writable server, the first one's error is reported.
+    let pool = pool(writable.unwrap_or(&servers[0]).clone());
     let sql = "SELECT count(*) FROM pg_tables
         WHERE schemaname = current_schema() AND tablename = '_sqlx_migrations'";
     let tables: i64 = sqlx::query_scalar(sql)
@@ -49,8 +63,48 @@ pub(super) async fn open(url: &Secret) -> Result<AnyPool, DatabaseError> {
     Ok(pool)
 }
 
-fn pool(url: &Secret) -> Result<AnyPool, sqlx::Error> {
-    let options: AnyConnectOptions = url.reveal().parse()?;
+/// New connections to the server that accepts writes now, if one does.
+pub(super) async fn writable_pool(url: &Secret) -> Option<AnyPool> {
+    let servers = servers(url).ok()?;
+    first_writable(&servers).await.cloned().map(pool)
+}
+
+/// At least one.
+fn servers(url: &Secret) -> Result<Vec<AnyConnectOptions>, sqlx::Error> {
+    let urls = postgres_url::servers(url.reveal());
+    let urls = urls.map_err(|error| sqlx::Error::Configuration(error.into()))?;
+    let options = |url| Ok(AnyConnectOptions::from_url(url)?.disable_statement_logging());
+    urls.iter().map(options).collect()
+}
+
+/// Tries all at once, and prefers the earlier ones, so that all managers choose the same.
+async fn first_writable(servers: &[AnyConnectOptions]) -> Option<&AnyConnectOptions> {
+    let mut probes = FuturesOrdered::new();
+    for server in servers {
+        probes.push_back(timeout(CONNECTION_TIMEOUT, async move {
+            let mut connection = server.connect().await.ok()?;
+            let is_writable = is_writable(&mut connection).await.ok()?;
+            let _ = connection.close().await;
+            is_writable.then_some(server)
+        }));
+    }
+    while let Some(probe) = probes.next().await {
+        if let Ok(Some(server)) = probe {
+            return Some(server);
+        }
+    }
+    None
+}
+
+/// The setting is on for a standby, and for a primary that was made read-only.
+async fn is_writable(connection: &mut AnyConnection) -> Result<bool, sqlx::Error> {
+    let row = sqlx::raw_sql("SHOW transaction_read_only")
+        .fetch_one(connection)
+        .await?;
+    Ok(row.try_get::<String, _>(0)? == "off")
+}
+
+fn pool(server: AnyConnectOptions) -> AnyPool {
     let pool = AnyPoolOptions::new()
         .max_connections(CONNECTIONS)
         .acquire_timeout(CONNECTION_TIMEOUT)
@@ -65,23 +119,24 @@ fn pool(url: &Secret) -> Result<AnyPool, sqlx::Error> {
             Box::pin(async move {
                 // A connection that was abandoned in the middle of a statement may never answer, and occupies a slot in
                 // the pool.
-                let answered = timeout(CONNECTION_TIMEOUT, connection.ping()).await;
-                answered.map_err(|_| sqlx::Error::PoolTimedOut)??;
-                Ok(true)
+                let answered = timeout(CONNECTION_TIMEOUT, is_writable(connection)).await;
+                answered.map_err(|_| sqlx::Error::PoolTimedOut)?
             })
         });
-    Ok(pool.connect_lazy_with(options.disable_statement_logging()))
+    pool.connect_lazy_with(server)
 }
 
-/// Host, port and name of the database that a URL leads to, without user and password.
+/// Hosts, ports and name of the database that a URL leads to, without user and password.
 pub(super) fn name(url: &Secret) -> String {
-    let options: Result<PgConnectOptions, _> = url.reveal().parse();
-    match options {
-        Ok(options) => {
-            let database = options.get_database().unwrap_or("the user's database");
-            let (host, port) = (options.get_host(), options.get_port());
-            format!("PostgreSQL at {host}:{port}, {database}")
-        }
-        Err(_) => "PostgreSQL".to_owned(),
-    }
+    let urls = postgres_url::servers(url.reveal()).unwrap_or_default();
+    let options = |url: &Url| PgConnectOptions::from_url(url).ok();
+    let servers: Vec<_> = urls.iter().filter_map(options).collect();
+    let Some(first) = servers.first() else {
+        return "PostgreSQL".to_owned();
+    };
+    let database = first.get_database().unwrap_or("the user's database");
+    let address =
+        |server: &PgConnectOptions| format!("{}:{}", server.get_host(), server.get_port());
+    let addresses: Vec<_> = servers.iter().map(address).collect();
+    format!("PostgreSQL at {}, {database}", addresses.join(" or "))
 }

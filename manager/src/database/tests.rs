@@ -503,3 +503,32 @@ async fn a_backup_is_whole_and_private_and_overwrites_nothing() {
     assert!(!dir.path().join("nowhere.db").exists());
     assert!(!dir.path().join("b").exists());
 }
+
+#[tokio::test]
+async fn a_read_only_connection_reads_and_is_not_kept() {
+    let test_db = TestDatabase::postgres();
+    let mut operator = test_db.open().await.read().await.unwrap().detach();
+    let database = test_db.open().await;
+    let mut set_read_only = async |value: &str| {
+        let sql = format!(
+            "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET default_transaction_read_only = {value}',
+                current_database()); END $$"
+        );
+        let done = sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&mut operator);
+        done.await.unwrap();
+    };
+    set_read_only("on").await;
+    let mut connections = Vec::new();
+    for _ in 0..CONNECTIONS {
+        connections.push(database.read().await.unwrap());
+    }
+    for mut connection in connections {
+        let read = sqlx::query("SELECT version FROM configuration");
+        read.fetch_one(&mut *connection).await.unwrap();
+        connection.return_to_pool().await;
+    }
+    set_read_only("off").await;
+    for _ in 0..CONNECTIONS {
+        database.probe_write().await.unwrap();
+    }
+}

@@ -495,13 +495,9 @@ pub(super) fn seal_key(item: &SettingItem) -> Result<Secret, String> {
 /// The URL of a PostgreSQL database in a file, since it may contain a password.
 pub(super) fn postgres_url(item: &SettingItem) -> Result<Secret, String> {
     let secret = secret(item)?;
-    let url = Url::parse(secret.reveal());
-    match url {
-        Ok(url) if matches!(url.scheme(), "postgres" | "postgresql") => Ok(secret),
-        _ => Err(
-            "is a file that does not hold a URL such as postgres://user:password@host/database"
-                .to_owned(),
-        ),
+    match crate::postgres_url::servers(secret.reveal()) {
+        Ok(_) => Ok(secret),
+        Err(error) => Err(format!("is a file that {error}")),
     }
 }
 
