@@ -403,9 +403,10 @@ impl Authority {
         mut change: impl FnMut(&mut AuthorityState) -> Result<T, ClusterAuthorityError>,
     ) -> Result<T, ClusterAuthorityError> {
         for _ in 0..MAX_TRIES {
-            let (revision, state) = self.read().await?;
+            let (revision, mut state) = self.read().await?;
+            // Pruning alone writes nothing: a manager that starts with a wrong clock would drop valid entries for good.
+            state.prune(unix_now());
             let mut wanted = state.clone();
-            wanted.prune(unix_now());
             let changed = change(&mut wanted)?;
             if wanted == state || self.replace(revision, &wanted, entry).await? {
                 return Ok(changed);

@@ -18,7 +18,6 @@
 //!    [`Directory::wait_until_complete`] waits a moment for them, and a process that starts while the manager is
 //!    unreachable uses the logins of its own settings.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,13 +81,6 @@ pub enum DirectoryError {
     Address {
         /// As configured.
         url: String,
-    },
-    /// The stored configuration cannot be read.
-    #[error("{path} cannot be read")]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
     },
     /// The stored configuration was written by a later version. It is left untouched.
     #[error("{path} has format {found}, this version knows up to {known}; it was left untouched")]

@@ -8,8 +8,8 @@
 //! ([`ProcessIdentity::update_trust`]); with certificate files, the `ca` file names the authorities.
 //! Connections of a revoked peer are closed at once.
 //!
-//! Only `[identity] insecure` turns TLS off. With an unusable key or certificate the process does not
-//! start, or keeps using the previous one.
+//! Only `[identity] insecure` turns TLS off. With an unusable key or certificate the process keeps using the
+//! previous one, joins again, or does not start.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,6 +42,7 @@ pub mod peer;
 mod read_ahead;
 mod renewal;
 pub mod signer;
+mod stored;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -48,6 +48,7 @@ impl HostEditor {
     /// Locks and reads the journal.
     pub(crate) fn open(host: HostRoot, directory: &Path) -> Result<Self, ApplyError> {
         let records = JournalDirectory::lock(&host, directory)?;
+        records.keep_orphans()?;
         let journal = records.load()?;
         Ok(Self {
             host,
@@ -69,6 +70,9 @@ impl HostEditor {
 
     /// Makes the planned changes. They are pending until [`HostEditor::commit`] or [`HostEditor::roll_back`].
     pub(crate) fn begin(&mut self, plan: &FilePlan) -> Result<(), ApplyError> {
+        if !self.records.has_journal() {
+            self.perform(&self.records.save(&self.journal))?;
+        }
         let before = plan
             .changes
             .iter()

@@ -23,6 +23,8 @@ use crate::file_lock::FileLock;
 const FORMAT: u32 = 1;
 const FILE: &str = "journal.json";
 const BACKUPS: &str = "backups";
+/// Backups whose journal was lost.
+const ORPHANS: &str = "backups-without-journal";
 const LOCK: &str = "lock";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +86,9 @@ pub(crate) enum JournalError {
         #[source]
         source: io::Error,
     },
-    #[error("{path} is damaged; the original files are in {BACKUPS} beside it")]
+    #[error(
+        "{path} is damaged; the original files are in {BACKUPS} beside it. To begin again, remove it; they are then moved to {ORPHANS}"
+    )]
     Damaged {
         path: PathBuf,
         #[source]
@@ -186,6 +190,27 @@ impl JournalDirectory {
         serde_json::from_value(value).map_err(|source| damaged(path, source))
     }
 
+    /// Whether a journal was saved. That happens before the first backup is made.
+    pub(crate) fn has_journal(&self) -> bool {
+        self.directory.join(FILE).exists()
+    }
+
+    /// Moves backups without a journal out of the way of [`Self::tidy`]: they may be the only originals.
+    pub(crate) fn keep_orphans(&self) -> Result<(), JournalError> {
+        let backups = self.directory.join(BACKUPS);
+        if self.has_journal() || !backups.exists() {
+            return Ok(());
+        }
+        let path = self.directory.join(ORPHANS);
+        let moved = fs::read_dir(backups).and_then(|mut files| {
+            fs::create_dir_all(&path)?;
+            files.try_for_each(|file| {
+                file.and_then(|file| fs::rename(file.path(), path.join(file.file_name())))
+            })
+        });
+        moved.map_err(|source| JournalError::File { path, source })
+    }
+
     /// The steps that replace the saved journal.
     pub(crate) fn save(&self, journal: &SetupJournal) -> Vec<FileStep> {
         // Cannot fail, since all keys are paths or strings.
@@ -250,6 +275,9 @@ impl JournalDirectory {
             let written = (entry.kind == FileKind::Own).then_some(&entry.written);
             original.chain(written)
         });
+        let pending = journal.pending.iter();
+        let digests =
+            digests.chain(pending.filter_map(|change| Some(&change.before.as_ref()?.digest)));
         let needed: Vec<_> = digests.map(|digest| self.backup(digest)).collect();
         let backups = self.directory.join(BACKUPS);
         let existing = fs::read_dir(&backups).into_iter().flatten();

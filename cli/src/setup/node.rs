@@ -172,15 +172,17 @@ impl NodeCommand {
             Self::HostsFile(file) => (file.path(), file.run()?, file.missed()),
             Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
             Self::DiscardLayers(discard) => return discard.run(),
-            Self::RuntimeImages(images) => {
-                let list = images.read().map_err(NodeError::Images)?;
-                let written = write(&images.list, &list).map_err(|source| NodeError::File {
-                    path: images.list.clone(),
-                    source,
-                });
-                let count = format!("{} entries", list.lines().count());
-                (images.list.clone(), written?, Some(count))
-            }
+            Self::RuntimeImages(images) => match list_images(images) {
+                Ok((done, count)) => (images.list.clone(), done, Some(count)),
+                // As an init container, a failure would keep the mirror from starting.
+                Err(error) => {
+                    say(format_args!("warning: {}", with_causes(&error)));
+                    let list = images.list.display();
+                    return Ok(format!(
+                        "{list}: left as it is; the mirror may offer fewer images"
+                    ));
+                }
+            },
         };
         let done = match done {
             HostsFileOutcome::Written => "written",
@@ -191,6 +193,16 @@ impl NodeCommand {
         let more = more.map(|more| format!("\n{more}")).unwrap_or_default();
         Ok(format!("{}: {done}{more}", path.display()))
     }
+}
+
+/// Also returns the number of entries, as text.
+fn list_images(images: &RuntimeImagesArgs) -> Result<(HostsFileOutcome, String), NodeError> {
+    let list = images.read().map_err(NodeError::Images)?;
+    let done = write(&images.list, &list).map_err(|source| NodeError::File {
+        path: images.list.clone(),
+        source,
+    })?;
+    Ok((done, format!("{} entries", list.lines().count())))
 }
 
 impl HostsFile {

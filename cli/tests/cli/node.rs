@@ -80,3 +80,21 @@ fn no_temporary_directory_is_needed() {
     assert!(stderr.contains("cannot be reached"), "{stderr}");
     assert_eq!(output.status.code(), Some(4));
 }
+
+#[test]
+fn unreadable_metadata_of_containerd_stops_no_pod_and_keeps_the_list() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name| directory.path().join(name);
+    fs::write(path("empty"), "").unwrap();
+    fs::write(path("garbled"), [0x5a; 1 << 15]).unwrap();
+    fs::write(path("list"), "earlier").unwrap();
+    for metadata in ["empty", "garbled", "."] {
+        let mut command = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
+        command.args(["setup", "runtime-images", "--metadata"]);
+        command.arg(path(metadata)).arg("--list").arg(path("list"));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(output.stderr.starts_with(b"warning: "), "{output:?}");
+        assert_eq!(fs::read_to_string(path("list")).unwrap(), "earlier");
+    }
+}

@@ -164,7 +164,7 @@ const STARTUP_ERRORS: [(&str, &str, i32, &[&str]); 4] = [
          proxy = { listen = '127.0.0.1:0', ca_certificate = 'file', ca_key = 'file' }\n",
         2,
         &[
-            "piece-signing.key is damaged",
+            "piece-signing.key: Is a directory",
             "has format 99",
             "darner.toml:2: [registry] tls: ",
             "[proxy] ca_certificate is not",
@@ -187,9 +187,9 @@ fn the_check_and_the_process_report_the_same_startup_errors() {
     let directory = tempfile::tempdir().unwrap();
     let path_of = |name: &str| directory.path().join(name);
     for (name, text) in [
-        ("data/piece-signing.key", "hunter2"),
+        ("data/piece-signing.key/file", ""),
         ("data/store/format", "darner-store 99"),
-        ("data/registry-tls/authority.key", "hunter2"),
+        ("data/registry-tls/authority.key/file", ""),
         ("file", ""),
     ] {
         fs::create_dir_all(path_of(name).parent().unwrap()).unwrap();

@@ -18,7 +18,7 @@ use super::state::AuthorityRecord;
 const AUTHORITY_LIFETIME: u64 = 10 * 366 * 24 * 3600;
 /// Certificates are backdated by up to this many seconds, for hosts whose clock is behind.
 /// Short-lived certificates are backdated less.
-const SKEW: u64 = 300;
+pub(super) const SKEW: u64 = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {

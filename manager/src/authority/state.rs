@@ -9,6 +9,8 @@ use darner_proto::trust::{MAX_AUTHORITIES, MAX_REVOCATIONS, Trust};
 use darner_service::identity::token::{JoinToken, TokenHash};
 use serde::{Deserialize, Serialize};
 
+use super::issue::SKEW;
+
 /// Join tokens are created by people and their scripts; more than this at once are refused.
 pub const MAX_TOKENS: usize = 1000;
 /// Largest number of uses of a limited token; each use is stored.
@@ -196,11 +198,11 @@ impl AuthorityState {
         }
         // Otherwise the holder of a token could take over the id of any node that is down.
         let name = format!("{role}/{id}");
-        if self
-            .joined
-            .get(&name)
-            .is_some_and(|joined| *joined >= record.made)
-        {
+        // A time in the future is from a clock that has since been corrected. A node that joined then needs another
+        // certificate, and a token that was made then is older than any join since.
+        let is_future = |time: u64| time > now.saturating_add(SKEW);
+        let joined = self.joined.get(&name).filter(|joined| !is_future(**joined));
+        if joined.is_some_and(|joined| *joined >= record.made || is_future(record.made)) {
             return Err(AuthorityRefusal::IdTaken);
         }
         if record.uses.is_some() {

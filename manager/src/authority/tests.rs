@@ -479,3 +479,25 @@ async fn a_revoked_node_cannot_rejoin_with_a_standing_token() {
     let revoked = later.revoke(&id("b"), "test").await.unwrap();
     assert_eq!(revoked, RevokeOutcome::Unlisted);
 }
+
+#[test]
+fn a_node_that_joined_while_the_clock_was_ahead_joins_again_once() {
+    let mut state = AuthorityState::default();
+    let token = JoinToken::generate(Role::Mirror).unwrap();
+    state.add_token(&token, None, 90_000, 99_000).unwrap();
+    let mut join = |now, key| state.redeem(now, &token, &id("a"), Role::Mirror, key);
+    join(90_001, "k1").unwrap();
+    join(10, "k2").unwrap();
+    assert_eq!(join(11, "k3"), Err(AuthorityRefusal::IdTaken));
+}
+
+/// The clock of the starting manager may be wrong.
+#[tokio::test]
+async fn a_start_drops_no_expired_entry() {
+    let test_db = TestDatabase::file();
+    let authority = opened(&test_db).await;
+    let token = authority.create_token_until(Role::Mirror, None, 1, "test");
+    let token = token.await.unwrap();
+    let state = opened(&test_db).await.state().await.unwrap();
+    assert!(state.tokens.contains_key(token.number()));
+}

@@ -111,7 +111,10 @@ impl StoredConfiguration {
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(DirectoryError::Read { path, source }),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "the stored configuration cannot be read and is ignored");
+                return Ok(None);
+            }
         };
         match serde_json::from_slice::<FormatVersion>(&text) {
             Ok(FormatVersion { format }) if format > FORMAT => {

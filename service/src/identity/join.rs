@@ -7,7 +7,8 @@
 //! `[identity] ca` the first step is skipped.
 //!
 //! A process whose certificate is refused, because it was revoked or the manager has new authorities,
-//! joins again with the token file.
+//! joins again with the token file. So does one whose stored certificate is damaged or outside its validity; the
+//! files are replaced only once the manager has issued another.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -29,23 +30,21 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::issued::{
-    IdentityPaths, IssueError, IssueFuture, IssuedChain, Issuer, NewCertificate, finish, pem_of,
-    write,
+    IdentityPaths, IssueError, IssueFuture, IssuedChain, Issuer, finish, pem_of, write,
 };
 use super::material::{self, KeyMaterial, MaterialError};
 use super::peer::{Peer, PeerRole, unix_now};
+use super::stored::StoredCertificate;
 use super::token::{self, JoinToken, TokenFileError};
 use super::{
     ConnectError, HANDSHAKE_TIMEOUT, IdentityError, IdentityMetrics, ProcessIdentity, Protocol,
-    check_owner, files, session_name, tls,
+    files, session_name, tls,
 };
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 use crate::telemetry::with_causes;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often to check whether the clock has been set.
-const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// Back-off while the manager is unreachable: doubling from the first to the last.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
@@ -87,17 +86,7 @@ pub(super) async fn open(
     shutdown: &ProcessShutdown,
 ) -> Result<ProcessIdentity, IdentityError> {
     let (member, manager, files) = join_settings(settings, role)?;
-    let (material, trust) = match stored_certificate(&files, role, &settings.node.id)? {
-        Some((material, trust)) => {
-            wait_until_valid(&material.peer, &files).await;
-            (material, trust)
-        }
-        None => {
-            let joining = ClusterJoin::new(settings, member, manager)?;
-            let obtained = joining.run(&files).await.map_err(IdentityError::Join)?;
-            (obtained.material, obtained.trust)
-        }
-    };
+    let (material, trust) = first_certificate(settings, member, manager, &files).await?;
     let identity = ProcessIdentity::new(material, trust, false, metrics);
     let identity = identity.map_err(|source| unusable(&files, source))?;
     let endpoint = Endpoint::from_shared(manager.clone())
@@ -118,17 +107,13 @@ pub(super) async fn open(
 /// Checks that this process has a stored certificate, or a token to join with.
 pub(super) fn check(settings: &Settings, role: PeerRole) -> Result<(), IdentityError> {
     let (member, manager, files) = join_settings(settings, role)?;
-    let Some((material, trust)) = stored_certificate(&files, role, &settings.node.id)? else {
-        return ClusterJoin::new(settings, member, manager).map(drop);
-    };
-    // If it is not valid yet, `open` waits for the clock.
-    if material.peer.not_before > unix_now() {
-        return Ok(());
+    let stored = StoredCertificate::read(&files, role, &settings.node.id)?;
+    match (stored, ClusterJoin::new(settings, member, manager)) {
+        (StoredCertificate::Usable(..), _) | (_, Ok(_)) => Ok(()),
+        (StoredCertificate::OutsideValidity(held), _) if held.not_before > unix_now() => Ok(()),
+        (StoredCertificate::Damaged { error, .. }, _) => Err(unusable(&files, error)),
+        (_, Err(error)) => Err(error),
     }
-    let identity = ProcessIdentity::new(material, trust, false, &IdentityMetrics::default());
-    identity
-        .map(drop)
-        .map_err(|source| unusable(&files, source))
 }
 
 /// The role, the manager's address and the files for the certificate.
@@ -158,40 +143,63 @@ fn unusable(files: &IdentityPaths, source: MaterialError) -> IdentityError {
     }
 }
 
-/// The certificate from an earlier start; `None` if there is none or it has expired, and the process
-/// has to join again. Any other problem is an error, for an operator to look at.
-fn stored_certificate(
+/// The stored certificate as soon as it is usable, or a new one. Retries while the manager is unreachable. With a
+/// certificate outside its validity it retries after any failure: many machines boot with a clock that is years off, and
+/// is set later.
+async fn first_certificate(
+    settings: &Settings,
+    role: Role,
+    manager: &str,
     files: &IdentityPaths,
-    role: PeerRole,
-    me: &HostId,
-) -> Result<Option<(KeyMaterial, Trust)>, IdentityError> {
-    if !files.own.exists() {
-        return Ok(None);
+) -> Result<(KeyMaterial, Trust), IdentityError> {
+    // One key for all attempts, so that a lost response does not use up the token.
+    let request = material::request().map_err(|error| unusable(files, error))?;
+    let (mut pause, mut last_error, mut is_first) = (RETRY.0, String::new(), true);
+    loop {
+        let stored = StoredCertificate::read(files, role.into(), &settings.node.id)?;
+        if std::mem::take(&mut is_first) {
+            warn_if_unusable(&stored, &files.own);
+        }
+        let waits_for_clock = matches!(stored, StoredCertificate::OutsideValidity(_));
+        let joined = match (stored, ClusterJoin::new(settings, role, manager)) {
+            (StoredCertificate::Usable(material, trust), _) => return Ok((material, trust)),
+            (StoredCertificate::Damaged { error, .. }, Err(_)) => Err(unusable(files, error)),
+            (_, Err(error)) => Err(error),
+            (stored, Ok(joining)) => joining
+                .run(stored, &request, files)
+                .await
+                .map_err(IdentityError::Join),
+        };
+        let error = match joined {
+            Err(IdentityError::Join(JoinError::Unreachable(why))) => why,
+            Err(error) if waits_for_clock => with_causes(&error),
+            joined => return joined,
+        };
+        if error != last_error {
+            tracing::warn!(manager, error, "joining the cluster failed; retrying");
+            last_error = error;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(RETRY.1);
     }
-    let unusable = |source| unusable(files, source);
-    let own = material::read(&files.own).map_err(unusable)?;
-    let ca = material::read(&files.authorities).map_err(unusable)?;
-    let material = KeyMaterial::from_pem(&own, &own, &tls::provider()).map_err(unusable)?;
-    let trust = files::authorities(&ca).map_err(unusable)?;
-    check_owner(&files.own, &material.peer, role, me)?;
-    if material.peer.not_after <= unix_now() {
-        tracing::warn!(path = %files.own.display(), "the certificate has expired; joining again");
-        return Ok(None);
-    }
-    Ok(Some((material, trust)))
 }
 
-/// Waits until the certificate is valid: many machines boot with a clock that is years behind.
-async fn wait_until_valid(certificate: &Peer, files: &IdentityPaths) {
-    if certificate.not_before > unix_now() {
-        let from = humantime::format_rfc3339_seconds(certificate.valid_from());
-        tracing::warn!(
-            path = %files.own.display(), %from,
-            "by this machine's clock the certificate is not valid yet; waiting until the clock is set"
-        );
-    }
-    while certificate.not_before > unix_now() {
-        sleep(CLOCK_INTERVAL).await;
+fn warn_if_unusable(stored: &StoredCertificate, path: &Path) {
+    let path = path.display();
+    match stored {
+        StoredCertificate::Missing | StoredCertificate::Usable(..) => {}
+        StoredCertificate::OutsideValidity(held) => {
+            let [from, until] =
+                [held.valid_from(), held.expiry()].map(humantime::format_rfc3339_seconds);
+            tracing::warn!(
+                %path, %from, %until,
+                "by this machine's clock the certificate has expired or is not valid yet; waiting until the clock is set, or joining again"
+            );
+        }
+        StoredCertificate::Damaged { error, .. } => {
+            let error = with_causes(error);
+            tracing::warn!(%path, error, "the stored certificate or its authorities are damaged; joining again");
+        }
     }
 }
 
@@ -233,46 +241,49 @@ impl ClusterJoin {
         })
     }
 
-    /// Retries until the manager issues a certificate or refuses.
-    async fn run(&self, files: &IdentityPaths) -> Result<NewCertificate, JoinError> {
-        let (key, request) = material::request().map_err(JoinError::Unusable)?;
-        let (mut pause, mut last_error) = (RETRY.0, String::new());
-        let issued = loop {
-            match self.attempt(&request).await {
-                Ok(issued) => break issued,
-                Err(JoinError::Unreachable(why)) => {
-                    if why != last_error {
-                        tracing::warn!(manager = %self.manager.uri(), error = why, "joining the cluster failed; retrying");
-                        last_error = why;
-                    }
-                    sleep(pause).await;
-                    pause = (pause * 2).min(RETRY.1);
-                }
-                Err(error) => return Err(error),
-            }
-        };
-        let obtained = finish(&key, issued).map_err(JoinError::Unusable)?;
-        let authorities = pem_of(&obtained.trust.authorities);
-        for (path, text) in [
-            (&files.authorities, authorities),
-            (&files.own, obtained.pem.clone()),
-        ] {
+    /// Makes one attempt to replace what is unusable of `stored`.
+    async fn run(
+        &self,
+        stored: StoredCertificate,
+        (key, request): &(rcgen::KeyPair, Vec<u8>),
+        files: &IdentityPaths,
+    ) -> Result<(KeyMaterial, Trust), JoinError> {
+        let store = async |path: &PathBuf, text| {
             let written = write(path.clone(), text).await;
             written.map_err(|why| JoinError::Write {
                 path: path.clone(),
                 why,
-            })?;
+            })
+        };
+        let trust = self.trust().await?;
+        // This takes no use of the token, and works with one that the node has joined with before.
+        if let StoredCertificate::Damaged { own: Some(own), .. } = stored
+            && own.check_against(&trust).is_ok()
+        {
+            store(&files.authorities, pem_of(&trust.authorities)).await?;
+            return Ok((own, trust));
         }
+        let issued = self.request(&trust, request).await?;
+        let obtained = finish(key, issued).map_err(JoinError::Unusable)?;
+        store(&files.authorities, pem_of(&obtained.trust.authorities)).await?;
+        store(&files.own, obtained.pem).await?;
         tracing::info!(id = %self.id, role = %self.role, "joined the cluster");
-        Ok(obtained)
+        Ok((obtained.material, obtained.trust))
     }
 
     async fn attempt(&self, request: &[u8]) -> Result<IssuedChain, JoinError> {
-        let trust = match &self.known {
-            Some(trust) => trust.clone(),
-            None => self.authorities().await?,
-        };
-        let roots = Arc::new(material::roots(&trust).map_err(JoinError::Unusable)?);
+        self.request(&self.trust().await?, request).await
+    }
+
+    async fn trust(&self) -> Result<Trust, JoinError> {
+        match &self.known {
+            Some(trust) => Ok(trust.clone()),
+            None => self.authorities().await,
+        }
+    }
+
+    async fn request(&self, trust: &Trust, request: &[u8]) -> Result<IssuedChain, JoinError> {
+        let roots = Arc::new(material::roots(trust).map_err(JoinError::Unusable)?);
         let channel = self.channel(Some(roots)).await?;
         let request = wire::JoinRequest {
             protocol: PROTOCOL,

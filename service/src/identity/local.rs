@@ -2,6 +2,9 @@
 //! constraints limit to its own addresses, and the container runtimes here are set up to trust it
 //! ([`AUTHORITY`]).
 //!
+//! Runtimes keep a copy of the authority's certificate, which stays good as long as the key does. So an unusable
+//! certificate is signed again with the same key, and only a damaged key is replaced.
+//!
 //! The cluster's own TLS does not use this authority.
 
 use std::fs::{self, DirBuilder};
@@ -37,9 +40,7 @@ pub const DIRECTORY: &str = "registry-tls";
 pub const AUTHORITY: &str = "authority.pem";
 /// Key and certificate in one file, so that they always match.
 const KEY: &str = "authority.key";
-/// Validity of the authority: long, because runtimes are set up only once.
-const AUTHORITY_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY);
-/// An authority that expires sooner is replaced.
+/// The certificate of an authority that expires sooner is signed again.
 const MIN_AUTHORITY_REMAINING: Duration = Duration::from_secs(30 * DAY);
 /// Validity of a certificate, and how long ago it begins, in case the clock is set back.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * DAY);
@@ -58,6 +59,16 @@ struct LocalAuthority {
     cached: Mutex<(SystemTime, Arc<ServerConfig>)>,
 }
 
+/// What can be used of the stored authority.
+enum StoredAuthority {
+    Missing,
+    Damaged,
+    /// The certificate is damaged, is not valid yet, or expires soon.
+    KeyOnly(Box<KeyPair>),
+    /// With the text of its file.
+    Whole(Box<Issuer<'static, KeyPair>>, String),
+}
+
 /// Why there is no certificate for clients on this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
@@ -68,11 +79,6 @@ pub enum LocalError {
         #[source]
         source: io::Error,
     },
-    /// The file was not written by this program, or is damaged.
-    #[error(
-        "{0} holds no valid certificate authority; remove it to get a new one, and run `darner setup --tls` so that the runtimes trust that"
-    )]
-    Damaged(PathBuf),
     /// The authority is limited to other addresses.
     #[error(
         "the authority in {path} does not permit {address}, on which the mirror listens; remove it to get a new one, and run `darner setup --tls` so that the runtimes trust that"
@@ -96,19 +102,29 @@ impl std::fmt::Debug for LocalTlsServer {
 }
 
 impl LocalTlsServer {
-    /// Opens the authority in `directory`, for loopback and the address that is listened on. It is made
-    /// if there is none, or if it expires soon.
+    /// Opens the authority in `directory`, for loopback and the address that is listened on. What is missing or unusable
+    /// of it is made again.
     ///
     /// # Errors
-    /// The existing authority cannot be used. It is not overwritten.
+    /// The existing authority cannot be read, or is for other addresses. It is not overwritten.
     pub fn open(directory: &Path, listen: IpAddr) -> Result<Self, LocalError> {
         let (addresses, now) = (addresses(listen), SystemTime::now());
         let issuer = match stored(directory, &addresses, now)? {
-            Some((issuer, text)) => {
+            StoredAuthority::Whole(issuer, text) => {
                 publish(directory, &text)?;
-                issuer
+                *issuer
             }
-            None => make(directory, &addresses, now)?,
+            StoredAuthority::Missing => {
+                make(directory, authority(&addresses), KeyPair::generate()?)?
+            }
+            StoredAuthority::KeyOnly(key) => {
+                tracing::warn!(directory = %directory.display(), "the authority's certificate is damaged or outside its validity, and is signed again; run `darner setup --tls` to give it to the runtimes");
+                make(directory, authority(&addresses), *key)?
+            }
+            StoredAuthority::Damaged => {
+                tracing::error!(directory = %directory.display(), "the authority's key is damaged, and is replaced; runtimes bypass the mirror until you run `darner setup --tls`");
+                make(directory, authority(&addresses), KeyPair::generate()?)?
+            }
         };
         let config = config(&issuer, &addresses, now)?;
         let cached = Mutex::new((now, config));
@@ -162,28 +178,29 @@ fn addresses(listen: IpAddr) -> Vec<IpAddr> {
     addresses
 }
 
-/// The stored authority and its text; `None` if there is none or it expires soon.
 fn stored(
     directory: &Path,
     addresses: &[IpAddr],
     now: SystemTime,
-) -> Result<Option<(Issuer<'static, KeyPair>, String)>, LocalError> {
+) -> Result<StoredAuthority, LocalError> {
     let path = directory.join(KEY);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+    let text = match fs::read(&path) {
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(StoredAuthority::Missing);
+        }
         Err(source) => return Err(LocalError::File { path, source }),
     };
-    let damaged = || LocalError::Damaged(path.clone());
-    let key = KeyPair::from_pem(&text).map_err(|_| damaged())?;
-    let der = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| damaged())?;
-    let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| damaged())?;
-    let ends = certificate.validity().not_after.timestamp();
-    let min_expiry = now + MIN_AUTHORITY_REMAINING;
-    let min_expiry = min_expiry.duration_since(SystemTime::UNIX_EPOCH);
-    if min_expiry.is_ok_and(|min_expiry| u64::try_from(ends).unwrap_or(0) < min_expiry.as_secs()) {
-        return Ok(None);
-    }
+    let Ok(key) = KeyPair::from_pem(&text) else {
+        return Ok(StoredAuthority::Damaged);
+    };
+    let der = CertificateDer::from_pem_slice(text.as_bytes()).unwrap_or(Vec::new().into());
+    let parsed = X509Certificate::from_der(&der).ok();
+    let Some((_, certificate)) =
+        parsed.filter(|(_, certificate)| is_usable(certificate, &key, now))
+    else {
+        return Ok(StoredAuthority::KeyOnly(Box::new(key)));
+    };
     for address in addresses {
         if !permits(&certificate, *address) {
             let address = *address;
@@ -191,7 +208,15 @@ fn stored(
         }
     }
     let issuer = Issuer::from_ca_cert_der(&der, key)?;
-    Ok(Some((issuer, text)))
+    Ok(StoredAuthority::Whole(Box::new(issuer), text))
+}
+
+fn is_usable(authority: &X509Certificate<'_>, key: &KeyPair, now: SystemTime) -> bool {
+    let validity = authority.validity();
+    authority.verify_signature(None).is_ok()
+        && *authority.public_key().subject_public_key.data == *key.public_key_raw()
+        && validity.not_before.to_datetime() <= now
+        && validity.not_after.to_datetime() >= now + MIN_AUTHORITY_REMAINING
 }
 
 fn permits(authority: &X509Certificate<'_>, address: IpAddr) -> bool {
@@ -213,8 +238,8 @@ fn permits(authority: &X509Certificate<'_>, address: IpAddr) -> bool {
 
 fn make(
     directory: &Path,
-    addresses: &[IpAddr],
-    now: SystemTime,
+    params: CertificateParams,
+    key: KeyPair,
 ) -> Result<Issuer<'static, KeyPair>, LocalError> {
     let failed = |source| LocalError::File {
         path: directory.to_owned(),
@@ -223,8 +248,6 @@ fn make(
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(0o700);
     builder.create(directory).map_err(failed)?;
-    let key = KeyPair::generate()?;
-    let params = authority(addresses, now);
     let certificate = params.self_signed(&key)?;
     let text = format!("{}{}", key.serialize_pem(), certificate.pem());
     let path = directory.join(KEY);
@@ -246,10 +269,11 @@ fn publish(directory: &Path, text: &str) -> Result<(), LocalError> {
     written.map_err(|source| LocalError::File { path, source })
 }
 
-fn authority(addresses: &[IpAddr], now: SystemTime) -> CertificateParams {
+/// Always valid: runtimes are set up only once, and the clock may be wrong when the authority is made.
+fn authority(addresses: &[IpAddr]) -> CertificateParams {
     let mut params = CertificateParams::default();
-    params.not_before = (now - CERTIFICATE_LIFETIME).into();
-    params.not_after = (now + AUTHORITY_LIFETIME).into();
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    params.not_after = rcgen::date_time_ymd(9999, 1, 1);
     params.distinguished_name = DistinguishedName::new();
     let name = "Darner mirror on this machine";
     params.distinguished_name.push(DnType::CommonName, name);

@@ -88,6 +88,11 @@ impl KeyMaterial {
         Self::new(chain, key, provider)
     }
 
+    /// As [`Self::check`], for the authorities of `trust`.
+    pub(super) fn check_against(&self, trust: &Trust) -> Result<(), MaterialError> {
+        self.check(&roots(trust)?, &super::tls::provider())
+    }
+
     /// Checks that `roots` signed the certificate and that it is valid now.
     pub(super) fn check(
         &self,

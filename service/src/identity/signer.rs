@@ -1,8 +1,9 @@
 //! The key with which this node signs piece maps. It is made once and kept in the data directory; the
-//! node's certificate vouches for it.
+//! node's certificate vouches for it. A damaged key is replaced: peers learn the new one when the node registers.
 
 use std::fs;
 use std::io;
+use std::io::ErrorKind::{NotFound, QuotaExceeded, StorageFull};
 use std::path::{Path, PathBuf};
 
 use darner_proto::id::HostId;
@@ -23,13 +24,8 @@ pub enum SignerError {
         #[source]
         source: io::Error,
     },
-    /// The file holds no key. It is not replaced, because peers know the old key.
-    #[error("signing key {path} is damaged; restore it, or remove it to get a new one")]
-    Damaged {
-        path: PathBuf,
-        #[source]
-        source: Invalid,
-    },
+    #[error("a signing key cannot be made")]
+    Make(#[from] Invalid),
 }
 
 /// Reads the signing key from `data_dir`, or makes one there with mode 0600.
@@ -37,32 +33,29 @@ pub fn piece_signer(data_dir: &Path, host: HostId) -> Result<PieceSigner, Signer
     if let Some(signer) = stored_signer(data_dir, host.clone())? {
         return Ok(signer);
     }
-    let path = data_dir.join(KEY_FILE);
-    match create_key(&path) {
-        Ok(document) => signer(path, host, &document),
-        Err(source) => Err(SignerError::File { path, source }),
+    let (path, document) = (data_dir.join(KEY_FILE), PieceSigner::generate()?);
+    if path.exists() {
+        tracing::warn!(path = %path.display(), "the signing key is damaged; making a new one");
     }
+    match replace(&path, &document) {
+        Ok(()) => {}
+        Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+            tracing::warn!(path = %path.display(), %error, "the signing key is kept only in memory");
+        }
+        Err(source) => return Err(SignerError::File { path, source }),
+    }
+    Ok(PieceSigner::from_pkcs8(host, &document)?)
 }
 
-/// The signing key in `data_dir`; `None` before the first start.
+/// The signing key in `data_dir`; `None` if it is missing or damaged.
 ///
 /// # Errors
-/// Its key cannot be read or used.
+/// The file cannot be read.
 pub fn stored_signer(data_dir: &Path, host: HostId) -> Result<Option<PieceSigner>, SignerError> {
     let path = data_dir.join(KEY_FILE);
     match fs::read(&path) {
-        Ok(document) => signer(path, host, &document).map(Some),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Ok(document) => Ok(PieceSigner::from_pkcs8(host, &document).ok()),
+        Err(error) if error.kind() == NotFound => Ok(None),
         Err(source) => Err(SignerError::File { path, source }),
     }
-}
-
-fn signer(path: PathBuf, host: HostId, document: &[u8]) -> Result<PieceSigner, SignerError> {
-    PieceSigner::from_pkcs8(host, document).map_err(|source| SignerError::Damaged { path, source })
-}
-
-fn create_key(path: &Path) -> io::Result<Vec<u8>> {
-    let document = PieceSigner::generate().map_err(io::Error::other)?;
-    replace(path, &document)?;
-    Ok(document)
 }

@@ -407,7 +407,7 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
     files.write(&chain, &key, &authorities);
     assert!(files.open(&shutdown).await.unwrap().is_secure());
     ProcessIdentity::check(&files.settings, Role::Mirror).unwrap();
-    // A damaged stored certificate is an error; it is not replaced silently.
+    // Without a token, nothing can replace a damaged stored certificate.
     let mut joined = Files::new();
     joined.settings.identity.files = None;
     joined.settings.manager.address = Some("https://127.0.0.1:9".to_owned());

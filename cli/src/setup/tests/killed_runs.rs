@@ -161,3 +161,18 @@ fn file_changed_by_another_program_is_not_rolled_back() {
         "the rest is rolled back"
     );
 }
+
+#[tokio::test]
+async fn originals_outlast_a_damaged_journal() {
+    let sandbox = Sandbox::new(fixtures::EVERYTHING);
+    sandbox.set_up(&options(&[])).await.unwrap();
+    let directory = sandbox.host().resolve(Path::new(JOURNAL));
+    let count = |name| std::fs::read_dir(directory.join(name)).unwrap().count();
+    let backups = count("backups");
+    std::fs::write(directory.join("journal.json"), "").unwrap();
+    let error = sandbox.set_up(&options(&[])).await.unwrap_err().to_string();
+    assert!(error.contains("is damaged"), "{error}");
+    std::fs::remove_file(directory.join("journal.json")).unwrap();
+    assert!(recover(&sandbox, None));
+    assert!(backups > 0 && count("backups-without-journal") == backups);
+}

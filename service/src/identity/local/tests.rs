@@ -93,20 +93,52 @@ async fn it_outlives_the_process_and_its_certificates_are_renewed() {
     assert!(!Arc::ptr_eq(&later, &back), "the clock was set back");
 }
 
-#[test]
-fn an_authority_that_expires_soon_is_replaced() {
-    let directory = tempfile::tempdir().unwrap();
+#[tokio::test]
+async fn an_authority_outside_its_validity_is_signed_again_with_its_key() {
+    let (now, year) = (SystemTime::now(), Duration::from_secs(365 * DAY));
+    for (from, until) in [
+        (now + year, now + year * 10),
+        (now - year * 10, now - year),
+        (now - year, now + MIN_AUTHORITY_REMAINING / 2),
+    ] {
+        let [directory, runtime] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let path = directory.path();
+        let mut params = authority(&addresses(LOOPBACK));
+        (params.not_before, params.not_after) = (from.into(), until.into());
+        make(path, params, KeyPair::generate().unwrap()).unwrap();
+        fs::copy(path.join(AUTHORITY), runtime.path().join(AUTHORITY)).unwrap();
+        let local = LocalTlsServer::open(path, LOOPBACK).unwrap();
+        let new = authority_of(path);
+        assert_ne!(new, authority_of(runtime.path()));
+        assert!(
+            X509Certificate::from_der(&new)
+                .unwrap()
+                .1
+                .validity()
+                .is_valid()
+        );
+        // It may be this machine's clock that is wrong.
+        assert!(accepts(&local, runtime.path(), "127.0.0.1").await);
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_authority_keeps_its_key_if_that_is_whole() {
+    let [directory, runtime] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let path = directory.path();
-    let addresses = [LOOPBACK];
-    let long_ago = SystemTime::now() - AUTHORITY_LIFETIME + MIN_AUTHORITY_REMAINING / 2;
-    make(path, &addresses, long_ago).unwrap();
-    let old = authority_of(path);
     LocalTlsServer::open(path, LOOPBACK).unwrap();
-    assert_ne!(authority_of(path), old);
+    fs::copy(path.join(AUTHORITY), runtime.path().join(AUTHORITY)).unwrap();
+    let whole = fs::read(path.join(KEY)).unwrap();
+    for (damaged, has_key) in [(&whole[..whole.len() - 99], true), (&[0xff; 99], false)] {
+        fs::write(path.join(KEY), damaged).unwrap();
+        let local = LocalTlsServer::open(path, LOOPBACK).unwrap();
+        assert!(accepts(&local, path, "127.0.0.1").await);
+        assert_eq!(accepts(&local, runtime.path(), "127.0.0.1").await, has_key);
+    }
 }
 
 #[test]
-fn an_unusable_authority_is_refused_and_kept() {
+fn an_authority_for_other_addresses_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
     let elsewhere: IpAddr = "192.0.2.7".parse().unwrap();
@@ -114,8 +146,4 @@ fn an_unusable_authority_is_refused_and_kept() {
     LocalTlsServer::open(path, LOOPBACK).unwrap();
     let refused = LocalTlsServer::open(path, "192.0.2.8".parse().unwrap()).unwrap_err();
     assert!(matches!(refused, LocalError::Elsewhere { .. }), "{refused}");
-    fs::write(path.join(KEY), "nonsense").unwrap();
-    let refused = LocalTlsServer::open(path, LOOPBACK).unwrap_err();
-    assert!(matches!(refused, LocalError::Damaged(_)), "{refused}");
-    assert_eq!(fs::read_to_string(path.join(KEY)).unwrap(), "nonsense");
 }
