@@ -86,7 +86,7 @@ impl ConfigCommand {
                 ))
             }
             (OutputFormat::Text, Err(error)) => {
-                run::say(format_args!("{error}"));
+                run::say_lines(format_args!("{error}"));
                 ExitCode::SUCCESS
             }
             (OutputFormat::Json, _) => {

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use darner_proto::oci::ImageName;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};
 use darner_service::settings::Settings;
@@ -29,7 +30,6 @@ mod state;
 mod tls;
 mod upstreams;
 
-use crate::pull::PullImageName;
 use crate::run::{self, OutputFormat, RoleArgs};
 use crate::setup::test_pull::{self, MirrorProbeError};
 use crate::setup::{HostRoot, RuntimeFamily};
@@ -47,7 +47,7 @@ pub(crate) struct Doctor {
     /// An image to test the pull with, such as a private one; may be repeated [default:
     /// hello-world of Docker Hub]
     #[arg(long, value_name = "IMAGE")]
-    image: Vec<PullImageName>,
+    image: Vec<ImageName>,
     /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
     output: OutputFormat,
@@ -106,7 +106,7 @@ async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError>
 }
 
 /// Whether the image's registry is not configured in the mirror.
-async fn is_unconfigured(mirror: &str, image: &PullImageName) -> bool {
+async fn is_unconfigured(mirror: &str, image: &ImageName) -> bool {
     let known = test_pull::has_registry(
         test_pull::MirrorEndpoint::plain(mirror),
         &image.source.registry,

@@ -20,6 +20,7 @@ mod get;
 mod manager;
 mod manual;
 mod mirror;
+mod printable;
 mod pull;
 mod put;
 mod run;

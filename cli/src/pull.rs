@@ -16,25 +16,23 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use darner_proto::digest::Digest;
+use darner_proto::hub::Revision;
+use darner_proto::oci::{ImageName, Platform};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use reqwest::Url;
 
 mod blob;
 pub(crate) mod client;
 mod error;
-mod image;
 mod layout;
 mod manifests;
-mod platform;
 pub(crate) mod progress;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use client::MANIFEST_TYPES;
 pub(crate) use error::PullError;
-pub(crate) use image::PullImageName;
 pub(crate) use manifests::PullBlob;
-pub(crate) use platform::PullPlatform;
 
 use crate::run::{result, say};
 use client::PullClient;
@@ -53,7 +51,7 @@ const MAX_CONCURRENT_BLOBS: usize = 3;
 pub(crate) struct PullArgs {
     /// The image, such as debian:12, ghcr.io/owner/name or name@sha256:…
     #[arg(add = crate::cluster::live_names::images())]
-    image: PullImageName,
+    image: ImageName,
     /// The mirror to pull through
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
     via: Box<Url>,
@@ -62,7 +60,7 @@ pub(crate) struct PullArgs {
     output: PathBuf,
     /// Platform, as OS/ARCH[/VARIANT] [default: this machine's]
     #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]
-    platform: Option<PullPlatform>,
+    platform: Option<Platform>,
     /// Pull the images of all platforms, with their index
     #[arg(long)]
     all_platforms: bool,
@@ -74,7 +72,7 @@ pub(crate) enum PlatformChoice {
     /// The best match for this machine. An image without an index is accepted for any platform.
     Host,
     /// Only this platform.
-    Only(PullPlatform),
+    Only(Platform),
     /// Every one, and the index itself.
     All,
 }
@@ -82,7 +80,7 @@ pub(crate) enum PlatformChoice {
 /// What is to be pulled, through which mirror, and to where.
 #[derive(Debug)]
 pub(crate) struct ImagePullRequest<'a> {
-    pub(crate) image: &'a PullImageName,
+    pub(crate) image: &'a ImageName,
     pub(crate) via: &'a Url,
     /// The only authority to trust, PEM; without it the system's.
     pub(crate) ca: Option<&'a str>,
@@ -158,11 +156,30 @@ pub(crate) async fn pull(
     Ok(pulled)
 }
 
+/// The commit whose files are meant, if the request names a branch of a model.
+async fn latest_commit(request: &ImagePullRequest<'_>) -> Result<Option<ImageName>, PullError> {
+    let ImageName {
+        source, reference, ..
+    } = request.image;
+    let Some(branch) = Revision::of_source(source).filter(|it| !it.is_commit()) else {
+        return Ok(None);
+    };
+    let client = PullClient::new(request.via, request.ca, source)?;
+    let commit = branch.commit_in(&client.manifest(reference).await?.bytes);
+    Ok(commit.as_ref().and_then(ImageName::of_model))
+}
+
 async fn fetch_image(
     request: &ImagePullRequest<'_>,
     mode: PullBlobMode,
     observer: &impl PullObserver,
 ) -> Result<(Layout, PullImageContent, Pulled), PullError> {
+    let commit = latest_commit(request).await?;
+    let request = &ImagePullRequest {
+        image: commit.as_ref().unwrap_or(request.image),
+        choice: request.choice.clone(),
+        ..*request
+    };
     let client = PullClient::new(request.via, request.ca, &request.image.source)?;
     let layout = Layout::open(request.output).await?;
     let content = manifests::fetch(&client, &layout, request, observer).await?;

@@ -25,6 +25,7 @@ use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::start_faults;
+use crate::printable::{printable, printable_lines};
 
 mod uninstall;
 
@@ -337,7 +338,7 @@ fn load(
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
 ) -> Result<Settings, ExitCode> {
     config::check(command, sources, start).map_err(|error| {
-        say(format_args!("{error}"));
+        say_lines(format_args!("{error}"));
         ExitCode::from(USAGE)
     })
 }
@@ -384,15 +385,23 @@ pub(crate) fn temporary_directory() -> io::Result<TempDir> {
     tempfile::tempdir().or_else(|error| tempfile::tempdir_in("/dev/shm").map_err(|_| error))
 }
 
-/// Writes a line to standard error. A closed pipe is not an error.
+/// Writes one line to standard error, with control characters replaced. A failure to write has nowhere to be reported.
 pub(crate) fn say(line: fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", printable(&line.to_string()));
 }
 
-/// Writes to standard output. A closed pipe, as with `head`, is not an error.
+/// As [`say`], for several lines. They must not contain text from another machine.
+pub(crate) fn say_lines(lines: fmt::Arguments<'_>) {
+    let _ = writeln!(io::stderr(), "{}", printable_lines(&lines.to_string()));
+}
+
+/// Writes to standard output, with control characters replaced. A closed pipe, as with `head`, is not an error.
 pub(crate) fn show(text: fmt::Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    match out.write_fmt(text).and_then(|()| out.flush()) {
+    match out
+        .write_all(printable_lines(&text.to_string()).as_bytes())
+        .and_then(|()| out.flush())
+    {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written,
     }

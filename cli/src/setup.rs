@@ -27,6 +27,7 @@ use std::process::ExitCode;
 
 use darner_proto::invalid::Invalid;
 use darner_proto::name::RegistryName;
+use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
 
 mod apply;
@@ -52,8 +53,7 @@ pub(crate) mod test_pull;
 mod tests;
 pub(crate) mod watch;
 
-use crate::pull::PullImageName;
-use crate::run::{OutputFormat, result, say};
+use crate::run::{OutputFormat, result, say, say_lines};
 use error::SetupError;
 use report::SetupReport;
 use runtimes::RuntimeChoice;
@@ -117,7 +117,7 @@ pub(crate) struct SetupArgs {
     /// The image to pull through the mirror as a test [default: hello-world of Docker Hub, if that
     /// registry is set up]
     #[arg(long, value_name = "IMAGE", conflicts_with = "no_proof")]
-    probe: Option<PullImageName>,
+    probe: Option<ImageName>,
     /// Skip the test: the mirror is not running yet
     #[arg(long)]
     no_proof: bool,
@@ -156,7 +156,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         return match node.run().await {
             Ok(done) => result(format_args!("{done}\n")),
             Err(error) => {
-                say(format_args!("error: {}", with_causes(&error)));
+                say_lines(format_args!("error: {}", with_causes(&error)));
                 ExitCode::FAILURE
             }
         };
@@ -241,7 +241,7 @@ fn print_report(output: OutputFormat, done: Result<SetupReport, SetupError>) -> 
             }
         }
         Err(error) => {
-            say(format_args!("error: {}", with_causes(&error)));
+            say_lines(format_args!("error: {}", with_causes(&error)));
             ExitCode::from(error.exit_status())
         }
     }

@@ -8,13 +8,15 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use darner_proto::digest::Digest;
+use darner_proto::oci::{ImageName, Platform};
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
+use crate::printable::printable;
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
-use crate::pull::{self, PlatformChoice, PullImageName, PullPlatform, Pulled, client};
+use crate::pull::{self, PlatformChoice, Pulled, client};
 use crate::run::{OutputFormat, result, say, temporary_directory};
 use crate::transfer::TransferEvent;
 
@@ -32,13 +34,13 @@ const NO_SOURCE: &str = "not told";
 pub(crate) struct VerifyArgs {
     /// An image, such as debian:12, ghcr.io/owner/name or name@sha256:…
     #[arg(add = crate::cluster::live_names::images())]
-    image: PullImageName,
+    image: ImageName,
     /// The mirror to read through
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
     via: Box<Url>,
     /// Platform of the image, as OS/ARCH[/VARIANT] [default: this machine's]
     #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]
-    platform: Option<PullPlatform>,
+    platform: Option<Platform>,
     /// Verify the images of all platforms
     #[arg(long)]
     all_platforms: bool,
@@ -194,7 +196,7 @@ struct VerifiedBlobHolders {
 }
 
 impl VerifyObserver {
-    fn into_report(self, image: &PullImageName, pulled: &Pulled, took: Duration) -> VerifyReport {
+    fn into_report(self, image: &ImageName, pulled: &Pulled, took: Duration) -> VerifyReport {
         let blobs = self.blobs.into_inner();
         let blobs = blobs.into_iter().map(|transfer| VerifyBlobReport {
             digest: transfer.digest.to_string(),
@@ -303,7 +305,7 @@ impl fmt::Display for VerifiedBlobHolders {
         let all: Vec<_> = own.into_iter().chain(self.nodes.iter().cloned()).collect();
         match all.len() {
             0 => f.write_str("held by no node"),
-            count => write!(f, "held by {count}: {}", all.join(", ")),
+            count => write!(f, "held by {count}: {}", printable(&all.join(", "))),
         }
     }
 }

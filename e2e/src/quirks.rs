@@ -125,6 +125,10 @@ impl QuirkyRegistry {
         format!("http://{}", self.address)
     }
 
+    pub fn request_count(&self) -> usize {
+        self.state.request_count.load(Ordering::Relaxed)
+    }
+
     /// Makes tokens expire.
     pub fn expire_tokens(&self) {
         self.state.tokens_expired.store(true, Ordering::Relaxed);

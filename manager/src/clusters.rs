@@ -34,7 +34,7 @@ mod tests;
 
 use assignment::{ClusterSet, CompiledCluster, DEFAULT};
 use passwords::RegistryPasswords;
-use settings::ClusterSettings;
+use settings::{ClusterSettings, NodeRules};
 
 /// Interval between reads for other managers' changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -143,7 +143,8 @@ impl Clusters {
         settings: &ClusterSettings,
         passwords: RegistryPasswords,
     ) -> Result<ChangeOutcome, ClusterError> {
-        let (document, sealed) = self.encode(change.name, settings, &passwords)?;
+        let (document, sealed) =
+            self.encode(change.name, settings, &NodeRules::default(), &passwords)?;
         let insert = async |tx: &mut WriteTransaction| {
             let sql = "INSERT INTO cluster (name, document, passwords, version, made_by)
                 VALUES ($1, $2, $3, 1, $4)";
@@ -176,7 +177,8 @@ impl Clusters {
         };
         let stored = self.decrypt_passwords(&before)?;
         let passwords = passwords.or_stored(&settings.rules, (&before.settings.rules, &stored));
-        let (document, sealed) = self.encode(change.name, settings, &passwords)?;
+        let (document, sealed) =
+            self.encode(change.name, settings, &before.settings.rules, &passwords)?;
         // Expect the version that the kept passwords were read from.
         let change = NamedChange {
             expected: change.expected.or(Some(before.version)),
@@ -265,8 +267,13 @@ impl Clusters {
         &self,
         name: &Name,
         settings: &ClusterSettings,
+        before: &NodeRules,
         passwords: &RegistryPasswords,
     ) -> Result<(String, String), ClusterError> {
+        let settings = &ClusterSettings {
+            rules: rules::normalised(&settings.rules, before)?,
+            ..settings.clone()
+        };
         CompiledCluster::new(name.as_str(), settings, passwords)?;
         let sealed = passwords.seal(name.as_str(), self.seal.as_ref())?;
         Ok((json(settings)?, sealed))

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{RegistryName, RepositoryName};
+use darner_proto::pattern::is_like;
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -147,13 +148,11 @@ impl WebhookSettings {
         self.plan(vec![any]).request().map(drop)
     }
 
+    /// A pattern may begin with the registry, as the names of images do.
     fn is_for(&self, repository: &str) -> bool {
-        self.repositories
-            .iter()
-            .any(|pattern| match pattern.strip_suffix('*') {
-                Some(before) => repository.starts_with(before),
-                None => repository == pattern,
-            })
+        let full = format!("{}/{repository}", self.registry.to_ascii_lowercase());
+        let mut patterns = self.repositories.iter();
+        patterns.any(|pattern| is_like(pattern, repository) || is_like(pattern, &full))
     }
 
     fn plan(&self, images: Vec<String>) -> JobPlan {

@@ -177,7 +177,14 @@ impl MirrorServer {
         );
         let repair = Repair::new(store.clone(), content.clone(), metrics);
         let clients = ClientListeners::bind(settings, &content, &tasks, metrics).await?;
-        let serving = serving(settings, &tasks, resolver.clone(), gossip, pieces_metrics);
+        let serving = serving(
+            settings,
+            &tasks,
+            &content,
+            resolver.clone(),
+            gossip,
+            pieces_metrics,
+        );
         let for_nodes = PrivateServing::for_nodes(private.as_ref(), &serving)?;
         Ok(Self {
             clients,
@@ -334,6 +341,7 @@ async fn listen_for_peers(
 fn serving(
     settings: &Settings,
     tasks: &Downloads,
+    content: &ContentService,
     resolver: Resolver,
     gossip: Option<GossipHandle>,
     metrics: PiecesMetrics,
@@ -343,6 +351,7 @@ fn serving(
         store: parts.store.clone(),
         tasks: tasks.clone(),
         resolver,
+        content: content.clone(),
         files: parts.upstreams.files().clone(),
         role: settings.mirror.role,
         upload_queue: UploadQueue::open(settings.pieces.upload_slots, &parts.shutdown),

@@ -18,7 +18,7 @@ use std::str::FromStr;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::invalid::Invalid;
-use crate::name::RepositoryName;
+use crate::name::{RepositoryName, Source};
 
 /// The registry that stands for the hub, named as its host.
 pub const REGISTRY: &str = "huggingface.co";
@@ -73,6 +73,13 @@ impl HubKind {
         Self::ALL.into_iter().find(|kind| kind.plural() == text)
     }
 
+    /// The kind and the repository in a name such as `datasets/team/data` or `team/model`.
+    fn split(name: &str) -> (Self, &str) {
+        let named = name.split_once('/');
+        let named = named.and_then(|(first, rest)| Some((Self::of_plural(first)?, rest)));
+        named.unwrap_or((Self::Model, name))
+    }
+
     /// What precedes the repository in the path of a file.
     pub fn prefix(self) -> &'static str {
         match self {
@@ -115,6 +122,20 @@ impl Revision {
         }
     }
 
+    /// The commit that a branch or tag points to, by its manifest. `None` for a commit.
+    pub fn commit_in(&self, manifest: &[u8]) -> Option<Self> {
+        #[derive(serde::Deserialize)]
+        struct ListingJson {
+            info: InfoJson,
+        }
+        #[derive(serde::Deserialize)]
+        struct InfoJson {
+            sha: String,
+        }
+        let listing: ListingJson = serde_json::from_slice(manifest).ok()?;
+        Some(self.at(&listing.info.sha)).filter(|commit| commit.is_commit() && !self.is_commit())
+    }
+
     /// The repository that stands for it; `None` for the few names that cannot be written as one.
     pub fn name(&self) -> Option<RepositoryName> {
         let mut name = self.kind.plural().to_owned();
@@ -124,6 +145,11 @@ impl Revision {
         let revision = (!self.revision.contains(SLASH)).then_some(&self.revision)?;
         let revision = escape_capitals(&revision.replace('/', SLASH))?;
         format!("{name}/{revision}").parse().ok()
+    }
+
+    /// The revision that a repository stands for; `None` for those of other registries.
+    pub fn of_source(source: &Source) -> Option<Self> {
+        Self::of_name(source.repository.as_str()).filter(|_| source.registry.as_str() == REGISTRY)
     }
 
     /// The inverse of [`Revision::name`].
@@ -150,11 +176,7 @@ impl FromStr for Revision {
         let invalid = || Invalid::new("model", example);
         let name = text.strip_prefix(SCHEME).ok_or_else(invalid)?;
         let (name, revision) = name.split_once('@').unwrap_or((name, DEFAULT));
-        let named = HubKind::ALL.into_iter().find_map(|kind| {
-            let rest = name.strip_prefix(kind.prefix())?;
-            (kind != HubKind::Model).then_some((kind, rest))
-        });
-        let (kind, repository) = named.unwrap_or((HubKind::Model, name));
+        let (kind, repository) = HubKind::split(name);
         let found = Self {
             kind,
             repository: repository.to_owned(),
@@ -171,6 +193,28 @@ impl fmt::Display for Revision {
         let (prefix, repository) = (self.kind.prefix(), &self.repository);
         write!(f, "{SCHEME}{prefix}{repository}@{}", self.revision)
     }
+}
+
+/// The repository of a model in which `*` may stand for any text, from what follows `hf://`. Without a revision it
+/// ends in `/*`.
+pub(crate) fn repository_pattern(text: &str) -> Option<String> {
+    let (name, revision) = text.split_once('@').unwrap_or((text, "*"));
+    let (kind, repository) = HubKind::split(name);
+    let revision = revision.replace('/', SLASH);
+    let parts: Vec<_> = repository.split('/').chain([&*revision]).collect();
+    let escaped = parts.iter().map(|part| match part.contains('*') {
+        true => Some(part.to_ascii_lowercase()),
+        false => escape_capitals(part),
+    });
+    let escaped = escaped.collect::<Option<Vec<_>>>()?.join("/");
+    (parts.len() <= 3).then(|| format!("{}/{escaped}", kind.plural()))
+}
+
+/// A repository's name without the marks of its capital letters. The hub takes names in any case.
+pub(crate) fn without_capitals(name: &str) -> String {
+    let parts = name.split('/');
+    let parts = parts.map(|part| part.split_once(CAPITALS).map_or(part, |(plain, _)| plain));
+    parts.collect::<Vec<_>>().join("/")
 }
 
 fn encoded(text: &str) -> String {

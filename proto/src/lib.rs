@@ -8,6 +8,7 @@
 //! are ignored, numbers are never reused, and each session starts with [`PROTOCOL`]. This crate has
 //! no I/O, no retries and makes no decisions.
 
+pub mod blocked;
 pub mod digest;
 pub mod figures;
 pub mod file;
@@ -19,6 +20,7 @@ pub mod id;
 pub mod invalid;
 pub mod manager;
 pub mod name;
+pub mod oci;
 pub mod pattern;
 pub mod peer;
 pub mod piece_map;

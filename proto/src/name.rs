@@ -14,6 +14,12 @@ const MAX_REPOSITORY: usize = 255;
 /// As long as a DNS name may be.
 const MAX_REGISTRY: usize = 253;
 const MAX_TAG: usize = 128;
+/// The registry of image names that have none.
+pub const DOCKER_HUB: &str = "docker.io";
+/// Other names of that registry.
+pub const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
+/// What precedes a repository of Docker Hub whose name has no slash.
+pub const DOCKER_HUB_LIBRARY: &str = "library/";
 
 /// A registry as clients name it: `host` or `host:port`, always in lower case.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -48,6 +54,15 @@ impl RegistryName {
     /// before a port, since many clients allow no colon there and no host name contains `_`.
     pub fn of_path(element: &str) -> Result<Self, Invalid> {
         element.replacen('_', ":", 1).parse()
+    }
+
+    /// The name under which nodes know this registry: `docker.io` for all names of Docker Hub.
+    #[must_use]
+    pub fn without_alias(self) -> Self {
+        match DOCKER_HUB_ALIASES.contains(&self.as_str()) {
+            true => Self(DOCKER_HUB.to_owned()),
+            false => self,
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::invalid::Invalid;
-use crate::name::RegistryName;
+use crate::name::{DOCKER_HUB, DOCKER_HUB_ALIASES, RegistryName};
 
 /// A pattern must end in at least this many labels: names below them belong to one organisation.
 const MIN_LITERAL_LABELS: usize = 2;
@@ -25,6 +25,15 @@ impl RegistryPattern {
     /// The registry, unless this is a pattern for several.
     pub fn single_registry(&self) -> Option<RegistryName> {
         self.0.parse().ok()
+    }
+
+    /// Refuses another name of Docker Hub: nodes translate those before they look for a registry's settings.
+    pub fn check_is_used(&self) -> Result<(), Invalid> {
+        if DOCKER_HUB_ALIASES.contains(&self.as_str()) {
+            let why = format!("{self} is another name of {DOCKER_HUB}: write {DOCKER_HUB}");
+            return Err(Invalid::new("registry", why));
+        }
+        Ok(())
     }
 
     pub fn matches_all(&self) -> bool {

@@ -6,12 +6,12 @@
 
 use std::fmt;
 use std::num::NonZeroU64;
-use std::str::FromStr;
 
 use crate::digest::Digest;
 use crate::file::FileUrl;
 use crate::invalid::Invalid;
-use crate::name::{Reference, RegistryName, Source, Tag};
+use crate::name::Tag;
+use crate::oci::{ImageName, Platform};
 use crate::wire;
 
 /// Orders of one host at the same time: their reports fit into a keep-alive.
@@ -21,27 +21,6 @@ pub const MAX_WHY: usize = 256;
 /// Blobs in transfer that a report lists: as many as a node downloads at the same time.
 pub const MAX_IN_TRANSFER: usize = 3;
 const MAX_JOB: usize = 32;
-/// The registry of image names that have none.
-const DEFAULT_REGISTRY: &str = "docker.io";
-/// Longer names of an operating system, architecture or variant are refused.
-const MAX_WORD: usize = 32;
-
-/// An image by its full name: `registry/repository[:tag][@digest]`. As in other tools, a first
-/// component without a dot or port is not a registry, and the registry is `docker.io` then.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Image {
-    pub source: Source,
-    /// The digest if there is one, otherwise the tag.
-    pub reference: Reference,
-}
-
-/// `os/architecture[/variant]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Platform {
-    pub os: String,
-    pub architecture: String,
-    pub variant: Option<String>,
-}
 
 /// Identifies one attempt at an order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -58,7 +37,7 @@ pub struct OrderId {
 pub enum OrderTarget {
     /// Every blob of an image.
     Image {
-        image: Image,
+        image: ImageName,
         /// The platform to pick from an index; `None` for the host's own.
         platform: Option<Platform>,
         /// The tag that resolves to this digest now, if the job names one.
@@ -120,88 +99,11 @@ pub enum OrderOutcome {
     },
 }
 
-impl FromStr for Image {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let (name, digest) = match text.split_once('@') {
-            Some((name, digest)) => (name, Some(digest)),
-            None => (text, None),
-        };
-        let last = name.rsplit('/').next().unwrap_or(name);
-        let (name, tag) = match last.rsplit_once(':') {
-            Some((_, tag)) => (&name[..name.len() - tag.len() - 1], tag),
-            None => (name, "latest"),
-        };
-        let registry = name
-            .split_once('/')
-            .filter(|(first, _)| first.contains(['.', ':']) || *first == "localhost");
-        let (registry, repository) = match registry {
-            Some((registry, rest)) => (registry, rest.to_owned()),
-            None => (DEFAULT_REGISTRY, name.to_owned()),
-        };
-        let repository = match registry == DEFAULT_REGISTRY && !repository.contains('/') {
-            true => format!("library/{repository}"),
-            false => repository,
-        };
-        let registry: RegistryName = registry.parse()?;
-        let reference = match digest {
-            Some(digest) => Reference::Digest(digest.parse()?),
-            None => Reference::Tag(tag.parse()?),
-        };
-        let source = Source {
-            registry,
-            repository: repository.parse()?,
-        };
-        Ok(Self { source, reference })
-    }
-}
-
-impl fmt::Display for Image {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = match self.reference {
-            Reference::Tag(_) => ':',
-            Reference::Digest(_) => '@',
-        };
-        write!(f, "{}{separator}{}", self.source, self.reference)
-    }
-}
-
 impl fmt::Display for OrderTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Image { image, .. } => image.fmt(f),
             Self::File(url) => url.fmt(f),
-        }
-    }
-}
-
-impl FromStr for Platform {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        let is_word = |word: &str| (1..=MAX_WORD).contains(&word.len()) && word.bytes().all(fits);
-        let mut words = text.split('/');
-        match (words.next(), words.next(), words.next(), words.next()) {
-            (Some(os), Some(architecture), variant, None) if text.split('/').all(is_word) => {
-                Ok(Self {
-                    os: os.to_owned(),
-                    architecture: architecture.to_owned(),
-                    variant: variant.map(str::to_owned),
-                })
-            }
-            _ => Err(Invalid::new("platform", "is not os/architecture[/variant]")),
-        }
-    }
-}
-
-impl fmt::Display for Platform {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.os, self.architecture)?;
-        match &self.variant {
-            Some(variant) => write!(f, "/{variant}"),
-            None => Ok(()),
         }
     }
 }
@@ -375,47 +277,6 @@ fn truncated(why: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn image_names_follow_docker_conventions() {
-        let digest = format!("sha256:{}", "ab".repeat(32));
-        for (text, full) in [
-            ("debian", "docker.io/library/debian:latest".to_owned()),
-            ("debian:12", "docker.io/library/debian:12".to_owned()),
-            ("bitnami/redis:7", "docker.io/bitnami/redis:7".to_owned()),
-            ("localhost/a", "localhost/a:latest".to_owned()),
-            ("r.test:5000/a/b:c", "r.test:5000/a/b:c".to_owned()),
-            (
-                &format!("r.test/a:t@{digest}"),
-                format!("r.test/a@{digest}"),
-            ),
-        ] {
-            let image: Image = text.parse().unwrap();
-            assert_eq!(image.to_string(), full);
-            assert_eq!(full.parse(), Ok(image));
-        }
-        for bad in [
-            "",
-            "r.test/",
-            "r.test/A",
-            "a:",
-            "a@sha256:12",
-            "r.test/a:b/c:d:e",
-            "a b",
-        ] {
-            assert!(bad.parse::<Image>().is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn platforms_have_two_or_three_words() {
-        for good in ["linux/amd64", "linux/arm/v7"] {
-            assert_eq!(good.parse::<Platform>().unwrap().to_string(), good);
-        }
-        for bad in ["", "linux", "linux/", "linux/arm/v7/x", "linux/a b"] {
-            assert!(bad.parse::<Platform>().is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn orders_and_reports_survive_the_wire() {

@@ -5,15 +5,13 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::str::FromStr;
 use std::time::Duration;
 
 use url::Url;
 
-use crate::digest::Digest;
+use crate::blocked::Blocked;
 use crate::invalid::Invalid;
-use crate::name::Source;
-use crate::pattern::{RegistryPattern, is_like};
+use crate::pattern::RegistryPattern;
 use crate::wire;
 pub use crate::wire::Login;
 
@@ -23,7 +21,6 @@ pub const MAX_UPSTREAMS: usize = 64;
 pub const MAX_MIRRORS: usize = 4;
 /// A limit for the same reason as [`MAX_UPSTREAMS`].
 pub const MAX_BLOCKED: usize = 1024;
-const MAX_PATTERN: usize = 512;
 const MAX_URL: usize = 2048;
 /// PEM certificates of one registry; a chain with long keys takes some 8 KiB.
 pub const MAX_CA: usize = 16 << 10;
@@ -72,34 +69,7 @@ pub struct LimitRules {
     pub upstream: Option<u64>,
 }
 
-/// Content that is not served: a digest, or repositories that match a pattern.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Blocked {
-    /// The digest of a manifest or a blob.
-    Digest(Digest),
-    /// `registry/repository`, where `*` stands for any text.
-    Repository(String),
-}
-
 impl Rules {
-    pub fn blocks_digest(&self, digest: &Digest) -> bool {
-        let mut blocked = self.blocked.iter();
-        blocked.any(|blocked| matches!(blocked, Blocked::Digest(of) if of == digest))
-    }
-
-    /// Whether the whole repository is blocked.
-    pub fn blocks_repository(&self, source: &Source) -> bool {
-        let name = format!(
-            "{}/{}",
-            source.registry.as_str(),
-            source.repository.as_str()
-        );
-        self.blocked.iter().any(|blocked| match blocked {
-            Blocked::Repository(pattern) => is_like(pattern, &name),
-            Blocked::Digest(_) => false,
-        })
-    }
-
     /// A copy for nodes that may not read credentials.
     #[must_use]
     pub fn without_logins(&self) -> Self {
@@ -108,38 +78,6 @@ impl Rules {
             rule.message.login = None;
         }
         rules
-    }
-}
-
-impl FromStr for Blocked {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let bad = |why: &str| Err(Invalid::new("blocked", format!("{text:?} {why}")));
-        if let Ok(digest) = text.parse() {
-            return Ok(Self::Digest(digest));
-        }
-        let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let fits = |byte: u8| fits(byte) || b"*/.-_:".contains(&byte);
-        if text.len() > MAX_PATTERN || !text.bytes().all(fits) {
-            return bad("is neither a digest nor registry/repository with * for anything");
-        }
-        match text.split_once('/') {
-            Some((registry, repository)) if !registry.is_empty() && !repository.is_empty() => {
-                Ok(Self::Repository(text.to_owned()))
-            }
-            _ if text == "*" => Ok(Self::Repository(text.to_owned())),
-            _ => bad("names no repository: write registry/repository, or registry/*"),
-        }
-    }
-}
-
-impl fmt::Display for Blocked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Digest(digest) => write!(f, "{digest}"),
-            Self::Repository(pattern) => f.write_str(pattern),
-        }
     }
 }
 
@@ -188,7 +126,8 @@ impl TryFrom<wire::Rules> for Rules {
         }
         let limits = rules.limits.unwrap_or_default();
         let limit = |rate: u64| (rate > 0).then_some(rate);
-        let blocked = rules.blocked.iter().map(|blocked| blocked.parse());
+        // Earlier versions stored blocks that match nothing. These must not cost a node its other rules.
+        let blocked = rules.blocked.iter().filter_map(|text| text.parse().ok());
         Ok(Self {
             upstreams,
             limits: LimitRules {
@@ -196,7 +135,7 @@ impl TryFrom<wire::Rules> for Rules {
                 download: limit(limits.download),
                 upstream: limit(limits.upstream),
             },
-            blocked: blocked.collect::<Result<_, _>>()?,
+            blocked: blocked.collect(),
         })
     }
 }
@@ -347,28 +286,12 @@ mod tests {
     }
 
     #[test]
-    fn block_rules_name_a_digest_or_repositories() {
-        let digest = Digest::sha256(b"a");
-        let rules = Rules {
-            blocked: ["docker.io/evil/*", "quay.io/a/b", &digest.to_string()]
-                .iter()
-                .map(|text| text.parse().unwrap())
-                .collect(),
-            ..Rules::default()
-        };
-        let source = |registry: &str, repository: &str| Source {
-            registry: registry.parse().unwrap(),
-            repository: repository.parse().unwrap(),
-        };
-        assert!(rules.blocks_repository(&source("docker.io", "evil/a")));
-        assert!(rules.blocks_repository(&source("quay.io", "a/b")));
-        assert!(!rules.blocks_repository(&source("quay.io", "a/bc")));
-        assert!(!rules.blocks_repository(&source("ghcr.io", "evil/a")));
-        assert!(rules.blocks_digest(&digest));
-        assert!(!rules.blocks_digest(&Digest::sha256(b"b")));
-        for bad in ["", "docker.io", "/a", "a/", "a b/c", "A/b"] {
-            assert!(bad.parse::<Blocked>().is_err(), "{bad}");
-        }
+    fn blocks_of_earlier_versions_are_normalised_or_skipped() {
+        let mut wire = wire::Rules::from(&rules());
+        wire.blocked = vec!["https://r.test/a".to_owned(), "library/nginx".to_owned()];
+        let wire = wire::Rules::from(&Rules::try_from(wire).unwrap());
+        assert_eq!(wire.blocked, ["docker.io/library/nginx"]);
+        assert_eq!(wire.upstreams.len(), 1);
     }
 
     #[test]

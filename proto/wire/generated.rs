@@ -1269,7 +1269,7 @@ pub struct Rules {
     pub upstreams: ::prost::alloc::vec::Vec<UpstreamRule>,
     #[prost(message, optional, tag = "2")]
     pub limits: ::core::option::Option<LimitRules>,
-    /// Content that is not served: a digest, or registry/repository where * stands for any text.
+    /// Content that is not served: a digest, or registry/repository with an optional :tag, where * stands for any text.
     #[prost(string, repeated, tag = "3")]
     pub blocked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }

@@ -5,17 +5,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytesize::ByteSize;
 use serde_json::Value;
 
+pub(super) use crate::printable::printable;
+
 /// Digits of a short digest, as in Docker.
 const SHORT_DIGEST: usize = 12;
 
 /// The elements of an array; none for any other value.
 pub(super) fn elements(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Replaces control characters, so that a member's name cannot inject terminal escapes.
-pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
 }
 
 pub(super) fn text(value: &Value) -> String {

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use darner_proto::hub::Revision;
+use darner_proto::oci::ImageName;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
@@ -111,7 +113,7 @@ pub(crate) struct ImagesCommand {
 
 #[derive(Debug, Args)]
 struct ImageDigestArg {
-    /// The digest of a manifest (the first digits are enough) or of an index, or registry/repository:tag
+    /// The digest of a manifest (the first digits are enough) or of an index, or a name such as debian:12 or hf://team/model
     #[arg(add = live_names::images())]
     digest: String,
 }
@@ -165,15 +167,38 @@ impl ImagesCommand {
 impl ImageDigestArg {
     async fn path(&self, api: &ApiSession) -> Result<String, ClientError> {
         let given = &self.digest;
+        let name = given.parse::<ImageName>();
         let digest = given.split_once('@').map_or(&**given, |(_, digest)| digest);
-        if !digest.contains('/') {
-            return path_by_digest(api, &IMAGES, digest).await;
+        let is_model = name
+            .as_ref()
+            .is_ok_and(|name| Revision::of_source(&name.source).is_some());
+        if is_digest_prefix(digest) && (!is_model || digest.contains(':')) {
+            match path_by_digest(api, &IMAGES, digest).await {
+                // A word such as `cafe` may be a name too.
+                Err(error) if error.is_not_found() && name.is_ok() && digest == given => {}
+                found => return found,
+            }
         }
-        let filter = json!({ "name": given });
+        let invalid =
+            |why| ClientError::Usage(format!("{given:?} is neither a digest nor an image: {why}"));
+        let name = name.map_err(invalid)?;
+        if is_model {
+            // Nodes hold commits, and the filter takes a model without a revision for all of them.
+            let filter = json!({ "name": given });
+            let commits = api.client.list(IMAGES.path, &filter).await?;
+            return only_match(&IMAGES, given, &commits);
+        }
+        let filter = json!({ "name": name.to_string() });
         let mut images = api.client.list(IMAGES.path, &filter).await?;
-        images.retain(|image| tagged_names(image).contains(given));
-        only_match(&IMAGES, given, &images)
+        images.retain(|image| tagged_names(image).contains(&name.to_string()));
+        only_match(&IMAGES, &name.to_string(), &images)
     }
+}
+
+/// Whether `text` can be the first digits of a digest, with or without its algorithm.
+fn is_digest_prefix(text: &str) -> bool {
+    let (algorithm, hex) = text.split_once(':').unwrap_or(("sha256", text));
+    ["sha256", "sha512"].contains(&algorithm) && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Removes the image or download at `path` from every node.

@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use darner_proto::hub::{REGISTRY, Revision};
+use darner_proto::hub::Revision;
+use darner_proto::oci::{ImageName, is_file_url};
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -50,7 +51,7 @@ const JOB_ITEMS: CliTable = CliTable {
 
 #[derive(Debug, Args)]
 pub(crate) struct PreheatArgs {
-    /// Images by their full names such as docker.io/library/debian:12, files by URLs such as
+    /// Images such as debian:12, files by URLs such as
     /// https://files.example.com/model.bin, and models such as hf://team/model@revision
     #[arg(required = true, value_name = "IMAGE|URL", add = live_names::images())]
     names: Vec<String>,
@@ -90,8 +91,11 @@ pub(crate) struct JobTargetArgs {
 impl JobTargetArgs {
     /// The request body for a job that preheats these images and files.
     pub(super) fn job_body(&self, names: &[String]) -> Value {
-        let names = names.iter().map(|name| model_url_to_image(name));
-        let (files, images): (Vec<_>, Vec<_>) = names.partition(|name| name.contains("://"));
+        let (files, images): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_file_url(name));
+        let images: Vec<_> = images
+            .into_iter()
+            .map(|name| without_scheme(name))
+            .collect();
         self.added_to(json!({ "images": images, "files": files }))
     }
 
@@ -228,24 +232,24 @@ pub(super) fn content_names(job: &Value) -> Vec<String> {
         .iter()
         .chain(elements(&job["files"]));
     let names = names.filter_map(Value::as_str);
-    names.map(image_to_model_url).collect()
+    names.map(familiar).collect()
 }
 
 pub(super) fn content_cell(job: &Value) -> String {
     content_names(job).join(" ")
 }
 
-/// Translates a model's URL to the image name that nodes use. Other names are unchanged.
-fn model_url_to_image(name: &str) -> String {
-    let revision = name.parse::<Revision>().ok();
-    let repository = revision.and_then(|revision| revision.name());
-    repository.map_or_else(|| name.to_owned(), |name| format!("{REGISTRY}/{name}"))
+/// Writes out a name that begins with `hf://` or `docker://`, which managers of earlier versions do not take.
+fn without_scheme(name: &str) -> String {
+    match name.parse::<ImageName>() {
+        Ok(image) if name.contains("://") => image.to_string(),
+        _ => name.to_owned(),
+    }
 }
 
-/// The inverse of [`model_url_to_image`].
-fn image_to_model_url(name: &str) -> String {
-    let repository = name.strip_prefix(REGISTRY);
-    let repository = repository.and_then(|rest| rest.strip_prefix('/')?.split([':', '@']).next());
-    let revision = repository.and_then(Revision::of_name);
-    revision.map_or_else(|| name.to_owned(), |revision| revision.to_string())
+/// A model's name as `hf://…`. Other names are unchanged.
+fn familiar(name: &str) -> String {
+    let image = name.parse::<ImageName>().ok();
+    let model = image.and_then(|image| Revision::of_source(&image.source));
+    model.map_or_else(|| name.to_owned(), |model| model.to_string())
 }

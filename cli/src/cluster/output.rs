@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::cells::{elements, printable, text};
 use super::table::CliTable;
+use crate::printable::printable_lines;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ClusterOutputFormat {
@@ -89,5 +90,5 @@ impl OutputFlags {
 
 /// Writes a line to standard output. A closed pipe is not an error.
 pub(super) fn print_line(line: &str) {
-    let _ = writeln!(io::stdout().lock(), "{line}");
+    let _ = writeln!(io::stdout().lock(), "{}", printable_lines(line));
 }

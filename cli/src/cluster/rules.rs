@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use bytesize::ByteSize;
 use clap::{ArgGroup, Args};
+use darner_proto::blocked::Blocked;
+use reqwest::StatusCode;
 use serde_json::{Map, Value, json};
 
 use super::cells::{self, elements, printable, text};
@@ -59,7 +61,7 @@ pub(crate) struct ClusterBlockArgs {
     /// The cluster
     #[arg(add = cluster_names())]
     name: String,
-    /// Digests, or registry/repository, in which * matches anything
+    /// Digests, images or models, such as nginx:1.27, ghcr.io/team/* or hf://team/model; without a tag, all tags
     #[arg(required = true)]
     what: Vec<String>,
     /// Remove the block
@@ -140,12 +142,27 @@ impl ClusterLimitArgs {
 
 impl ClusterBlockArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+        // A manager of an earlier version stores any text, so the normal form is sent.
+        let added = self.what.iter().filter(|_| !self.undo);
+        let normal = added.map(|what| what.parse().map(|it: Blocked| json!(it.to_string())));
+        let normal: Result<Vec<_>, _> = normal.collect();
+        let normal = normal.map_err(|invalid| ClientError::Refused {
+            status: StatusCode::BAD_REQUEST,
+            detail: invalid.to_string(),
+        })?;
         let edited = edit(api, &self.name, |cluster| {
             let mut blocked = list(&mut cluster["rules"]["blocked"]);
-            blocked.retain(|known| !self.what.iter().any(|what| known == what));
-            if !self.undo {
-                blocked.extend(self.what.iter().map(|what| json!(what)));
+            for what in &self.what {
+                let count = blocked.len();
+                blocked.retain(|known| !Blocked::is_same(&text(known), what));
+                if self.undo && blocked.len() == count {
+                    say(format_args!(
+                        "warning: {what} is not among the blocks of {}",
+                        self.name
+                    ));
+                }
             }
+            blocked.extend(normal);
             cluster["rules"]["blocked"] = blocked.into();
         });
         print(api, &edited.await?);
@@ -166,7 +183,7 @@ impl ClusterRegistryArgs {
         };
         let edited = edit(api, &self.name, |cluster| {
             let mut upstreams = list(&mut cluster["rules"]["upstreams"]);
-            upstreams.retain(|known| known["registry"] != *self.registry);
+            upstreams.retain(|known| !self.is_about(known));
             upstreams.extend(rule);
             cluster["rules"]["upstreams"] = upstreams.into();
             if let Some(password) = password.filter(|password| !password.reveal().is_empty()) {
@@ -177,10 +194,14 @@ impl ClusterRegistryArgs {
         Ok(())
     }
 
+    fn is_about(&self, rule: &Value) -> bool {
+        text(&rule["registry"]).eq_ignore_ascii_case(&self.registry)
+    }
+
     async fn show(&self, api: &ApiSession) -> Result<(), ClientError> {
         let mut cluster = api.get(&CLUSTERS, &self.name).await?;
         let mut upstreams = list(&mut cluster["rules"]["upstreams"]);
-        upstreams.retain(|known| known["registry"] == *self.registry);
+        upstreams.retain(|known| self.is_about(known));
         if upstreams.is_empty() && api.output.is_text() {
             say(format_args!(
                 "nothing is set for {}: each node uses its own settings",

@@ -183,7 +183,9 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
     if let Some(size) = size {
         // The last row stays free for the cursor, so that the summary does not scroll away.
         let visible = screen.split_inclusive('\n').take(size.rows.max(2) - 1);
-        screen = format!("\x1b[H\x1b[J{}", visible.collect::<String>());
+        screen = visible.collect();
+        // Buffered until the first line, so the screen is not empty in between.
+        let _ = io::Write::write_all(&mut io::stdout(), b"\x1b[H\x1b[J");
     }
     let _ = show(format_args!("{screen}"));
     are_known

@@ -69,7 +69,7 @@ pub(crate) enum ScheduleSubcommand {
         /// Minute, hour, day of the month, month and day of the week, in UTC
         #[arg(long, value_name = "EXPRESSION")]
         cron: String,
-        /// Images by their full names, such as docker.io/library/debian:12, and files by their URLs
+        /// Images such as debian:12, models such as hf://team/model, and files by their URLs
         #[arg(required = true, value_name = "IMAGE|URL", add = live_names::images())]
         names: Vec<String>,
         #[command(flatten)]

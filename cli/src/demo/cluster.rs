@@ -226,7 +226,7 @@ impl DemoBaseSettings<'_> {
 }
 
 fn name_of_registry() -> anyhow::Result<darner_proto::name::RegistryName> {
-    let image: crate::pull::PullImageName = image::NAME.parse()?;
+    let image: darner_proto::oci::ImageName = image::NAME.parse()?;
     Ok(image.source.registry)
 }
 

@@ -8,6 +8,7 @@ use darner_mirror::sources::upstream::{
     Access, Upstream, UpstreamError, UpstreamErrorKind, Upstreams,
 };
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
+use darner_proto::oci::ImageName;
 use darner_service::config::{HUB, KNOWN};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::{self, Settings};
@@ -19,7 +20,6 @@ use reqwest::{StatusCode, Url};
 use tokio::time::timeout;
 
 use super::finding::{Finding, Level};
-use crate::pull::PullImageName;
 
 /// Longer than clients of the mirror are kept waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,7 +34,7 @@ const LOW_RATE_LIMIT: u64 = 20;
 const PROBE: (&str, &str) = ("library/hello-world", "latest");
 
 /// Checks all registries concurrently. Built-in ones may be unreachable without harm.
-pub(super) async fn run_checks(settings: &Settings, images: &[PullImageName]) -> Vec<Finding> {
+pub(super) async fn run_checks(settings: &Settings, images: &[ImageName]) -> Vec<Finding> {
     let metrics = MetricsRegistry::default();
     let upstreams = match Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default())
     {
@@ -90,7 +90,7 @@ pub(super) fn add_upstream_fix(registry: &RegistryName) -> String {
 /// The registries named in the settings, or by an image that matches a pattern in the settings.
 fn named(
     upstreams: &[settings::UpstreamSettings],
-    images: &[PullImageName],
+    images: &[ImageName],
 ) -> BTreeMap<RegistryName, settings::UpstreamSettings> {
     // Most clusters need no models: the hub is checked only if its settings were changed.
     let is_set =
@@ -125,7 +125,7 @@ fn has_credentials(upstream: &settings::UpstreamSettings) -> bool {
 async fn check_upstream(
     given: &settings::UpstreamSettings,
     upstream: &Upstream,
-    images: &[PullImageName],
+    images: &[ImageName],
 ) -> Vec<Finding> {
     let own_images = images
         .iter()
@@ -184,7 +184,7 @@ async fn refused(
 
 fn credentials_finding(
     given: &settings::UpstreamSettings,
-    image: &PullImageName,
+    image: &ImageName,
     error: &UpstreamError,
 ) -> Finding {
     let found = format!(
@@ -202,7 +202,7 @@ fn subject(given: &settings::UpstreamSettings) -> String {
 
 fn image_finding(
     given: &settings::UpstreamSettings,
-    image: &PullImageName,
+    image: &ImageName,
     response: UpstreamProbeResult,
 ) -> Finding {
     let subject = subject(given);
@@ -305,10 +305,7 @@ const UNREACHABLE: &str = "check its url, DNS, the firewall, HTTPS_PROXY and NO_
      certificate of its own, and client_cert_file if it asks for one";
 
 /// Reports images whose registry is not configured.
-fn unconfigured(
-    upstreams: &[settings::UpstreamSettings],
-    images: &[PullImageName],
-) -> Vec<Finding> {
+fn unconfigured(upstreams: &[settings::UpstreamSettings], images: &[ImageName]) -> Vec<Finding> {
     let is_there = |name: &RegistryName| upstreams.iter().any(|given| given.name.covers(name));
     let unknown = images
         .iter()

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
+use darner_proto::oci::ImageName;
 use serde_json::{Value, json};
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::PullError;
-use super::image::PullImageName;
 use super::manifests::RootDescriptor;
 use crate::created::CreatedPaths;
 use crate::file_lock::FileLock;
@@ -150,7 +150,7 @@ impl Layout {
     pub(super) async fn name(
         &self,
         top: &RootDescriptor,
-        image: &PullImageName,
+        image: &ImageName,
     ) -> Result<(), PullError> {
         let path = self.root.join(INDEX_FILE);
         let partial = self.root.join(PARTIAL_DIR).join(INDEX_FILE);
@@ -293,7 +293,7 @@ fn read_index(path: &Path) -> Result<Value, PullError> {
         }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(json!({
             "schemaVersion": 2,
-            "mediaType": oci_distribution::manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
+            "mediaType": darner_proto::oci::media_type::OCI_INDEX,
             "manifests": [],
         })),
         Err(error) => Err(PullError::file(path, "read")(error)),
@@ -305,7 +305,7 @@ fn manifests(index: &mut Value) -> Option<&mut Vec<Value>> {
 }
 
 /// The descriptor of `top`, named.
-fn entry(top: &RootDescriptor, image: &PullImageName) -> Value {
+fn entry(top: &RootDescriptor, image: &ImageName) -> Value {
     let mut entry = json!({
         "mediaType": top.media_type,
         "digest": top.digest.to_string(),

@@ -3,10 +3,11 @@
 use std::time::Instant;
 
 use darner_proto::digest::Digest;
+use darner_proto::oci::ImageName;
 use indicatif::BinaryBytes;
 
+use super::Pulled;
 use super::manifests::PullBlob;
-use super::{PullImageName, Pulled};
 use crate::transfer::TransferEvent;
 use crate::transfer::progress::Progress;
 
@@ -20,7 +21,7 @@ pub(crate) const FOREIGN: &str = "left out: a layer that its licence keeps out o
 pub(crate) enum PullEvent<'a> {
     /// What the image is, for the platform asked for.
     Resolved {
-        image: &'a PullImageName,
+        image: &'a ImageName,
         digest: &'a Digest,
     },
     /// A non-distributable layer is skipped.

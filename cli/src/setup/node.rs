@@ -23,7 +23,7 @@ use super::host::FileState;
 use super::images::RuntimeImagesArgs;
 use super::plan::{OURS, PlanError};
 use super::step::FileStep;
-use crate::run::{say, show};
+use crate::run::{say_lines, show};
 
 #[cfg(test)]
 mod tests;
@@ -145,7 +145,7 @@ impl NodeCommand {
             };
             match output == before {
                 true => {}
-                false if failed => say(format_args!("error: {output}")),
+                false if failed => say_lines(format_args!("error: {output}")),
                 false => drop(show(format_args!("{output}\n"))),
             }
             before = output;

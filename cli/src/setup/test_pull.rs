@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use darner_proto::name::RegistryName;
+use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
 use reqwest::header::{ACCEPT, HeaderMap, WWW_AUTHENTICATE};
 use reqwest::{Certificate, Client, Method, Response, StatusCode, Url};
 
 use super::runtimes::{FoundRuntime, RuntimeFamily, SetupOptions};
-use crate::pull::{self, MANIFEST_TYPES, PlatformChoice, PullError, PullImageName, progress};
+use crate::pull::{self, MANIFEST_TYPES, PlatformChoice, PullError, progress};
 use crate::run::temporary_directory;
 
 /// A mirror sends headers or an error within ten seconds.
@@ -47,7 +48,7 @@ pub(crate) enum Probe {
     /// Only check that the mirror responds.
     Ping,
     /// Also pull an image.
-    Image(Box<PullImageName>),
+    Image(Box<ImageName>),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +108,7 @@ impl Probe {
 }
 
 /// The image that tests Docker Hub.
-pub(crate) fn image() -> Option<PullImageName> {
+pub(crate) fn image() -> Option<ImageName> {
     IMAGE.parse().ok()
 }
 
@@ -196,7 +197,7 @@ fn checked(status: StatusCode, client_name: &str, request: String) -> Result<(),
 /// Sends the first request of a pull as each runtime does, and checks that all get the same digest.
 pub(crate) async fn ask(
     mirror: MirrorEndpoint<'_>,
-    image: &PullImageName,
+    image: &ImageName,
     runtimes: &[RuntimeFamily],
 ) -> Result<Vec<String>, MirrorProbeError> {
     let client = MirrorClient::new(mirror)?;
@@ -225,7 +226,7 @@ pub(crate) async fn ask(
 }
 
 /// The first request of a pull; `None` if the runtime would not send it to the mirror.
-fn request(runtime: RuntimeFamily, image: &PullImageName) -> Option<(Method, String)> {
+fn request(runtime: RuntimeFamily, image: &ImageName) -> Option<(Method, String)> {
     let (registry, repository) = (&image.source.registry, &image.source.repository);
     let reference = &image.reference;
     match runtime {
@@ -244,10 +245,7 @@ fn request(runtime: RuntimeFamily, image: &PullImageName) -> Option<(Method, Str
     }
 }
 
-async fn pull(
-    mirror: MirrorEndpoint<'_>,
-    image: &PullImageName,
-) -> Result<String, MirrorProbeError> {
+async fn pull(mirror: MirrorEndpoint<'_>, image: &ImageName) -> Result<String, MirrorProbeError> {
     let local_error = |why: String| MirrorProbeError::Local(why);
     let directory = temporary_directory().map_err(|error| local_error(error.to_string()))?;
     let via: Url = mirror

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_proto::oci::ImageName;
 use darner_service::health::ProcessHealth;
 use darner_service::kubernetes::{KubernetesApi, NodeStatus, node_status};
 use darner_service::settings::Settings;
@@ -27,7 +28,6 @@ use super::plan::HostView;
 use super::runtimes::{CA_FILE, containerd, docker, k3s};
 use super::session::JOURNAL;
 use super::test_pull;
-use crate::pull::PullImageName;
 use crate::up::reachable;
 
 /// The interval of the checks. A result is reported once two checks agree, since files are replaced in several steps.
@@ -191,7 +191,7 @@ impl KubernetesNode {
 /// and what to do.
 async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     let registries = images.iter().filter_map(|name| {
-        let image: PullImageName = name.parse().ok()?;
+        let image: ImageName = name.parse().ok()?;
         Some(image.source.registry)
     });
     // Images that were built or loaded on the node.

@@ -5,6 +5,7 @@
 
 mod api_description;
 mod bad_input;
+mod blocks;
 mod canaries;
 mod clients;
 mod cluster;
@@ -34,6 +35,7 @@ mod models;
 mod nodes;
 mod nonstandard_servers;
 mod objects;
+mod oci_documents;
 mod operator_interfaces;
 mod policy;
 mod preheat;

@@ -244,7 +244,7 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
 
         // Invalid values are refused and change nothing.
         for bad in [
-            vec!["block", "default", "nothing"],
+            vec!["block", "default", "r.example/a/"],
             vec!["registry", "default", "r.example", "--defaults"],
             vec!["registry", "nowhere", "quay.io"],
             vec!["limit", "default"],

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use darner_proto::id::Role;
+use darner_proto::invalid::Invalid;
 use serde::Serialize;
 
 use super::Api;
@@ -77,6 +78,8 @@ pub(crate) struct HealthFacts<'a> {
     pub(crate) schedulers: usize,
     /// Clusters with nodes but without a scheduler of their own.
     pub(crate) unscheduled: &'a [String],
+    /// Stored rules that have no effect, each with the name of its cluster.
+    pub(crate) ineffective_rules: &'a [(String, Invalid)],
     pub(crate) jobs: usize,
 }
 
@@ -158,6 +161,15 @@ pub(crate) fn problems(
         problem(Severity::Degraded, what).page(page)
     }));
     problems.extend(registry_problems(board, now));
+    problems.extend(facts.ineffective_rules.iter().map(|(cluster, rule)| {
+        let what = format!("a rule of cluster {cluster} has no effect: {rule}");
+        let next = match rule.what {
+            "blocked" => format!("remove it: darner cluster block {cluster} NAME --undo"),
+            _ => format!("remove it: darner cluster registry {cluster} NAME --remove"),
+        };
+        let note = problem(Severity::Note, what).next(next);
+        note.page(format!("/clusters/{cluster}"))
+    }));
     if facts.jobs >= MAX_RUNNING {
         let what = format!("{} jobs are running, which is the maximum", facts.jobs);
         problems.push(problem(Severity::Note, what).page("/jobs"));

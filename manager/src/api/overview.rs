@@ -341,6 +341,9 @@ fn build_overview(api: &Api) -> Overview {
                 unscheduled(membership),
             )
         });
+    let ineffective_rules = api
+        .members
+        .with_state(|it| it.clusters().ineffective_rules().to_vec());
     let nodes = nodes(api, now);
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
@@ -359,6 +362,7 @@ fn build_overview(api: &Api) -> Overview {
             seeds,
             schedulers,
             unscheduled: &unscheduled,
+            ineffective_rules: &ineffective_rules,
             jobs: jobs_running,
         };
         let problems = problems(api, board, &facts, now);

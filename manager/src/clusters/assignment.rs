@@ -33,6 +33,8 @@ pub struct ClusterSet {
     clusters: Vec<Arc<CompiledCluster>>,
     /// The rules for hosts that match none of them.
     default_rules: NodeRuleSet,
+    /// Stored rules that have no effect, each with the name of its cluster.
+    ineffective: Vec<(String, Invalid)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -41,6 +43,7 @@ pub struct CompiledCluster {
     position: u32,
     matcher: MemberMatcher,
     rule_set: NodeRuleSet,
+    ineffective: Vec<Invalid>,
 }
 
 /// The rules for nodes, with and without logins.
@@ -90,6 +93,7 @@ impl CompiledCluster {
             position: settings.position,
             matcher,
             rule_set: NodeRuleSet::new(rules::compile(&settings.rules, passwords)?),
+            ineffective: rules::ineffective(&settings.rules),
         })
     }
 }
@@ -100,6 +104,12 @@ impl ClusterSet {
         let all = clusters.into_iter().map(Arc::new);
         let (default_rules, mut clusters): (Vec<_>, Vec<_>) =
             all.partition(|cluster| cluster.name == DEFAULT);
+        let all = default_rules.iter().chain(&clusters);
+        let ineffective = all.flat_map(|cluster| {
+            let rules = cluster.ineffective.iter();
+            rules.map(|why| (cluster.name.clone(), why.clone()))
+        });
+        let ineffective = ineffective.collect();
         let default_rules = default_rules
             .first()
             .map(|cluster| cluster.rule_set.clone());
@@ -110,7 +120,12 @@ impl ClusterSet {
         Self {
             clusters,
             default_rules: default_rules.unwrap_or_default(),
+            ineffective,
         }
+    }
+
+    pub fn ineffective_rules(&self) -> &[(String, Invalid)] {
+        &self.ineffective
     }
 
     /// The name of a host's cluster.

@@ -1,5 +1,6 @@
 //! Turns a cluster's document into the rules that nodes receive. Pure.
 
+use darner_proto::blocked::Blocked;
 use darner_proto::invalid::Invalid;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::Rules;
@@ -32,6 +33,39 @@ pub(super) fn compile(rules: &NodeRules, passwords: &RegistryPasswords) -> Resul
         upstreams,
         limits: Some(limits(&rules.limits)?),
         blocked: rules.blocked.clone(),
+    })
+}
+
+/// The rules that have no effect, each with the reason. Earlier versions accepted them.
+pub(super) fn ineffective(rules: &NodeRules) -> Vec<Invalid> {
+    let blocks = rules.blocked.iter();
+    let blocks = blocks.filter_map(|text| text.parse::<Blocked>().err());
+    let registries = rules.upstreams.iter().filter_map(|rule| {
+        let name: RegistryPattern = rule.registry.parse().ok()?;
+        name.check_is_used().err()
+    });
+    blocks.chain(registries).collect()
+}
+
+/// `rules` as they are stored in place of `before`: each block once, in its normal form.
+///
+/// # Errors
+/// A rule would have no effect. One that is in `before` stays, so that it hinders no other change.
+pub(super) fn normalised(rules: &NodeRules, before: &NodeRules) -> Result<NodeRules, Invalid> {
+    let stored = ineffective(before);
+    let mut all = ineffective(rules).into_iter();
+    if let Some(new) = all.find(|invalid| !stored.contains(invalid)) {
+        return Err(new);
+    }
+    let normal = |text: &String| match text.parse::<Blocked>() {
+        Ok(blocked) => blocked.to_string(),
+        Err(_) => text.clone(),
+    };
+    let mut seen = std::collections::HashSet::new();
+    let blocked = rules.blocked.iter().map(normal);
+    Ok(NodeRules {
+        blocked: blocked.filter(|text| seen.insert(text.clone())).collect(),
+        ..rules.clone()
     })
 }
 
@@ -170,10 +204,25 @@ mod tests {
         let mut rules = NodeRules::default();
         rules.limits.download = Some(0);
         assert!(refused(&rules, "{}").starts_with("download"));
-        rules = NodeRules {
-            blocked: vec!["nothing".into()],
+    }
+
+    #[test]
+    fn a_rule_without_effect_is_refused_unless_it_is_stored_already() {
+        let blocking = |blocks: &[&str]| NodeRules {
+            blocked: blocks.iter().map(|text| (*text).to_owned()).collect(),
             ..NodeRules::default()
         };
-        assert!(refused(&rules, "{}").starts_with("blocked"));
+        let (none, stored) = (blocking(&[]), blocking(&["r.test/a/"]));
+        let rules = blocking(&["r.test/a/", "nginx:RC1", "library/nginx:rc1"]);
+        let refused = normalised(&rules, &none).unwrap_err().to_string();
+        assert!(refused.starts_with("blocked: \"r.test/a/\""), "{refused}");
+        let kept = normalised(&rules, &stored).unwrap();
+        assert_eq!(kept.blocked, ["r.test/a/", "docker.io/library/nginx:rc1"]);
+        assert_eq!(ineffective(&kept).len(), 1);
+        assert_eq!(compile(&kept, &given("{}")).unwrap().blocked.len(), 1);
+
+        let alias = registry(|rule| rule.registry = "index.docker.io".into());
+        assert!(normalised(&alias, &none).is_err());
+        assert!(normalised(&alias, &alias).is_ok());
     }
 }

@@ -48,7 +48,8 @@ pub struct NodeRules {
     pub upstreams: Vec<RegistryRule>,
     /// Bandwidth limits of each node.
     pub limits: NodeLimits,
-    /// Blocked content: digests, and `registry/repository` in which `*` matches any text.
+    /// Blocked content: digests, and names of images and models in which `*` matches any text. A name without a
+    /// tag or revision blocks all of them. Each is stored with its full name.
     #[cfg_attr(test, schema(max_items = 1024))]
     pub blocked: Vec<String>,
 }

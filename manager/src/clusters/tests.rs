@@ -50,6 +50,39 @@ fn version(members: &Members) -> u64 {
     members.with_state(|members| members.published().version)
 }
 
+#[tokio::test]
+async fn a_stored_block_without_effect_is_named_and_hinders_no_change() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let sql = "UPDATE cluster SET document = $1 WHERE name = $2";
+        let query = sqlx::query(sql)
+            .bind(r#"{"rules": {"blocked": ["https://r.test/a", "docker.io/nginx:1.27"]}}"#)
+            .bind(DEFAULT);
+        let mut tx = database.begin().await.unwrap();
+        query.execute(&mut *tx).await.unwrap();
+        tx.commit(&database).await.unwrap();
+        let (members, name) = (members(), DEFAULT.parse().unwrap());
+        let clusters = Clusters::new(database, members.clone(), None);
+        let change = NamedChange {
+            actor: "ann",
+            name: &name,
+            expected: None,
+        };
+        let mut settings = clusters.get(&name).await.unwrap().unwrap().settings;
+        settings.rules.limits.upload = Some(1);
+        let changed = clusters.change(change, &settings, RegistryPasswords::default());
+        changed.await.unwrap();
+        let named = members.with_state(|it| it.clusters().ineffective_rules().to_vec());
+        assert!(matches!(&named[..], [(_, rule)] if rule.why.contains("https://r.test/a")));
+        let stored = clusters.get(&name).await.unwrap().unwrap().settings.rules;
+        assert_eq!(stored.blocked[1], "docker.io/library/nginx:1.27");
+
+        settings.rules.blocked.push("https://r.test/b".to_owned());
+        let refused = clusters.change(change, &settings, RegistryPasswords::default());
+        assert!(matches!(refused.await, Err(ClusterError::Invalid(_))));
+    }
+}
+
 /// As written by a later version before a downgrade.
 #[tokio::test]
 async fn a_row_of_a_later_version_is_reported_as_such() {

@@ -285,7 +285,7 @@ fn blocked(cluster: &ClusterSettings) -> Vec<FormField> {
     vec![
         FormField::lines("blocked", "Blocked content, one per line")
             .value(cluster.rules.blocked.join("\n"))
-            .hint("digests, and registry/repository, in which * matches any text"),
+            .hint("digests, and names such as nginx:1.27, ghcr.io/team/* or hf://team/model; without a tag, all tags"),
     ]
 }
 
@@ -482,7 +482,7 @@ impl ClusterPart {
                     passwords = RegistryPasswords::one(&rule.registry, password);
                 }
                 let upstreams = &mut cluster.rules.upstreams;
-                upstreams.retain(|known| known.registry != rule.registry);
+                upstreams.retain(|known| !known.registry.eq_ignore_ascii_case(&rule.registry));
                 upstreams.push(rule);
             }
             Self::NoRegistry => {

@@ -143,7 +143,7 @@ pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
 pub(super) fn content() -> FormField {
     FormField::lines("images", "Images and files, one per line")
         .required()
-        .hint("registry/repository:tag, registry/repository@digest, or the https:// URL of a file")
+        .hint("an image such as debian:12 or name@digest, a model such as hf://team/model, or the https:// URL of a file")
 }
 
 /// The fields for the target nodes, the platform and the limits of a job.
@@ -183,7 +183,7 @@ pub(super) fn plan(submitted: &SubmittedForm) -> Result<JobPlan, Problem> {
     let named = submitted.get("images").split_whitespace();
     let (files, images) = named
         .map(str::to_owned)
-        .partition(|name| name.contains("://"));
+        .partition(|name| darner_proto::oci::is_file_url(name));
     Ok(JobPlan {
         images,
         files,

@@ -508,7 +508,7 @@ async fn cluster_settings_are_changed_part_by_part() {
     .concat();
     for (part, fields) in [
         ("registries", &user[..]),
-        ("blocked", &[("blocked", "nothing")]),
+        ("blocked", &[("blocked", "r.example/a/")]),
         ("limits", &[("upload", "0")]),
         ("limits", &[("upload", "NaN")]),
     ] {

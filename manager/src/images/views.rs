@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
@@ -21,7 +22,7 @@ pub enum Visibility {
 
 #[derive(Debug, Clone, Default)]
 pub struct ImageFilter {
-    /// Part of `registry/repository:tag`, or of the name without a tag.
+    /// Part of `registry/repository:tag`, or any other form of a whole name.
     pub name: Option<String>,
     /// Digests that must all match: of the manifest, of a blob, or of an index that lists the
     /// image.
@@ -110,6 +111,8 @@ impl Catalog {
         let from = after.map_or(Unbounded, |after| {
             Excluded((after.source.clone(), after.key))
         });
+        // A block takes the same names, and covers all tags if it names none.
+        let whole_name = filter.name.as_ref().and_then(|name| name.parse().ok());
         let rows = self.by_name.range((from, Unbounded));
         let rows = rows.filter_map(|((source, _), id)| {
             let image = self
@@ -117,17 +120,22 @@ impl Catalog {
                 .get(id)
                 .filter(|image| visibility.includes(image))?;
             let tags = self.tags_of(image, source);
-            self.matches_filter(filter, image, source, &tags)
-                .then(|| ImageRow {
-                    at: ImageCursor {
-                        source: source.clone(),
-                        key: image.key,
-                    },
-                    tags,
-                    facts: image.facts.clone(),
-                    nodes: image.holders.len(),
-                    complete: image.complete,
-                })
+            let is_named = filter.name.as_ref().is_none_or(|part| {
+                contains(source, &tags, part)
+                    || whole_name
+                        .as_ref()
+                        .is_some_and(|name| covers(name, source, &tags))
+            });
+            (is_named && self.matches_filter(filter, image)).then(|| ImageRow {
+                at: ImageCursor {
+                    source: source.clone(),
+                    key: image.key,
+                },
+                tags,
+                facts: image.facts.clone(),
+                nodes: image.holders.len(),
+                complete: image.complete,
+            })
         });
         rows.take(limit).collect()
     }
@@ -215,20 +223,7 @@ impl Catalog {
         tags.map(|(tag, _)| tag.to_string()).collect()
     }
 
-    fn matches_filter(
-        &self,
-        filter: &ImageFilter,
-        image: &CatalogImage,
-        source: &Source,
-        tags: &[String],
-    ) -> bool {
-        let named = filter.name.as_ref().is_none_or(|wanted| {
-            let repository = source.to_string();
-            repository.contains(wanted.as_str())
-                || tags
-                    .iter()
-                    .any(|tag| format!("{repository}:{tag}").contains(wanted.as_str()))
-        });
+    fn matches_filter(&self, filter: &ImageFilter, image: &CatalogImage) -> bool {
         let digested = filter.digests.iter().all(|wanted| {
             let facts = image.facts.iter();
             let mut blobs = facts.flat_map(|facts| &facts.blobs);
@@ -240,8 +235,20 @@ impl Catalog {
             let mut holders = image.holders.keys().filter_map(|id| self.nodes.get(id));
             holders.any(|node| node.key.id == *wanted)
         });
-        named && digested && held
+        digested && held
     }
+}
+
+fn contains(source: &Source, tags: &[String], part: &str) -> bool {
+    let repository = source.to_string();
+    let mut names = tags.iter().map(|tag| format!("{repository}:{tag}"));
+    repository.contains(part) || names.any(|name| name.contains(part))
+}
+
+fn covers(name: &Blocked, source: &Source, tags: &[String]) -> bool {
+    let spellings = RepositorySpellings::of(source);
+    let mut tags = tags.iter().filter_map(|tag| tag.parse().ok());
+    name.covers(&spellings, None) || tags.any(|tag| name.covers(&spellings, Some(&tag)))
 }
 
 impl CatalogHolderView {

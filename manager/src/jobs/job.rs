@@ -10,7 +10,8 @@ use darner_proto::digest::Digest;
 use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
-use darner_proto::preheat::{BlobInTransfer, Image, OrderProgress, OrderTarget};
+use darner_proto::oci::ImageName;
+use darner_proto::preheat::{BlobInTransfer, OrderProgress, OrderTarget};
 use serde::{Deserialize, Serialize};
 
 /// The highest setting for concurrent mirrors; more would load all of a large cluster.
@@ -326,7 +327,7 @@ impl Job {
             return Some(OrderTarget::File(url.parse().ok()?));
         };
         let platform = self.platform.as_ref().map(|platform| platform.parse());
-        let mut image: Image = named.parse().ok()?;
+        let mut image: ImageName = named.parse().ok()?;
         let mut tag = None;
         if let (Reference::Tag(named), Some(digest)) = (&image.reference, self.digest(at)) {
             tag = Some(named.clone());

@@ -2,6 +2,7 @@
 
 use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
+use darner_proto::oci::ImageName;
 use serde::{Deserialize, Serialize};
 
 use super::JobRequest;
@@ -12,7 +13,7 @@ use super::job::JobLimits;
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Plan))]
 pub struct JobPlan {
-    /// Images by their full names: `registry/repository:tag` or `registry/repository@digest`.
+    /// Images such as `debian:12` or `registry/repository@digest`, and models such as `hf://team/model@revision`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schema(max_items = 32))]
     pub images: Vec<String>,
@@ -51,8 +52,11 @@ impl JobPlan {
             ));
         }
         let images = self.images.iter().map(|image| {
-            let parsed = image.parse();
-            parsed.map_err(|error: Invalid| Invalid::new("images", format!("{image:?}: {error}")))
+            let invalid =
+                |error| Invalid::new("images", format!("{:?}: {error}", without_query(image)));
+            let name: ImageName = image.parse().map_err(invalid)?;
+            // A tag beside a digest means nothing to a job.
+            Ok::<_, Invalid>(ImageName::new(name.source, name.reference))
         });
         let files = self.files.iter().map(|file| {
             let parsed = file.parse();

@@ -2,7 +2,7 @@
 
 use darner_proto::file::FileUrl;
 use darner_proto::name::Reference;
-use darner_proto::preheat::{Image, Platform};
+use darner_proto::oci::{ImageName, Platform};
 
 use super::TargetNodes;
 use super::job::{Job, JobLimits};
@@ -11,7 +11,7 @@ use crate::users::{Name, hash_of};
 
 #[derive(Debug, Clone)]
 pub struct JobRequest {
-    pub images: Vec<Image>,
+    pub images: Vec<ImageName>,
     pub files: Vec<FileUrl>,
     /// The platform to pick from an index.
     pub platform: Option<Platform>,

@@ -1,32 +1,122 @@
-//! The repositories and blobs that operators have blocked.
+//! The repositories, tags and blobs that operators have blocked.
+//!
+//! A runtime that is refused a tag resolves it at the registry, and then asks the mirror for that digest. So a blocked
+//! tag is resolved before it is refused, and the manifest is refused by its digest too. That ends when a client
+//! asks for the same manifest by a tag that is not blocked, since that client's runtime asks for the digest next.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::rules::Rules;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
+
+/// Manifests whose blocked tag is remembered. A runtime needs its entry for some seconds.
+const MAX_REFUSED_TAGS: usize = 4096;
 
 /// What this node refuses to serve. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Blocklist(Arc<RwLock<Arc<Rules>>>);
+pub(crate) struct Blocklist {
+    rules: Arc<RwLock<Arc<Rules>>>,
+    /// The blocked tag by which a manifest was last asked for.
+    refused_tags: Arc<Mutex<HashMap<(Source, Digest), Tag>>>,
+}
 
 impl Blocklist {
     /// Whether a whole repository is blocked.
     pub(crate) fn repository(&self, source: &Source) -> bool {
-        self.rules().blocks_repository(source)
+        self.covers(source, None)
+    }
+
+    /// Whether a tag is blocked, by itself or with its repository.
+    pub(crate) fn tag(&self, source: &Source, tag: &Tag) -> bool {
+        self.covers(source, Some(tag))
     }
 
     /// Whether a blob or manifest is blocked, in whatever repository.
     pub(crate) fn digest(&self, digest: &Digest) -> bool {
-        self.rules().blocks_digest(digest)
+        self.rules
+            .read()
+            .blocked
+            .contains(&Blocked::Digest(*digest))
     }
 
-    fn rules(&self) -> Arc<Rules> {
-        self.0.read().clone()
+    /// Whether a manifest is blocked, now that `reference` is known to mean `digest`.
+    pub(crate) fn manifest(&self, source: &Source, reference: &Reference, digest: &Digest) -> bool {
+        if self.rules.read().blocked.is_empty() {
+            return false;
+        }
+        let key = (source.clone(), *digest);
+        let by_tag = match reference {
+            Reference::Tag(tag) => {
+                let is_blocked = self.tag(source, tag);
+                self.remember(key, is_blocked.then_some(tag));
+                is_blocked
+            }
+            Reference::Digest(_) => {
+                let tag = self.refused_tags.lock().get(&key).cloned();
+                tag.is_some_and(|tag| self.tag(source, &tag))
+            }
+        };
+        by_tag || self.digest(digest)
+    }
+
+    fn remember(&self, key: (Source, Digest), refused: Option<&Tag>) {
+        let mut tags = self.refused_tags.lock();
+        tags.remove(&key);
+        if let Some(tag) = refused {
+            if tags.len() >= MAX_REFUSED_TAGS {
+                tags.clear();
+            }
+            tags.insert(key, tag.clone());
+        }
+    }
+
+    fn covers(&self, source: &Source, tag: Option<&Tag>) -> bool {
+        let rules = self.rules.read().clone();
+        if rules.blocked.is_empty() {
+            return false;
+        }
+        let spellings = RepositorySpellings::of(source);
+        rules.blocked.iter().any(|it| it.covers(&spellings, tag))
     }
 
     pub(crate) fn set(&self, rules: Arc<Rules>) {
-        *self.0.write() = rules;
+        *self.rules.write() = rules;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use darner_proto::oci::ImageName;
+
+    use super::*;
+
+    #[test]
+    fn the_digest_of_a_blocked_tag_is_refused_until_another_tag_names_it() {
+        let blocklist = Blocklist::default();
+        let block = |text: &str| {
+            blocklist.set(Arc::new(Rules {
+                blocked: vec![text.parse().unwrap()],
+                ..Rules::default()
+            }));
+        };
+        let digest = Digest::sha256(b"manifest");
+        let is_refused = |name: &str| {
+            let image: ImageName = name.parse().unwrap();
+            blocklist.manifest(&image.source, &image.reference, &digest)
+        };
+        let pinned = format!("nginx@{digest}");
+        block("nginx:latest");
+        assert!(is_refused("nginx:latest") && is_refused(&pinned));
+        assert!(!is_refused(&format!("redis@{digest}")));
+        assert!(!is_refused("nginx:1.27") && !is_refused(&pinned));
+        assert!(is_refused("nginx:latest") && is_refused(&pinned));
+        block("redis");
+        assert!(!is_refused(&pinned));
+        block(&pinned);
+        assert!(is_refused("nginx:1.27") && is_refused(&pinned));
     }
 }

@@ -16,6 +16,7 @@ use darner_proto::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES,
     MAX_NAMES, MAX_TAGS, TagName,
 };
+use darner_proto::oci::Platform;
 use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
 use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::Receiver;
@@ -25,7 +26,6 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::content::names::MAX_MANIFEST;
 use crate::content::store::{ContentStore, RepositoryRecords, StoreEvent};
 pub(crate) use manifest::HeldManifest;
-use manifest::platform_of;
 
 /// Debounces changes, so that a pull causes only a few scans.
 const DEBOUNCE: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ struct HeldImagesScan {
 
 impl HeldImagesScan {
     fn add(&mut self, store: &ContentStore, repository: &RepositoryRecords, private: bool) {
-        let mut platforms: HashMap<Digest, String> = HashMap::new();
+        let mut platforms: HashMap<Digest, Platform> = HashMap::new();
         // The indexes that list each manifest: their tags name it too.
         let mut listed: BTreeMap<Digest, Vec<Digest>> = BTreeMap::new();
         let mut images = Vec::new();
@@ -141,7 +141,7 @@ impl HeldImagesScan {
                 Some(HeldManifest::Index(entries)) => {
                     for (child, platform) in entries {
                         listed.entry(child).or_default().push(*digest);
-                        platforms.insert(child, platform);
+                        platforms.extend(platform.map(|platform| (child, platform)));
                     }
                 }
                 Some(HeldManifest::Other) | None => {}
@@ -153,7 +153,7 @@ impl HeldImagesScan {
                 &facts.digest,
                 &parent_indexes(&facts.digest, &listed),
             );
-            let platform = platforms.get(&facts.digest).map(String::as_str);
+            let platform = platforms.get(&facts.digest);
             let facts = self.with_platform(store, facts, platform);
             if facts.platform == ATTESTATION_PLATFORM {
                 continue;
@@ -188,21 +188,20 @@ impl HeldImagesScan {
         &mut self,
         store: &ContentStore,
         facts: Arc<ImageFacts>,
-        listed: Option<&str>,
+        listed: Option<&Platform>,
     ) -> Arc<ImageFacts> {
         if !facts.platform.is_empty() {
             return facts;
         }
         let own = || {
             let config = facts.blobs.iter().find(|blob| blob.config)?;
-            platform_of(&store.peek(&config.digest, MAX_MANIFEST)?)
+            Platform::of_config(&store.peek(&config.digest, MAX_MANIFEST)?)
         };
-        let listed = listed.filter(|platform| !platform.is_empty());
-        let Some(platform) = listed.map(str::to_owned).or_else(own) else {
+        let Some(platform) = listed.cloned().or_else(own) else {
             return facts;
         };
         let facts = Arc::new(ImageFacts {
-            platform,
+            platform: platform.to_string(),
             ..(*facts).clone()
         });
         self.known

@@ -114,22 +114,34 @@ fn remove(store: &ContentStore, key: &Digest, before: SystemTime) -> Result<u64,
 fn plan(store: &ContentStore, key: &Digest) -> Result<RemovalPlan, StoreError> {
     let repositories = store.repositories();
     let manifests = manifests(store, &repositories)?;
-    let Some(manifest) = manifests.get(key) else {
+    if !manifests.contains_key(key) {
         return Ok(with_records(&repositories, [*key].into(), &BTreeSet::new()));
-    };
-    let mut images = BTreeSet::from([*key]);
-    if let HeldManifest::Index(listed) = manifest {
-        let listed_elsewhere = |child: &Digest| {
-            let mut others = manifests.iter().filter(|(digest, _)| *digest != key);
-            others.any(|(_, other)| lists(other, child))
-        };
-        let children = listed.iter().map(|(child, _)| *child);
-        images.extend(children.filter(|child| !listed_elsewhere(child)));
     }
-    // Indexes that list it are removed too, since their tags resolve to it.
-    let indexes = manifests.iter().filter(|(_, other)| lists(other, key));
-    let mut to_remove: BTreeSet<_> = indexes.map(|(digest, _)| *digest).collect();
-    to_remove.extend(&images);
+    let parents = |child: &Digest| -> Vec<Digest> {
+        let indexes = manifests.iter().filter(|(_, other)| lists(other, child));
+        indexes.map(|(digest, _)| *digest).collect()
+    };
+    // What it lists, through any number of indexes, unless an index that stays lists that too.
+    let mut images = BTreeSet::from([*key]);
+    let mut pending = vec![*key];
+    while let Some(index) = pending.pop() {
+        let Some(HeldManifest::Index(listed)) = manifests.get(&index) else {
+            continue;
+        };
+        for (child, _) in listed {
+            if parents(child).iter().all(|it| images.contains(it)) && images.insert(*child) {
+                pending.push(*child);
+            }
+        }
+    }
+    // Indexes above it are removed too, since their tags resolve to it.
+    let mut to_remove = images.clone();
+    let mut pending = parents(key);
+    while let Some(index) = pending.pop() {
+        if to_remove.insert(index) {
+            pending.extend(parents(&index));
+        }
+    }
     let needed: BTreeSet<_> = manifests
         .iter()
         .filter(|(digest, _)| !to_remove.contains(*digest))

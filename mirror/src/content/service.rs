@@ -19,6 +19,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::name::Source;
+use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
 
 use crate::cache::LazyCache;
@@ -142,6 +143,14 @@ impl Descriptor {
     pub(crate) fn manifest_bytes(&self) -> Bytes {
         let manifest = self.manifest.as_ref();
         manifest.map(|one| one.bytes.clone()).unwrap_or_default()
+    }
+
+    /// The digest by which the registry and its clients know it.
+    pub(crate) fn registry_digest(&self) -> Digest {
+        match &self.manifest {
+            Some(manifest) => manifest_digest(self.digest, &manifest.media_type, &manifest.bytes),
+            None => self.digest,
+        }
     }
 
     pub(crate) fn repository(&self) -> Option<&Source> {

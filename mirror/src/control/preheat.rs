@@ -9,7 +9,6 @@
 
 mod failure;
 mod operator;
-mod platform;
 mod resolve;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

@@ -55,6 +55,11 @@ impl AppliedRules {
         };
         applied.apply_changes();
         applied.warn_of_unknown_logins();
+        for name in settings.upstreams.iter().map(|upstream| &upstream.name) {
+            if let Err(error) = name.check_is_used() {
+                tracing::warn!(%error, "an [[upstream]] has no effect");
+            }
+        }
         applied
     }
 

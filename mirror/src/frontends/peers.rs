@@ -31,6 +31,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::gossip::PATH;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
+use darner_proto::name::Source;
 use darner_proto::peer::{
     BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, ResolveRequest, Wait,
 };
@@ -54,6 +55,7 @@ use tower::ServiceExt as _;
 use crate::content::downloads::Downloads;
 use crate::content::downloads::shared::SharedDownload;
 use crate::content::names::Resolver;
+use crate::content::service::ContentService;
 use crate::content::store::{ContentStore, FileSpan, StoredContent};
 use crate::http_server::{
     self, BodyOutlet, FrontOptions, ListenMetrics, PendingResponse, UntilSent,
@@ -86,6 +88,8 @@ pub struct PeerServerState {
     /// Downloads in progress.
     pub tasks: Downloads,
     pub resolver: Resolver,
+    /// Knows what is blocked.
+    pub(crate) content: ContentService,
     /// Decides which files may be read for other nodes.
     pub files: Files,
     /// A seed downloads content that it is asked for and does not have.
@@ -371,6 +375,7 @@ async fn resolve(
 ) -> Result<Response, PieceRefusal> {
     let request: wire::ResolveRequest = message(body, MAX_REQUEST).await?;
     let mut request = ResolveRequest::try_from(request)?;
+    serving.check_repository(&request.source)?;
     if caller.require(SEEDS).is_err() {
         // Otherwise any member could make all nodes back off from a registry.
         request.backoff = Duration::ZERO;
@@ -398,7 +403,24 @@ enum ServedContent {
 }
 
 impl PeerServerState {
+    /// Refuses blocked content as if it were not held, which nodes of every version understand.
+    fn check_not_blocked(&self, task: &Digest) -> Result<(), PieceRefusal> {
+        match self.content.is_blocked(task) {
+            true => Err(PieceRefusal::NotHeld),
+            false => Ok(()),
+        }
+    }
+
+    /// Refuses a look-up in a blocked repository. Tags are answered: the node that asks needs their digests to refuse them.
+    fn check_repository(&self, source: &Source) -> Result<(), PieceRefusal> {
+        match self.content.is_repository_blocked(source) {
+            true => Err(PieceRefusal::NotHeld),
+            false => Ok(()),
+        }
+    }
+
     fn held(&self, task: &Digest) -> Option<ServedContent> {
+        self.check_not_blocked(task).ok()?;
         let stored = || self.store.get(task).map(ServedContent::Stored);
         let running = || self.tasks.running(task).map(ServedContent::Running);
         // A download may end between the two look-ups: then the content is in the store.

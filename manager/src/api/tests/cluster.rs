@@ -427,7 +427,7 @@ async fn clusters_are_made_changed_and_removed_by_administrators() {
         json!({ "name": "east", "members": {} }),
         json!({ "name": "default", "members": { "hosts": ["a"] } }),
         json!({ "name": "east", "members": { "networks": ["10.1"] } }),
-        json!({ "name": "default", "rules": { "blocked": ["nothing"] } }),
+        json!({ "name": "default", "rules": { "blocked": ["r.example/a/"] } }),
         json!({ "name": "default", "rules": { "limits": { "upload": 0 } } }),
         json!({ "name": "default", "rules": { "upstreams": [{ "registry": "r.example" }] } }),
         json!({ "name": "default", "passwords": { "r.example": "canary" } }),

@@ -90,6 +90,9 @@ async fn image_lists_are_filtered_and_paged() {
     for (query, expected) in [
         ("name=a/open:la".to_owned(), 1),
         ("name=docker.io".to_owned(), 2),
+        ("name=index.docker.io/a/open".to_owned(), 1),
+        ("name=docker://a/open:latest".to_owned(), 1),
+        ("name=docker://a/open:other".to_owned(), 0),
         ("name=nothing".to_owned(), 0),
         ("node=m-2".to_owned(), 1),
         (format!("digest={layer}"), 1),

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
+use darner_proto::oci::signed_payload;
 use http::Method;
 
 use super::checker::{
@@ -61,10 +62,13 @@ impl AccessChecker {
         }
         let media_type = media_type(&read.headers).unwrap_or(known.link.media_type.clone());
         let bytes = read_body(read, MAX_MANIFEST, access_request.deadline).await;
-        let bytes = bytes.filter(|bytes| digest.matches(bytes));
         let bytes = bytes.ok_or(ManifestError::Unavailable)?;
-        self.keep_manifest(access_request, digest, &media_type, &bytes)
-            .await;
+        if digest.matches(&bytes) {
+            self.keep_manifest(access_request, digest, &media_type, &bytes)
+                .await;
+        } else if !signed_payload(&bytes).is_some_and(|payload| digest.matches(&payload)) {
+            return Err(ManifestError::Unavailable);
+        }
         Ok(ManifestBytes {
             media_type,
             bytes,

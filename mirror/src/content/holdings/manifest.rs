@@ -5,93 +5,44 @@ use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldImageBlob, ImageFacts, MAX_BLOBS};
-use serde::Deserialize;
-
-use crate::content::names::links;
+use darner_proto::oci::{DescriptorKind, Manifest, Platform};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HeldManifest {
     /// Lists blobs.
     Image(Arc<ImageFacts>),
     /// Lists manifests, each with its platform where the index says so.
-    Index(Vec<(Digest, String)>),
+    Index(Vec<(Digest, Option<Platform>)>),
     /// Neither, or not parsable.
     Other,
-}
-
-#[derive(Deserialize)]
-struct HeldManifestJson {
-    config: Option<HeldManifestEntry>,
-    #[serde(default)]
-    manifests: Vec<HeldManifestEntry>,
-}
-
-#[derive(Deserialize)]
-struct HeldManifestEntry {
-    digest: String,
-    platform: Option<HeldManifestPlatform>,
-}
-
-/// A platform as written in an index or an image's configuration.
-#[derive(Deserialize)]
-struct HeldManifestPlatform {
-    #[serde(default)]
-    os: String,
-    #[serde(default)]
-    architecture: String,
-    #[serde(default)]
-    variant: String,
 }
 
 impl HeldManifest {
     /// Parses `bytes`, which must have this digest.
     pub(crate) fn read(digest: &Digest, bytes: &[u8]) -> Self {
-        // That parser enforces limits, so input that it accepts is safe to parse again.
-        let links = links(bytes);
-        let Ok(document) = serde_json::from_slice::<HeldManifestJson>(bytes) else {
+        let Ok(manifest) = Manifest::parse(bytes) else {
             return Self::Other;
         };
-        if links.is_empty() {
-            return Self::Other;
+        if manifest.lists_manifests() {
+            let listed = manifest.manifests();
+            return Self::Index(listed.map(|it| (it.digest, it.platform.clone())).collect());
         }
-        if links.iter().any(|(_, link)| link.manifest) {
-            let listed = document.manifests.into_iter().filter_map(|entry| {
-                let platform = entry.platform.map(|platform| platform.to_text());
-                Some((entry.digest.parse().ok()?, platform.unwrap_or_default()))
-            });
-            return Self::Index(listed.collect());
-        }
-        let config = document
-            .config
-            .and_then(|config| config.digest.parse().ok());
         let mut seen = BTreeSet::new();
-        let blobs = links
-            .into_iter()
-            .filter(|(blob, _)| seen.insert(*blob))
-            .map(|(blob, link)| HeldImageBlob {
-                digest: blob,
-                size: link.size,
-                config: Some(blob) == config,
-            });
-        Self::Image(Arc::new(ImageFacts {
+        let blobs = manifest.blobs().filter(|blob| seen.insert(blob.digest));
+        let blobs = blobs.map(|blob| HeldImageBlob {
+            digest: blob.digest,
+            size: blob.size,
+            config: blob.kind == DescriptorKind::Config,
+        });
+        let facts = ImageFacts {
             digest: *digest,
             platform: String::new(),
             blobs: blobs.take(MAX_BLOBS).collect(),
-        }))
-    }
-}
-
-/// The platform that an image's configuration names.
-pub(super) fn platform_of(config: &[u8]) -> Option<String> {
-    let platform: HeldManifestPlatform = serde_json::from_slice(config).ok()?;
-    Some(platform.to_text()).filter(|text| !text.is_empty())
-}
-
-impl HeldManifestPlatform {
-    fn to_text(&self) -> String {
-        let words = [&self.os, &self.architecture, &self.variant];
-        let words = words.into_iter().filter(|word| !word.is_empty());
-        words.map(String::as_str).collect::<Vec<_>>().join("/")
+        };
+        match facts.blobs.is_empty() {
+            true => Self::Other,
+            false => Self::Image(Arc::new(facts)),
+        }
     }
 }
 
@@ -121,8 +72,8 @@ mod tests {
         arm["platform"] = json!({ "os": "linux", "architecture": "arm64", "variant": "v8" });
         let index = json!({ "schemaVersion": 2, "manifests": [arm, entry(5)] });
         let listed = vec![
-            (digest(4), "linux/arm64/v8".to_owned()),
-            (digest(5), String::new()),
+            (digest(4), "linux/arm64/v8".parse().ok()),
+            (digest(5), None),
         ];
         let read = HeldManifest::read(&digest(0), index.to_string().as_bytes());
         assert_eq!(read, HeldManifest::Index(listed));
@@ -132,12 +83,5 @@ mod tests {
                 HeldManifest::Other
             );
         }
-    }
-
-    #[test]
-    fn a_configuration_names_its_platform() {
-        let config = br#"{"architecture":"amd64","os":"linux","rootfs":{}}"#;
-        assert_eq!(platform_of(config).as_deref(), Some("linux/amd64"));
-        assert_eq!(platform_of(b"{}"), None);
     }
 }

@@ -152,7 +152,7 @@ impl Records {
             log_failure(source, self.store.put(digest, bytes.clone()).await);
         }
         let mut links = self.merged_links(source, bytes);
-        let longest = children::MAX_MEDIA_TYPE.min(media_type.len());
+        let longest = darner_proto::oci::media_type::MAX_LENGTH.min(media_type.len());
         let itself = LinkRecord {
             manifest: true,
             media_type: media_type.get(..longest).unwrap_or_default().to_owned(),

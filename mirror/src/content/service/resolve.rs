@@ -5,6 +5,7 @@
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source, Tag};
+use darner_proto::oci::manifest_digest;
 use darner_proto::peer::ResolveTarget;
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
@@ -96,6 +97,27 @@ impl ContentService {
         caller: Caller<'_>,
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
+        let is_anonymous = caller.kind == CallerKind::Anonymous;
+        let resolved = self
+            .resolve_public_or_private(repository, target, caller)
+            .await;
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return resolved;
+        };
+        match resolved {
+            // The client is to log in, so that this node learns which digest to refuse after the tag.
+            Err(ResolveError::NotPublic | ResolveError::Denied) if is_anonymous => resolved,
+            _ if self.0.blocked.tag(repository, tag) => Err(ResolveError::Blocked),
+            _ => resolved,
+        }
+    }
+
+    async fn resolve_public_or_private(
+        &self,
+        repository: &Source,
+        target: &ResolveTarget,
+        caller: Caller<'_>,
+    ) -> Result<Descriptor, ResolveError> {
         let has_credentials = caller.kind == CallerKind::WithCredentials;
         if has_credentials && self.is_known_private(repository) {
             return self.resolve_private(repository, target, caller).await;
@@ -140,11 +162,17 @@ impl ContentService {
 
     /// The manager has resolved `tag` to `digest`. Drops another meaning that this node remembers, and learns the tag,
     /// which allows pulls by tag while the registry is unreachable.
-    pub(crate) fn expect_tag(&self, repository: &Source, tag: &Tag, digest: &Digest) {
-        if !self.is_repository_blocked(repository) {
-            self.0.resolver.mark_tag_stale(repository, tag, digest);
-            self.0.resolver.learn(repository, tag);
-        }
+    pub(crate) fn expect_tag(
+        &self,
+        repository: &Source,
+        tag: &Tag,
+        digest: &Digest,
+    ) -> Result<(), ResolveError> {
+        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
+        self.refuse_resolved(repository, &target, digest)?;
+        self.0.resolver.mark_tag_stale(repository, tag, digest);
+        self.0.resolver.learn(repository, tag);
+        Ok(())
     }
 
     /// The blob with the size that upstream gives it, if a manifest has stated another. The request goes on after
@@ -166,18 +194,35 @@ impl ContentService {
         })
     }
 
+    /// Refuses what is blocked before upstream is asked. A tag is [resolved first](crate::content::blocked).
     fn refuse_blocked(
         &self,
         repository: &Source,
         target: &ResolveTarget,
     ) -> Result<(), ResolveError> {
-        let is_blocked = match target {
+        match target {
+            _ if self.is_repository_blocked(repository) => Err(ResolveError::Blocked),
             ResolveTarget::Blob(digest) | ResolveTarget::Manifest(Reference::Digest(digest)) => {
-                self.is_blocked(digest)
+                self.refuse_resolved(repository, target, digest)
             }
-            ResolveTarget::Manifest(Reference::Tag(_)) => false,
+            ResolveTarget::Manifest(Reference::Tag(_)) => Ok(()),
+        }
+    }
+
+    /// Refuses what is blocked, now that `target` is known to mean `digest`.
+    fn refuse_resolved(
+        &self,
+        repository: &Source,
+        target: &ResolveTarget,
+        digest: &Digest,
+    ) -> Result<(), ResolveError> {
+        let is_blocked = match target {
+            ResolveTarget::Manifest(reference) => {
+                self.0.blocked.manifest(repository, reference, digest)
+            }
+            ResolveTarget::Blob(_) => self.is_blocked(digest),
         };
-        match is_blocked || self.is_repository_blocked(repository) {
+        match is_blocked {
             true => Err(ResolveError::Blocked),
             false => Ok(()),
         }
@@ -215,9 +260,8 @@ impl ContentService {
         target: &ResolveTarget,
         found: PublicContent,
     ) -> Result<Descriptor, ResolveError> {
-        if self.is_blocked(&found.digest) {
-            return Err(ResolveError::Blocked);
-        }
+        let digest = manifest_digest(found.digest, &found.media_type, &found.content);
+        self.refuse_resolved(repository, target, &digest)?;
         let manifest = ManifestBytes {
             media_type: found.media_type,
             bytes: found.content,
@@ -279,9 +323,7 @@ impl ContentService {
         }
         self.remember_private(repository, caller.kind).await;
         let known = known.ok_or(ResolveError::Undescribed)?;
-        if self.is_blocked(&known.digest) {
-            return Err(ResolveError::Blocked);
-        }
+        self.refuse_resolved(repository, target, &known.digest)?;
         let manifest = match target {
             ResolveTarget::Manifest(_) => {
                 let manifest = private.manifest(&request, &known).await;

@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-use darner_proto::preheat::Platform;
+use darner_proto::invalid::Invalid;
+use darner_proto::oci::Platform;
 use http::StatusCode;
 use httpdate::fmt_http_date;
 
@@ -22,9 +23,12 @@ pub(super) enum PreheatError {
     #[error("the registry refuses this node's credentials, or has no such image")]
     Denied,
     #[error("the image is not available for {wanted}, only for: {available}")]
-    Platform { wanted: Platform, available: String },
-    #[error("the type of the manifest is not supported")]
-    Manifest,
+    Platform {
+        wanted: Box<Platform>,
+        available: String,
+    },
+    #[error("its {} cannot be used: {}", .0.what, .0.why)]
+    Manifest(#[from] Invalid),
     #[error("the image cannot be resolved: {0}")]
     Unavailable(String),
     #[error("a [[route]] of this node prevents sharing it")]
@@ -57,7 +61,7 @@ impl PreheatError {
                 | Self::NotPublic
                 | Self::Denied
                 | Self::Platform { .. }
-                | Self::Manifest
+                | Self::Manifest(_)
                 | Self::Route
                 | Self::NotShared
                 | Self::NoSize

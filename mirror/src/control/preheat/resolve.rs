@@ -5,21 +5,20 @@ use std::collections::{BTreeMap, HashSet};
 
 use darner_proto::digest::Digest;
 use darner_proto::file::FileUrl;
-use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::{Reference, RepositoryName, Source, Tag};
+use darner_proto::hub::Revision;
+use darner_proto::invalid::Invalid;
+use darner_proto::name::{Reference, Tag};
+use darner_proto::oci::{ImageName, IndexWalk, Manifest, Platform};
 use darner_proto::peer::ResolveTarget;
-use darner_proto::preheat::{BlobInTransfer, Image, MAX_IN_TRANSFER, OrderProgress, Platform};
+use darner_proto::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress};
 use darner_service::settings::RouteTo;
 use http::StatusCode;
 
 use super::Preheater;
 use super::failure::PreheatError;
-use super::platform::{chosen, own_platform};
 use crate::content::file_version::FileVersion;
-use crate::content::names::links;
 use crate::content::service::{ContentService, Descriptor};
 use crate::sources::bandwidth::BandwidthLimit;
-use crate::sources::upstream::hub::listing::{HubListing, TAG};
 
 #[derive(Debug, Default)]
 pub(super) struct PreheatContent {
@@ -33,7 +32,7 @@ impl Preheater {
     /// Resolves an image and stores its manifests. `tag` is its tag in the job, if it has one.
     pub(super) async fn image(
         &self,
-        image: &Image,
+        image: &ImageName,
         platform: Option<&Platform>,
         tag: Option<&Tag>,
     ) -> Result<PreheatContent, PreheatError> {
@@ -43,47 +42,50 @@ impl Preheater {
         }
         let source = &image.source;
         if let (Some(tag), Reference::Digest(digest)) = (tag, &image.reference) {
-            self.content.expect_tag(source, tag, digest);
+            self.content.expect_tag(source, tag, digest)?;
         }
         let target = ResolveTarget::Manifest(image.reference.clone());
         let mut found = self
             .content
             .resolve(source, &target, self.operator(source))
             .await?;
-        if let Some(commit) = revision(source).and_then(|of| commit(&of, &found.manifest_bytes())) {
+        let branch = Revision::of_source(source);
+        let commit = branch.and_then(|branch| branch.commit_in(&found.manifest_bytes()));
+        if let Some(commit) = commit.as_ref().and_then(ImageName::of_model) {
             // A branch on the hub consists of the files of its latest commit.
-            let commit = Image {
-                source: Source {
-                    registry: registry.clone(),
-                    repository: commit,
-                },
-                reference: Reference::Tag(TAG.parse().map_err(|_| PreheatError::Manifest)?),
-            };
             let mut wanted = Box::pin(self.image(&commit, None, None)).await?;
             wanted.branch = Some(found.digest);
             return Ok(wanted);
         }
         let mut manifests = vec![found.clone()];
-        if links(&found.manifest_bytes())
-            .iter()
-            .any(|(_, link)| link.manifest)
-        {
-            let wanted = platform.cloned().unwrap_or_else(own_platform);
-            let chosen = Reference::Digest(chosen(&found.manifest_bytes(), wanted)?);
-            let chosen = ResolveTarget::Manifest(chosen);
-            found = self
+        let mut manifest = Manifest::parse(&found.manifest_bytes())?;
+        let wanted = platform.cloned().unwrap_or_else(Platform::host);
+        let mut walk = IndexWalk::for_platform(wanted.clone());
+        while manifest.lists_manifests() {
+            walk.enter(&manifest)?;
+            let entry = walk.next_entry().ok_or_else(|| PreheatError::Platform {
+                wanted: Box::new(wanted.clone()),
+                available: walk.offered().unwrap_or_else(|| "no platform".to_owned()),
+            })?;
+            let listed = ResolveTarget::Manifest(Reference::Digest(entry.digest));
+            let listed = self
                 .content
-                .resolve_listed(&found, &chosen, self.operator(source))
-                .await?;
+                .resolve_listed(&found, &listed, self.operator(source));
+            found = listed.await?;
             manifests.push(found.clone());
+            manifest = Manifest::parse(&found.manifest_bytes())?;
         }
-        let links = links(&found.manifest_bytes()).into_iter();
-        let blobs = links.filter(|(_, link)| !link.manifest);
+        let blobs = manifest.blobs();
         let blobs: BTreeMap<_, _> = blobs
-            .map(|(digest, link)| (digest, found.listed_blob(digest, link.size)))
+            .map(|blob| (blob.digest, found.listed_blob(blob.digest, blob.size)))
             .collect();
-        if blobs.is_empty() {
-            return Err(PreheatError::Manifest);
+        let is_empty = || {
+            blobs
+                .is_empty()
+                .then(|| Invalid::new("manifest", "it lists no blobs"))
+        };
+        if let Some(invalid) = manifest.left_out.or_else(is_empty) {
+            return Err(invalid.into());
         }
         if blobs.keys().any(|digest| self.content.is_blocked(digest)) {
             return Err(PreheatError::Blocked);
@@ -176,17 +178,4 @@ impl PreheatContent {
                 .or(self.manifests.first().map(|manifest| manifest.digest)),
         }
     }
-}
-
-/// The revision on the hub that a repository stands for.
-fn revision(source: &Source) -> Option<Revision> {
-    let is_hub = source.registry.as_str() == REGISTRY;
-    Revision::of_name(source.repository.as_str()).filter(|_| is_hub)
-}
-
-/// The repository of the commit to which a branch on the hub points.
-fn commit(branch: &Revision, manifest: &[u8]) -> Option<RepositoryName> {
-    let listing: HubListing = serde_json::from_slice(manifest).ok()?;
-    let commit = branch.at(listing.commit()?);
-    commit.name().filter(|_| !branch.is_commit())
 }

@@ -69,6 +69,7 @@ async fn public(
     query: &str,
 ) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let (size, source) = parse_query(query)?;
+    serving.check_repository(&source)?;
     let ResolveReply::Found(found) = serving.resolver.blob(&source, task).await else {
         return Err(PieceRefusal::NotHeld);
     };
@@ -101,6 +102,7 @@ pub(super) async fn follow_or_start(
     child: UploadChildId,
     found: impl Future<Output = Result<(u64, ContentOrigin), PieceRefusal>>,
 ) -> Result<Response, PieceRefusal> {
+    serving.check_not_blocked(task)?;
     serving.tasks.join_trace(task);
     if let Some(content) = serving.store.get(task) {
         return Ok(Response::new(complete_content::frames(serving, content)));

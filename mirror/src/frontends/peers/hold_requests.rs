@@ -29,6 +29,7 @@ pub(super) async fn hold(
     if !task.is_of_content() {
         return Err(Invalid::new("digest", "is the key of a file").into());
     }
+    serving.check_not_blocked(&task)?;
     let query = query.unwrap_or_default();
     let size = parse_size(&query)?;
     let seconds = match value(&query, "seconds") {

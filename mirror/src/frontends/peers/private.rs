@@ -192,7 +192,9 @@ async fn resolve(
         return Err(PieceRefusal::Forbidden);
     };
     let request: wire::PrivateRequest = message(body, MAX_REQUEST).await?;
-    let reply = private.answer(&peer.id, &request.try_into()?).await;
+    let request = PrivateRequest::try_from(request)?;
+    private.serving.check_repository(&request.request.source)?;
+    let reply = private.answer(&peer.id, &request).await;
     let reply = wire::PrivateReply::from(&reply).encode_to_vec();
     Ok(reply.into_response())
 }

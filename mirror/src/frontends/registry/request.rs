@@ -7,16 +7,14 @@ use std::fmt;
 
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, RegistryName, RepositoryName, Source};
+use darner_proto::name::{
+    DOCKER_HUB, DOCKER_HUB_LIBRARY, Reference, RegistryName, RepositoryName, Source,
+};
 
 use super::refusal::{OciErrorCode, RegistryRefusal};
 
 /// Longer paths and queries are refused.
 const MAX_URI: usize = 4 << 10;
-const HUB: &str = "docker.io";
-const HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
-/// The namespace of Docker Hub's repositories whose names have one component.
-const HUB_LIBRARY: &str = "library/";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RegistryRequest {
@@ -265,8 +263,8 @@ where
             message,
         ));
     }
-    let repository = if registry.as_str() == HUB && !repository.contains('/') {
-        format!("{HUB_LIBRARY}{repository}")
+    let repository = if registry.as_str() == DOCKER_HUB && !repository.contains('/') {
+        format!("{DOCKER_HUB_LIBRARY}{repository}")
     } else {
         repository.to_owned()
     };
@@ -280,20 +278,15 @@ where
 }
 
 fn registry(text: &str) -> Result<RegistryName, RegistryRefusal> {
-    let name = text.parse().map(without_alias);
+    let name = text.parse().map(RegistryName::without_alias);
     name.map_err(|invalid| bad_name(format!("{invalid}")))
 }
 
 /// The registry that the first element of a path may name.
 pub(super) fn of_path(element: &str) -> Option<RegistryName> {
-    RegistryName::of_path(element).ok().map(without_alias)
-}
-
-fn without_alias(name: RegistryName) -> RegistryName {
-    match HUB_ALIASES.contains(&name.as_str()) {
-        true => HUB.parse().unwrap_or(name),
-        false => name,
-    }
+    RegistryName::of_path(element)
+        .ok()
+        .map(RegistryName::without_alias)
 }
 
 fn bad_name(message: impl Into<String>) -> RegistryRefusal {

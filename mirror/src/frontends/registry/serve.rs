@@ -367,11 +367,8 @@ fn describe(content: &Descriptor, media_type: &str) -> HeaderMap {
     // Upstream's media type may contain characters that a header cannot.
     let media_type = HeaderValue::try_from(media_type).unwrap_or(HeaderValue::from_static(BYTES));
     let mut headers = HeaderMap::from_iter([(header::CONTENT_TYPE, media_type)]);
-    insert(&mut headers, CONTENT_DIGEST, content.digest.to_string());
-    insert(
-        &mut headers,
-        header::ETAG,
-        format!("\"{}\"", content.digest),
-    );
+    let digest = content.registry_digest();
+    insert(&mut headers, CONTENT_DIGEST, digest.to_string());
+    insert(&mut headers, header::ETAG, format!("\"{digest}\""));
     headers
 }

@@ -8,10 +8,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Reference;
+use darner_proto::oci::{ManifestShape, media_type, signed_payload};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, WARNING};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::body::UpstreamBody;
 use super::error::UpstreamFault;
@@ -20,18 +19,10 @@ use super::{FetchedManifest, MAX_MANIFEST, ManifestHead};
 /// The digest of a manifest, as a registry states it.
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
-const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
-const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
-const SIGNED: &str = "application/vnd.docker.distribution.manifest.v1+prettyjws";
-const UNSIGNED: &str = "application/vnd.docker.distribution.manifest.v1+json";
 /// The prefix of every manifest media type. Static file servers send other types, guessed from the tag's suffix.
 const MANIFEST_TYPES: &str = "application/vnd.";
 /// The specification's limit.
 const MAX_WARNING: usize = 4096;
-/// RFC 6838 allows 127 characters on each side of the slash.
-const MAX_MEDIA_TYPE: usize = 255;
 
 /// `Content-Length`, if there is a readable one.
 pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
@@ -54,16 +45,7 @@ pub(super) fn warning(headers: &HeaderMap) -> Option<HeaderValue> {
 pub(super) fn media_type(headers: &HeaderMap) -> Option<String> {
     let value = headers.get(CONTENT_TYPE)?.to_str().ok()?;
     let essence = value.split(';').next().unwrap_or_default().trim();
-    is_media_type(essence).then(|| essence.to_ascii_lowercase())
-}
-
-fn is_media_type(text: &str) -> bool {
-    let token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&byte);
-    let is_token = |part: &str| !part.is_empty() && part.bytes().all(token);
-    text.len() <= MAX_MEDIA_TYPE
-        && text
-            .split_once('/')
-            .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype))
+    media_type::is_valid(essence).then(|| essence.to_ascii_lowercase())
 }
 
 /// `Content-Type`, where it is that of a manifest.
@@ -125,22 +107,28 @@ fn validate_manifest(
     bytes: Bytes,
 ) -> Result<FetchedManifest, UpstreamFault> {
     let requested = match reference {
-        Reference::Digest(requested) => Some(*requested),
+        Reference::Digest(requested) if requested.matches(&bytes) => Some(*requested),
+        // Content is stored by the digest of all its bytes, signatures included.
+        Reference::Digest(requested)
+            if signed_payload(&bytes).is_some_and(|payload| requested.matches(&payload)) =>
+        {
+            None
+        }
+        Reference::Digest(_) => {
+            return Err(UpstreamFault::InvalidResponse(
+                "a manifest of another digest",
+            ));
+        }
         // Ignore `Docker-Content-Digest`: it may be the digest of another format of the manifest.
         Reference::Tag(_) => None,
     };
-    if requested.is_some_and(|requested| !requested.matches(&bytes)) {
-        return Err(UpstreamFault::InvalidResponse(
-            "a manifest of another digest",
-        ));
-    }
-    let shape = UpstreamManifestShape::of(&bytes);
+    let shape = ManifestShape::of(&bytes);
     if requested.is_none() && shape.is_none() {
         return Err(UpstreamFault::InvalidResponse(
             "a body that is not a manifest",
         ));
     }
-    let written = shape.and_then(UpstreamManifestShape::media_type);
+    let written = shape.and_then(|shape| shape.media_type().map(str::to_owned));
     let media_type = header_manifest_type(headers)
         .or(written)
         .or_else(|| media_type(headers));
@@ -155,54 +143,7 @@ fn validate_manifest(
 
 /// The media type that a manifest declares, or else the one inferred from its fields.
 pub(crate) fn declared_media_type(manifest: &[u8]) -> Option<String> {
-    UpstreamManifestShape::of(manifest)?.media_type()
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct UpstreamManifestShape {
-    schema_version: Option<IgnoredAny>,
-    media_type: Option<String>,
-    manifests: Option<IgnoredAny>,
-    config: Option<ManifestShapeConfig>,
-    layers: Option<IgnoredAny>,
-    fs_layers: Option<IgnoredAny>,
-    signatures: Option<IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ManifestShapeConfig {
-    media_type: Option<String>,
-}
-
-impl UpstreamManifestShape {
-    /// `None` if the bytes are not a manifest.
-    fn of(bytes: &[u8]) -> Option<Self> {
-        let shape: Self = serde_json::from_slice(bytes).ok()?;
-        let is_manifest = shape.schema_version.is_some()
-            || shape.media_type.is_some()
-            || shape.manifests.is_some()
-            || shape.config.is_some()
-            || shape.layers.is_some();
-        is_manifest.then_some(shape)
-    }
-
-    /// The declared type, or else the one that clients infer from the fields.
-    fn media_type(self) -> Option<String> {
-        let written = self.media_type.filter(|text| is_media_type(text));
-        let is_image = self.config.is_some() || self.layers.is_some();
-        let of_config = self.config.and_then(|config| config.media_type);
-        let by_shape = match (self.manifests.is_some(), is_image) {
-            (true, false) => OCI_INDEX,
-            (false, true) if of_config.as_deref() == Some(DOCKER_CONFIG) => DOCKER_MANIFEST,
-            (false, true) => OCI_MANIFEST,
-            (false, false) if self.fs_layers.is_some() && self.signatures.is_some() => SIGNED,
-            (false, false) if self.fs_layers.is_some() => UNSIGNED,
-            _ => return written,
-        };
-        written.or_else(|| Some(by_shape.to_owned()))
-    }
+    ManifestShape::of(manifest)?.media_type().map(str::to_owned)
 }
 
 /// The byte range that a response delivers, for a blob of `size` bytes. The flag is `true` for exactly the range
@@ -278,6 +219,9 @@ fn number(text: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use darner_proto::oci::media_type::{
+        DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, SCHEMA1_SIGNED, SCHEMA1_UNSIGNED,
+    };
     use proptest::prelude::*;
 
     use super::*;
@@ -369,9 +313,9 @@ mod tests {
             (
                 "",
                 r#"{"schemaVersion":1,"fsLayers":[],"signatures":[]}"#,
-                SIGNED,
+                SCHEMA1_SIGNED,
             ),
-            ("", r#"{"schemaVersion":1,"fsLayers":[]}"#, UNSIGNED),
+            ("", r#"{"schemaVersion":1,"fsLayers":[]}"#, SCHEMA1_UNSIGNED),
             (
                 "",
                 r#"{"config":{"mediaType":"application/vnd.docker.container.image.v1+json"}}"#,
