@@ -13,14 +13,18 @@ use clap::{Args, Subcommand};
 
 mod cells;
 mod client;
+mod cluster_document;
 mod clusters;
 mod collection;
 mod images;
+mod job_tables;
+mod job_target;
 mod jobs;
 pub(crate) mod live_names;
 mod login;
 mod nodes;
 mod output;
+mod paths;
 mod rules;
 mod status;
 mod table;

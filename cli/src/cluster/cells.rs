@@ -3,6 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytesize::ByteSize;
+use darner_proto::hub::Revision;
+use darner_proto::oci::ImageName;
 use serde_json::Value;
 
 pub(super) use crate::printable::printable;
@@ -45,6 +47,36 @@ pub(super) fn label_pairs(labels: &Value) -> Vec<String> {
 
 pub(super) fn labels(labels: &Value) -> String {
     label_pairs(labels).join(",")
+}
+
+/// `registry/repository:tag` for each tag of an image; without tags, `registry/repository@digest`.
+pub(super) fn tagged_names(image: &Value) -> Vec<String> {
+    let repository = text(&image["repository"]);
+    let with_tag = |tag| format!("{repository}:{}", text(tag));
+    match elements(&image["tags"]) {
+        [] => vec![format!("{repository}@{}", text(&image["digest"]))],
+        tags => tags.iter().map(with_tag).collect(),
+    }
+}
+
+/// The job's images and files, in the order in which its items index them.
+pub(super) fn content_names(job: &Value) -> Vec<String> {
+    let names = elements(&job["images"])
+        .iter()
+        .chain(elements(&job["files"]));
+    let names = names.filter_map(Value::as_str);
+    names.map(familiar).collect()
+}
+
+pub(super) fn content_cell(job: &Value) -> String {
+    content_names(job).join(" ")
+}
+
+/// A model's name as `hf://…`. Other names are unchanged.
+fn familiar(name: &str) -> String {
+    let image = name.parse::<ImageName>().ok();
+    let model = image.and_then(|image| Revision::of_source(&image.source));
+    model.map_or_else(|| name.to_owned(), |model| model.to_string())
 }
 
 /// `part/whole`, from two fields of an item.

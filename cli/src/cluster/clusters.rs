@@ -4,32 +4,15 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
-use clap_complete::ArgValueCompleter;
-use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::cells::{self, elements, printable, text};
+use super::cells::{elements, printable, text};
 use super::client::{ClientError, NO_FILTER};
-use super::collection::{ApiCollection, ApiSession};
-use super::status::OVERVIEW;
-use super::table::ColumnFit::Shorten;
-use super::table::{CliTable, column, formatted};
+use super::cluster_document::{CLUSTERS, cluster_names, edit};
+use super::collection::ApiSession;
+use super::paths::OVERVIEW;
 use super::{live_names, rules};
 use crate::run::say;
-
-pub(super) const CLUSTERS: ApiCollection = ApiCollection {
-    path: "/api/v1/clusters",
-    table: CliTable {
-        id: "name",
-        columns: &[
-            column("NAME", "/name"),
-            column("POSITION", "/position"),
-            formatted("NETWORKS", "/members/networks", cells::with_spaces).or(Shorten),
-            formatted("HOSTS", "/members/hosts", cells::with_spaces).or(Shorten),
-            formatted("LABELS", "/members/labels", cells::labels).or(Shorten),
-        ],
-    },
-};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterSubcommand {
@@ -129,31 +112,6 @@ impl ClusterSetArgs {
         api.output.item(&CLUSTERS.table, &cluster);
         Ok(())
     }
-}
-
-/// Changes the writable parts of a cluster.
-pub(super) async fn edit(
-    api: &ApiSession,
-    name: &str,
-    change: impl FnOnce(&mut Value),
-) -> Result<Value, ClientError> {
-    let body = |mut stored: Value| {
-        let parts = ["position", "members", "rules"].into_iter();
-        let mut cluster = parts.map(|part| (part, stored[part].take())).collect();
-        change(&mut cluster);
-        cluster
-    };
-    match api.update(&CLUSTERS, name, Method::PUT, body).await {
-        Err(error) if error.is_not_found() => Err(ClientError::Refused {
-            status: StatusCode::NOT_FOUND,
-            detail: format!("there is no cluster {name}; create it with darner cluster set"),
-        }),
-        edited => edited,
-    }
-}
-
-pub(super) fn cluster_names() -> ArgValueCompleter {
-    live_names::ids(&CLUSTERS, "/members/networks/0")
 }
 
 pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {

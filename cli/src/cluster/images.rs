@@ -9,19 +9,19 @@ use darner_proto::oci::ImageName;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::cells::{self, elements, fraction, printable, short_digest, text};
+use super::cells::{self, elements, fraction, printable, short_digest, tagged_names, text};
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
-use super::live_names;
 use super::table::ColumnFit::{Below, Omit, Shorten};
 use super::table::{CliTable, column, formatted};
+use super::{live_names, paths};
 
 /// Minimum number of digits of a full digest.
 const FULL_DIGEST: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) const IMAGES: ApiCollection = ApiCollection {
-    path: "/api/v1/images",
+const IMAGES: ApiCollection = ApiCollection {
+    path: paths::IMAGES,
     table: CliTable {
         id: "digest",
         columns: &[
@@ -82,16 +82,6 @@ fn name_cell(image: &Value) -> String {
     match image["private"] == true {
         true => format!("{name} (private)"),
         false => name,
-    }
-}
-
-/// `registry/repository:tag` for each tag of an image; without tags, `registry/repository@digest`.
-pub(super) fn tagged_names(image: &Value) -> Vec<String> {
-    let repository = text(&image["repository"]);
-    let with_tag = |tag| format!("{repository}:{}", text(tag));
-    match elements(&image["tags"]) {
-        [] => vec![format!("{repository}@{}", text(&image["digest"]))],
-        tags => tags.iter().map(with_tag).collect(),
     }
 }
 

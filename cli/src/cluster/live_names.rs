@@ -11,13 +11,12 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::cells::{elements, label_pairs, printable, short_digest, text};
+use super::cells::{
+    content_names, elements, label_pairs, printable, short_digest, tagged_names, text,
+};
 use super::client::{ManagerApiClient, env_directory};
 use super::collection::ApiCollection;
-use super::images::{IMAGES, tagged_names};
-use super::jobs::{JOBS, content_names};
-use super::nodes::{NODES, SCHEDULERS};
-use super::tasks::TASKS;
+use super::paths::{IMAGES, JOBS, NODES, SCHEDULERS, TASKS};
 
 /// The shell accepts no keys while it waits.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,12 +34,12 @@ pub(super) fn ids(collection: &'static ApiCollection, field: &'static str) -> Ar
 
 /// Mirrors, seeds and schedulers.
 pub(crate) fn members() -> ArgValueCompleter {
-    completer(vec![NODES.path, SCHEDULERS], Some("id"), member)
+    completer(vec![NODES, SCHEDULERS], Some("id"), member)
 }
 
 /// Mirrors and seeds.
 pub(super) fn nodes() -> ArgValueCompleter {
-    completer(vec![NODES.path], Some("id"), member)
+    completer(vec![NODES], Some("id"), member)
 }
 
 fn member(item: &Value) -> Vec<DescribedName> {
@@ -48,26 +47,26 @@ fn member(item: &Value) -> Vec<DescribedName> {
 }
 
 pub(super) fn labels() -> ArgValueCompleter {
-    completer(vec![NODES.path], None, |node| {
+    completer(vec![NODES], None, |node| {
         undescribed(label_pairs(&node["labels"]))
     })
 }
 
 pub(crate) fn images() -> ArgValueCompleter {
-    completer(vec![IMAGES.path], Some("name"), |image| {
+    completer(vec![IMAGES], Some("name"), |image| {
         undescribed(tagged_names(image))
     })
 }
 
 pub(super) fn jobs() -> ArgValueCompleter {
-    completer(vec![JOBS.path], None, |job| {
+    completer(vec![JOBS], None, |job| {
         let description = format!("{}: {}", text(&job["phase"]), content_names(job).join(" "));
         vec![(text(&job["id"]), description)]
     })
 }
 
 pub(super) fn tasks() -> ArgValueCompleter {
-    completer(vec![TASKS.path], None, |task| {
+    completer(vec![TASKS], None, |task| {
         let id = short_digest(&text(&task["id"])).to_owned();
         vec![(id, text(&task["sources"][0]))]
     })

@@ -6,15 +6,16 @@ use serde_json::json;
 
 use super::cells;
 use super::client::ClientError;
-use super::clusters::{cluster_names, parse_label};
+use super::cluster_document::cluster_names;
+use super::clusters::parse_label;
 use super::collection::{ApiCollection, ApiSession};
-use super::live_names;
 use super::table::ColumnFit::{Below, Omit};
 use super::table::{CliTable, column, formatted};
+use super::{live_names, paths};
 
 /// Mirrors and seeds.
-pub(super) const NODES: ApiCollection = ApiCollection {
-    path: "/api/v1/nodes",
+const NODES: ApiCollection = ApiCollection {
+    path: paths::NODES,
     table: CliTable {
         id: "id",
         columns: &[
@@ -28,7 +29,6 @@ pub(super) const NODES: ApiCollection = ApiCollection {
         ],
     },
 };
-pub(super) const SCHEDULERS: &str = "/api/v1/schedulers";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -69,7 +69,7 @@ impl NodesArgs {
             members.extend(api.client.list(NODES.path, &filter).await?);
         }
         if matches!(self.role, None | Some(MemberRoleArg::Scheduler)) {
-            members.extend(api.client.list(SCHEDULERS, &filter).await?);
+            members.extend(api.client.list(paths::SCHEDULERS, &filter).await?);
         }
         api.output.list(&NODES.table, members);
         Ok(())

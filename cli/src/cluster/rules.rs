@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::cells::{self, elements, printable, text};
 use super::client::ClientError;
-use super::clusters::{CLUSTERS, cluster_names, edit};
+use super::cluster_document::{CLUSTERS, cluster_names, edit};
 use super::collection::ApiSession;
 use super::login::read_password;
 use super::output::print_line;

@@ -8,11 +8,11 @@ use super::cells::{self, elements, printable, text};
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::output::print_line;
+use super::paths::OVERVIEW;
 use super::table::{CliTable, column, formatted};
 use super::terminal;
 
 const UNHEALTHY: u8 = 3;
-pub(super) const OVERVIEW: &str = "/api/v1/overview";
 
 const STATUS: CliTable = CliTable {
     id: "health",

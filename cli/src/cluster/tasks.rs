@@ -11,16 +11,16 @@ use super::cells::{self, elements};
 use super::client::ClientError;
 use super::collection::{ApiCollection, ApiSession};
 use super::images::{path_by_digest, remove_everywhere};
-use super::live_names;
 use super::output::print_line;
-use super::status::OVERVIEW;
+use super::paths::OVERVIEW;
 use super::table::ColumnFit::{Omit, Shorten};
 use super::table::{CliTable, column, formatted};
 use super::terminal::{self, TerminalMode};
+use super::{live_names, paths};
 use crate::run::{say, show};
 
-pub(super) const TASKS: ApiCollection = ApiCollection {
-    path: "/api/v1/tasks",
+const TASKS: ApiCollection = ApiCollection {
+    path: paths::TASKS,
     table: CliTable {
         id: "id",
         columns: &[

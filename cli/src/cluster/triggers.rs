@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::cells;
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
-use super::jobs::{JobTargetArgs, content_cell};
+use super::job_target::JobTargetArgs;
 use super::live_names;
 use super::table::ColumnFit::{Below, Omit, Shorten};
 use super::table::{CliTable, column, formatted};
@@ -23,7 +23,7 @@ const SCHEDULES: ApiCollection = ApiCollection {
             column("TO", "/job/to").or(Omit),
             column("LAST JOB", "/last_job"),
             column("TROUBLE", "/trouble").or(Below),
-            formatted("IMAGES AND FILES", "/job", content_cell).or(Below),
+            formatted("IMAGES AND FILES", "/job", cells::content_cell).or(Below),
         ],
     },
 };

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::cells::elements;
 use super::client::ClientError;
 use super::collection::ApiSession;
-use super::jobs::{JOBS, print_job};
+use super::job_tables::{JOBS, print_job};
 use crate::run::{INTERRUPTED, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

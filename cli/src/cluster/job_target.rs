@@ -1,0 +1,56 @@
+//! The options that preheat jobs, schedules and webhooks have in common.
+
+use clap::Args;
+use darner_proto::oci::{ImageName, is_file_url};
+use serde_json::{Value, json};
+
+// The target nodes and the limits of a job.
+#[derive(Debug, Args)]
+pub(crate) struct JobTargetArgs {
+    /// One platform of the images, as OS/ARCH[/VARIANT] [default: each node's own]
+    #[arg(long)]
+    platform: Option<String>,
+    /// Target nodes: seeds, nodes (seeds and mirrors), or label=KEY=VALUE (seeds, and mirrors with this label)
+    #[arg(long, default_value = "nodes")]
+    to: String,
+    /// How many mirrors download at the same time [default: 64]
+    #[arg(long, value_name = "COUNT")]
+    at_once: Option<u32>,
+    /// Download limit of each node in bytes per second, such as 20MiB [default: none]
+    #[arg(long, value_name = "BYTES")]
+    rate: Option<bytesize::ByteSize>,
+}
+
+impl JobTargetArgs {
+    /// The request body for a job that preheats these images and files.
+    pub(super) fn job_body(&self, names: &[String]) -> Value {
+        let (files, images): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_file_url(name));
+        let images: Vec<_> = images
+            .into_iter()
+            .map(|name| without_scheme(name))
+            .collect();
+        self.added_to(json!({ "images": images, "files": files }))
+    }
+
+    pub(super) fn added_to(&self, mut body: Value) -> Value {
+        body["to"] = json!(self.to);
+        if let Some(platform) = &self.platform {
+            body["platform"] = json!(platform);
+        }
+        if let Some(at_once) = self.at_once {
+            body["at_once"] = json!(at_once);
+        }
+        if let Some(rate) = self.rate {
+            body["bytes_per_second"] = json!(rate.as_u64());
+        }
+        body
+    }
+}
+
+/// Writes out a name that begins with `hf://` or `docker://`, which managers of earlier versions do not take.
+fn without_scheme(name: &str) -> String {
+    match name.parse::<ImageName>() {
+        Ok(image) if name.contains("://") => image.to_string(),
+        _ => name.to_owned(),
+    }
+}
