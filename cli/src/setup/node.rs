@@ -23,7 +23,7 @@ use super::host::FileState;
 use super::images::RuntimeImagesArgs;
 use super::plan::{OURS, PlanError};
 use super::step::FileStep;
-use crate::run::{say_lines, show};
+use crate::run::{say, say_lines, show};
 
 #[cfg(test)]
 mod tests;
