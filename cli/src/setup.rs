@@ -41,6 +41,7 @@ mod host;
 mod images;
 mod journal;
 mod node;
+mod options;
 mod plan;
 mod reload;
 mod report;
@@ -62,12 +63,12 @@ use session::SetupRun;
 // Shared with `darner doctor`, which inspects the same files.
 pub(crate) use host::{HostRoot, ProgramVersion};
 pub(crate) use journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
-pub(crate) use plan::HostView;
+pub(crate) use options::SetupOptions;
+pub(crate) use plan::{CA_FILE, HostView};
+pub(crate) use reload::ReloadMethod;
 pub(crate) use runtimes::containerd::{self, HOSTS_FILE};
 pub(crate) use runtimes::docker::FILE as DAEMON;
-pub(crate) use runtimes::{
-    CA_FILE, FoundRuntime, ReloadMethod, RuntimeFamily, SetupOptions, containers, docker, k3s,
-};
+pub(crate) use runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
 pub(crate) use session::JOURNAL;
 
 /// The exit status of `--dry-run` when something would change.

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Args};
 
 use super::edit::line_endings;
+use super::error::NodeError;
 use super::host::{FileState, HostRoot};
-use super::node::NodeError;
 use super::plan::PlanError;
 use super::runtimes::containerd;
 use super::step::FileStep;

@@ -1,8 +1,10 @@
 use std::io;
+use std::path::PathBuf;
 
 use super::apply::ApplyError;
 use super::authority::MirrorAuthorityError;
 use super::journal::JournalError;
+use super::plan::PlanError;
 use super::test_pull::MirrorProbeError;
 
 /// Why a run failed. All files are as before, unless the message says otherwise.
@@ -22,6 +24,32 @@ pub(crate) enum SetupError {
     /// The mirror failed the test.
     #[error("the changes were rolled back: {0}{advice}", advice = advice(.0))]
     Proof(MirrorProbeError),
+}
+
+/// Why a command failed that a mirror's pod runs on its node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NodeError {
+    #[error(
+        "{path} was not written by darner and was left as it is; add this table to it:\n{table}"
+    )]
+    Foreign {
+        path: PathBuf,
+        /// What would have to be added.
+        table: String,
+    },
+    #[error("containerd's images are not known")]
+    Images(#[source] io::Error),
+    #[error(transparent)]
+    Config(#[from] PlanError),
+    #[error("{path} cannot be written")]
+    File {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    /// Without a handler, the process would not end on SIGTERM.
+    #[error("signal handlers cannot be installed")]
+    Signals(#[source] io::Error),
 }
 
 fn advice(error: &MirrorProbeError) -> &'static str {

@@ -19,9 +19,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::discard::DiscardLayersArgs;
 use super::edit::hosts::{adopt, names, strip, table};
 use super::edit::{EditError, line_endings};
+use super::error::NodeError;
 use super::host::FileState;
 use super::images::RuntimeImagesArgs;
-use super::plan::{OURS, PlanError};
+use super::plan::OURS;
 use super::step::FileStep;
 use crate::run::{say, say_lines, show};
 
@@ -98,31 +99,6 @@ enum HostsFileOutcome {
     Unchanged,
     LeftAlone,
     Removed,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum NodeError {
-    #[error(
-        "{path} was not written by darner and was left as it is; add this table to it:\n{table}"
-    )]
-    Foreign {
-        path: PathBuf,
-        /// What would have to be added.
-        table: String,
-    },
-    #[error("containerd's images are not known")]
-    Images(#[source] io::Error),
-    #[error(transparent)]
-    Config(#[from] PlanError),
-    #[error("{path} cannot be written")]
-    File {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
-    /// Without a handler, the process would not end on SIGTERM.
-    #[error("signal handlers cannot be installed")]
-    Signals(#[source] io::Error),
 }
 
 impl NodeCommand {

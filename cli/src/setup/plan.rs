@@ -9,11 +9,23 @@ use super::host::{FileState, HostError, HostRoot};
 use super::journal::{
     Backup, JournalDirectory, JournalEntry, JournalError, RecordedChange, SetupJournal, digest,
 };
-use super::runtimes::CA_FILE;
 
 /// The beginning of the first line of every file that darner creates; the rest differs between
 /// versions.
 pub(crate) const OURS: &str = "# Written by `darner setup";
+/// The name of the file with the mirror's certificate authority, in a directory of the runtime.
+pub(crate) const CA_FILE: &str = "darner-ca.crt";
+
+/// The files that a runtime needs.
+#[derive(Debug, Default)]
+pub(super) struct RuntimePlan {
+    pub(super) files: Vec<TargetFile>,
+    pub(super) notes: Vec<String>,
+    /// Registries for which settings of other programs or people bypass the mirror.
+    pub(super) not_mirrored: Vec<String>,
+    /// Registries for which the existing settings name the mirror already.
+    pub(super) mirrored: Vec<String>,
+}
 
 /// How a file is to be changed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,11 +10,47 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::apply::{ApplyError, HostEditor};
 use super::host::HostRoot;
+use super::plan::CA_FILE;
 use super::report::SetupReport;
-use super::runtimes::{ReloadMethod, docker};
+use super::runtimes::{containerd, containers, docker};
+use super::service;
 
 /// Daemons read their configuration within milliseconds of a reload.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How a runtime is made to read a changed file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReloadMethod {
+    /// Not needed: it reads the file at every pull.
+    NotNeeded,
+    /// SIGHUP to the processes with this name.
+    Reload(&'static str),
+    /// The user has to run this command.
+    Restart(&'static str),
+}
+
+impl ReloadMethod {
+    /// Depends only on the path, so that the changes of an interrupted run can be reverted in full.
+    pub(crate) fn of(path: &Path) -> Self {
+        if path.ends_with(CA_FILE) {
+            Self::NotNeeded
+        } else if path == Path::new(docker::FILE) {
+            Self::Reload(docker::DAEMON)
+        } else if path.starts_with(containers::DIRECTORY) {
+            Self::Reload("crio")
+        } else if path.starts_with("/etc/rancher/rke2") {
+            Self::Restart("systemctl restart rke2-server, or rke2-agent on an agent")
+        } else if path.starts_with("/etc/rancher") {
+            Self::Restart("systemctl restart k3s, or k3s-agent on an agent")
+        } else if path.ends_with(service::DROP_IN) {
+            Self::Restart("systemctl daemon-reload && systemctl try-restart 'darner@*'")
+        } else if path.ends_with(containerd::HOSTS_FILE) {
+            Self::NotNeeded
+        } else {
+            Self::Restart("systemctl restart containerd")
+        }
+    }
+}
 
 /// Reloads the runtimes whose files have changed. No run is in progress any more.
 pub(super) fn reload(

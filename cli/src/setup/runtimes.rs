@@ -1,14 +1,13 @@
-//! The container runtimes of a host: finds them, and decides which files each needs and how it is
-//! made to read them. Only reads.
+//! The container runtimes of a host: finds them, and decides which files each needs. Only reads.
 
 use std::fmt;
-use std::path::Path;
 
 use clap::ValueEnum;
 use darner_proto::name::RegistryName;
 
 use super::host::ProgramVersion;
-use super::plan::{Edit, FilePlan, HostView, OURS, PlanError, TargetFile};
+use super::options::SetupOptions;
+use super::plan::{FilePlan, HostView, PlanError, RuntimePlan, TargetFile};
 
 pub(crate) mod containerd;
 pub(crate) mod containers;
@@ -37,24 +36,6 @@ pub(crate) enum RuntimeFamily {
     K3s,
 }
 
-#[derive(Debug, Clone)]
-pub(crate) struct SetupOptions {
-    /// `http://host:port`, or `https://host:port` if [`SetupOptions::ca`] is set.
-    pub(crate) mirror: String,
-    /// The certificate authority of a mirror with TLS, in PEM form.
-    pub(crate) ca: Option<String>,
-    /// The registries of `--registry`.
-    pub(crate) registries: Vec<RegistryName>,
-    /// Whether only these registries are set up.
-    pub(crate) only: bool,
-    /// Whether the mirror may be added to host files that darner did not create.
-    pub(crate) adopt: bool,
-    /// Whether containerd is to remove layers once they are unpacked.
-    pub(crate) discard_unpacked_layers: bool,
-    /// Whether the mirror's service is to read the runtime's layers.
-    pub(crate) runtime_content: bool,
-}
-
 /// A runtime on the host, and how it can be set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FoundRuntime {
@@ -67,52 +48,6 @@ pub(crate) struct FoundRuntime {
     pub(crate) not_mirrored: Vec<String>,
     /// Registries for which the existing settings name the mirror already.
     pub(crate) mirrored: Vec<String>,
-}
-
-/// The name of the file with the mirror's certificate authority, in a directory of the runtime.
-pub(crate) const CA_FILE: &str = "darner-ca.crt";
-
-impl SetupOptions {
-    /// The registries to set up: those of `--registry` and, unless `--only` is given, `defaults`.
-    fn names<'a>(&'a self, defaults: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-        let mut names: Vec<_> = defaults.filter(|_| !self.only).collect();
-        for name in self.registries.iter().map(|name| name.as_str()) {
-            if !names.contains(&name) {
-                names.push(name);
-            }
-        }
-        names
-    }
-
-    fn address(&self) -> &str {
-        let url = &self.mirror;
-        let plain = url.strip_prefix("http://");
-        plain.or(url.strip_prefix("https://")).unwrap_or(url)
-    }
-
-    /// The file in `directory` with the mirror's certificate authority, if it uses TLS. Readers of
-    /// PEM skip the text before the certificate.
-    fn ca_in(&self, directory: &Path) -> Option<TargetFile> {
-        let text = format!(
-            "{OURS} --tls`, which overwrites changes; `darner teardown` removes it.\n{}",
-            self.ca.as_ref()?
-        );
-        Some(TargetFile {
-            path: directory.join(CA_FILE),
-            edit: Edit::Own(text),
-        })
-    }
-}
-
-/// How a runtime is made to read a changed file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReloadMethod {
-    /// Not needed: it reads the file at every pull.
-    NotNeeded,
-    /// SIGHUP to the processes with this name.
-    Reload(&'static str),
-    /// The user has to run this command.
-    Restart(&'static str),
 }
 
 impl RuntimeChoice {
@@ -139,7 +74,7 @@ impl RuntimeFamily {
     /// The name in the journal and in JSON output.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Containerd => "containerd",
+            Self::Containerd => containerd::NAME,
             Self::Docker => "docker",
             Self::Containers => "containers",
             Self::K3s => "k3s",
@@ -213,7 +148,9 @@ impl FoundRuntime {
         options: &SetupOptions,
     ) -> Result<(), PlanError> {
         match self.runtime {
-            RuntimeFamily::Containerd => containerd::check(view, self, plan, options),
+            RuntimeFamily::Containerd => {
+                containerd::check(view, &self.targets, self.version(), plan, options)
+            }
             RuntimeFamily::Docker | RuntimeFamily::Containers | RuntimeFamily::K3s => Ok(()),
         }
     }
@@ -236,36 +173,4 @@ impl fmt::Display for RuntimeFamily {
             Self::K3s => "k3s and RKE2",
         })
     }
-}
-
-impl ReloadMethod {
-    /// Depends only on the path, so that the changes of an interrupted run can be reverted in full.
-    pub(crate) fn of(path: &Path) -> Self {
-        if path.ends_with(CA_FILE) {
-            Self::NotNeeded
-        } else if path == Path::new(docker::FILE) {
-            Self::Reload(docker::DAEMON)
-        } else if path.starts_with(containers::DIRECTORY) {
-            Self::Reload("crio")
-        } else if path.starts_with("/etc/rancher/rke2") {
-            Self::Restart("systemctl restart rke2-server, or rke2-agent on an agent")
-        } else if path.starts_with("/etc/rancher") {
-            Self::Restart("systemctl restart k3s, or k3s-agent on an agent")
-        } else if path.ends_with(super::service::DROP_IN) {
-            Self::Restart("systemctl daemon-reload && systemctl try-restart 'darner@*'")
-        } else if path.ends_with(containerd::HOSTS_FILE) {
-            Self::NotNeeded
-        } else {
-            Self::Restart("systemctl restart containerd")
-        }
-    }
-}
-
-/// The files that a runtime needs; see [`FoundRuntime`] for the other fields.
-#[derive(Debug, Default)]
-struct RuntimePlan {
-    files: Vec<TargetFile>,
-    notes: Vec<String>,
-    not_mirrored: Vec<String>,
-    mirrored: Vec<String>,
 }

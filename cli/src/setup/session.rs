@@ -10,10 +10,11 @@ use super::authority;
 use super::error::SetupError;
 use super::host::HostRoot;
 use super::journal::JournalDirectory;
+use super::options::SetupOptions;
 use super::plan::{FilePlan, HostView};
 use super::reload;
 use super::report::{RunStatus, SetupReport};
-use super::runtimes::{RuntimeFamily, SetupOptions};
+use super::runtimes::RuntimeFamily;
 use super::service;
 use super::test_pull::{self, MirrorProbeError, Probe};
 

@@ -8,7 +8,8 @@ use darner_service::telemetry::with_causes;
 use reqwest::header::{ACCEPT, HeaderMap, WWW_AUTHENTICATE};
 use reqwest::{Certificate, Client, Method, Response, StatusCode, Url};
 
-use super::runtimes::{FoundRuntime, RuntimeFamily, SetupOptions};
+use super::options::SetupOptions;
+use super::runtimes::{FoundRuntime, RuntimeFamily};
 use crate::pull::{self, MANIFEST_TYPES, PlatformChoice, PullError, progress};
 use crate::run::temporary_directory;
 

@@ -11,8 +11,9 @@ use tempfile::TempDir;
 use super::apply::{ApplyError, HostEditor};
 use super::error::SetupError;
 use super::host::HostRoot;
+use super::options::SetupOptions;
 use super::report::SetupReport;
-use super::runtimes::{RuntimeFamily, SetupOptions};
+use super::runtimes::RuntimeFamily;
 use super::session::{JOURNAL, SetupRun, plan_setup, plan_teardown};
 use super::test_pull::MirrorProbeError;
 

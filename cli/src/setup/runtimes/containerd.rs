@@ -10,16 +10,18 @@ use std::path::{Path, PathBuf};
 
 use darner_service::telemetry::with_causes;
 
-use super::{FoundRuntime, RuntimePlan, SetupOptions};
 use crate::setup::edit::{EditError, hosts, line_endings};
 use crate::setup::file_kind::FileKind;
 use crate::setup::host::{HostRoot, ProgramVersion};
-use crate::setup::plan::{Edit, FilePlan, HostView, OURS, PlanError, TargetFile};
+use crate::setup::options::SetupOptions;
+use crate::setup::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use settings::{CONFIG, ContainerdKey, ContainerdSettings, refused};
 
 mod dump;
 mod settings;
 
+/// The runtime's name in the journal and in JSON output.
+pub(super) const NAME: &str = "containerd";
 /// The host file's name in the directory of a registry.
 pub(crate) const HOSTS_FILE: &str = "hosts.toml";
 /// The directory for all registries without a directory of their own.
@@ -354,16 +356,17 @@ fn host_file(
 /// else.
 pub(super) fn check(
     view: HostView<'_>,
-    found: &FoundRuntime,
+    targets: &[TargetFile],
+    version: Option<&ProgramVersion>,
     plan: &FilePlan,
     options: &SetupOptions,
 ) -> Result<(), PlanError> {
-    let mut targets = found.targets.iter();
-    let file = targets.find(|target| target.path.ends_with(HOSTS_FILE));
+    let file = targets
+        .iter()
+        .find(|target| target.path.ends_with(HOSTS_FILE));
     let Some(hosts_dir) = file.and_then(|target| target.path.ancestors().nth(2)) else {
         return Ok(());
     };
-    let version = found.version();
     if plan.is_empty() || current_settings(view, version)?.is_cri_disabled() {
         return Ok(());
     }
@@ -475,9 +478,8 @@ pub(crate) fn fault(
         return Some((found, SET_UP));
     }
     let mut files = view.journal.files.iter();
-    let (file, _) = files.find(|(path, entry)| {
-        entry.runtime == super::RuntimeFamily::Containerd.name() && path.ends_with(HOSTS_FILE)
-    })?;
+    let (file, _) =
+        files.find(|(path, entry)| entry.runtime == NAME && path.ends_with(HOSTS_FILE))?;
     let is_read = directories
         .iter()
         .any(|directory| file.starts_with(directory));

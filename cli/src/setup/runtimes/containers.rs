@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use ::toml::Table;
 use darner_service::config::KNOWN;
 
-use super::{RuntimePlan, SetupOptions};
 use crate::setup::host::HostRoot;
-use crate::setup::plan::{Edit, HostView, OURS, PlanError, TargetFile};
+use crate::setup::options::SetupOptions;
+use crate::setup::plan::{Edit, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use policy::SignaturePolicy;
 use registries::{RegistryTable, RegistryTables};
 
 mod policy;
 mod registries;
 
-pub(super) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
+pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
 const FILE: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 /// Certificates by host and port.
 const CERTIFICATES: &str = "/etc/containers/certs.d";

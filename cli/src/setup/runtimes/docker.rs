@@ -13,10 +13,12 @@ use std::path::{Path, PathBuf};
 
 use darner_service::config::KNOWN;
 
-use super::{RuntimePlan, SetupOptions};
 use crate::setup::edit::{EditError, json, line_endings};
 use crate::setup::host::{FileState, HostError, HostRoot, ProgramVersion};
-use crate::setup::plan::{Edit, FilePlan, HostView, PlanError, PlannedChange, TargetFile};
+use crate::setup::options::SetupOptions;
+use crate::setup::plan::{
+    Edit, FilePlan, HostView, PlanError, PlannedChange, RuntimePlan, TargetFile,
+};
 use host_files::HostFile;
 use settings::{DockerSettings, host_of};
 

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use darner_service::config::KNOWN;
 
-use super::{RuntimePlan, SetupOptions};
 use crate::setup::edit::{EditError, yaml};
 use crate::setup::host::{HostRoot, ProgramVersion};
-use crate::setup::plan::{Edit, HostView, PlanError, TargetFile};
+use crate::setup::options::SetupOptions;
+use crate::setup::plan::{Edit, HostView, PlanError, RuntimePlan, TargetFile};
 
 pub(crate) const DIRECTORIES: [&str; 2] = ["/etc/rancher/k3s", "/etc/rancher/rke2"];
 pub(crate) const FILE: &str = "registries.yaml";

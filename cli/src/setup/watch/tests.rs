@@ -122,7 +122,8 @@ async fn registries_of_images_that_the_mirror_does_not_know_are_named() {
 
 #[tokio::test]
 async fn setup_files_are_restored_until_teardown() {
-    use crate::setup::runtimes::{RuntimeFamily, SetupOptions};
+    use crate::setup::options::SetupOptions;
+    use crate::setup::runtimes::RuntimeFamily;
     use crate::setup::session::SetupRun;
     let (root, host) = host(&[(CONFIG, WITH_HOSTS)]);
     fs::create_dir_all(root.path().join("var/lib")).unwrap();

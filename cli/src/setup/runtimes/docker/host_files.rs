@@ -12,8 +12,8 @@ use super::settings::{DockerSettings, host_of};
 use crate::setup::edit::{hosts, json};
 use crate::setup::file_kind::FileKind;
 use crate::setup::host::HostRoot;
+use crate::setup::options::SetupOptions;
 use crate::setup::plan::{Edit, HostView, OURS, PlanError, TargetFile};
-use crate::setup::runtimes::SetupOptions;
 use crate::setup::runtimes::containerd::HOSTS_FILE;
 
 /// Certificates and host files by registry.
