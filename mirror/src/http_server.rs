@@ -34,7 +34,7 @@ use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use metrics::ConnectionRefusal;
 pub(crate) use metrics::ListenMetrics;
@@ -42,6 +42,8 @@ pub(crate) use sendfile::BodyOutlet;
 use sendfile::PlainConnection;
 use timeouts::{ConnectionActivity, HEAD_TIMEOUT, HeldResource, ResponseInProgress, TimedStream};
 
+/// A saturated listener refuses connections all the time; the metrics count each.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Requests of clients and peers are far below these limits.
 const MAX_HEADERS: usize = 64;
 const MAX_HEAD_BYTES: usize = 16 << 10;
@@ -135,7 +137,7 @@ pub(crate) async fn accept(
         }
     };
     let copies = buffered_body::BufferPool::default();
-    let mut failing = false;
+    let mut next_warning = Instant::now();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -149,14 +151,13 @@ pub(crate) async fn accept(
                     AcceptError::System(_) => ConnectionRefusal::Accept,
                 };
                 metrics.refused(options.name, refusal);
-                // Log each series of failures once.
-                if !std::mem::replace(&mut failing, true) {
+                if Instant::now() >= next_warning {
+                    next_warning = Instant::now() + WARNING_INTERVAL;
                     tracing::warn!(listener = options.name, %error, "accepting a connection failed");
                 }
                 continue;
             }
         };
-        failing = false;
         let (front, metrics, ending) = (front.clone(), metrics.clone(), shutdown.clone());
         let copies = copies.clone();
         shutdown.spawn(async move {
