@@ -68,3 +68,9 @@ pub fn sum(job: &Value, key: &str) -> u64 {
     let items = job["items"].as_array().into_iter().flatten();
     items.filter_map(|item| item[key].as_u64()).sum()
 }
+
+/// What a job does on each node. Fails if there is nothing, which would pass any check of all items.
+pub fn items(job: &Value) -> Result<&Vec<Value>> {
+    let items = job["items"].as_array().filter(|items| !items.is_empty());
+    items.with_context(|| format!("no items in {job}"))
+}

@@ -177,6 +177,7 @@ fn verify_reports_where_each_blob_came_from_and_keeps_nothing() {
             "{warm}"
         );
         let blobs = warm["blobs"].as_array().context("blobs")?;
+        ensure!(blobs.len() == image.blobs.len(), "{warm}");
         ensure!(blobs.iter().all(|blob| blob["held_here"] == true), "{warm}");
         ensure!(fs::read_dir(&temporary)?.count() == 0, "something was kept");
         Ok(())
@@ -214,7 +215,7 @@ fn verify_names_the_nodes_that_hold_each_blob() {
                 nodes.sort_unstable();
                 nodes == expected && blob["held_here"] == true
             });
-            all.then_some(())
+            (all && blobs.len() == image.blobs.len()).then_some(())
         })
         .await
     });

@@ -223,6 +223,10 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
         let _ = send(guest, member, garbage).await;
         let _ = fetch_members(guest, member).await;
     }
+    ensure!(
+        number > seed as u64,
+        "no session was opened, so nothing was flooded"
+    );
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use darner_e2e::client::SOURCE;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::image::TestImage;
 use darner_e2e::operator::{run_darner, run_json};
-use darner_e2e::preheating::{SLOW, begin, log_in_and_wait_for_nodes, name, sum, until};
+use darner_e2e::preheating::{self, SLOW, begin, log_in_and_wait_for_nodes, name, sum, until};
 use darner_e2e::registry::{DistributionRegistry, Pusher};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
@@ -83,7 +83,7 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
         ensure!(failed.status.code() == Some(1), "{failed:?}");
         let job: Value = serde_json::from_slice(&failed.stdout)?;
         ensure!(job["phase"] == "failed", "{job}");
-        for item in job["items"].as_array().context("no items")? {
+        for item in preheating::items(&job)? {
             let why = item["why"].as_str().unwrap_or_default();
             ensure!(why.starts_with("upstream has no such image"), "{item}");
         }
@@ -185,7 +185,7 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
             "",
         )?;
         let job: Value = serde_json::from_slice(&finished.stdout)?;
-        for item in job["items"].as_array().context("no items")? {
+        for item in preheating::items(&job)? {
             let (state, expected) = match item["node"] == "stranger" {
                 true => ("failed", "has no credentials"),
                 false => ("done", ""),
@@ -224,7 +224,7 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
         cluster.manager.restart().await?;
         let awaited_job = run_json(scene, &["job", "wait", &id])?;
         ensure!(awaited_job["phase"] == "done", "{awaited_job}");
-        let attempts = awaited_job["items"].as_array().into_iter().flatten();
+        let attempts = preheating::items(&awaited_job)?.iter();
         let mut attempts = attempts.map(|item| item["attempt"].as_u64());
         ensure!(attempts.all(|attempt| attempt == Some(1)), "{awaited_job}");
         upstream.check_read_once(image)?;
@@ -314,7 +314,7 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
             let failed = run_darner(scene, &["preheat", &url, "--wait", "-o", "json"], "")?;
             ensure!(failed.status.code() == Some(1), "{failed:?}");
             let job: Value = serde_json::from_slice(&failed.stdout)?;
-            let items = job["items"].as_array().context("no items")?;
+            let items = preheating::items(&job)?;
             let all_explained = items.iter().all(|item| {
                 let reason = item["why"].as_str();
                 reason.is_some_and(|reason| reason.contains(why))

@@ -1,7 +1,5 @@
 //! Private content and tokens: which client gets what, and what is cached.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{in_plain_text, up_settings};
@@ -88,7 +86,11 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
 
 /// The piece port serves neither cached private content nor content that the operator's credentials could read.
 async fn check_hidden_from_peers(up: &Darner, image: &TestImage) -> Result<()> {
-    let pieces = up.address("pieces")?;
+    check_peers_get(404, up, image).await
+}
+
+/// Checks the status with which the piece port answers for the availability and the first piece of each blob.
+async fn check_peers_get(status: u16, up: &Darner, image: &TestImage) -> Result<()> {
     for blob in &image.blobs {
         let (digest, size) = (&blob.digest, blob.size);
         let source = format!("registry={NAME}&repository={}", image.repository);
@@ -96,17 +98,12 @@ async fn check_hidden_from_peers(up: &Darner, image: &TestImage) -> Result<()> {
             format!("/v1/tasks/{digest}/availability?size={size}&{source}"),
             format!("/v1/tasks/{digest}/pieces?want=0-0"),
         ] {
-            let request = format!("GET {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-            let exchange = raw::exchange(pieces, request.as_bytes());
-            let response = tokio::time::timeout(Duration::from_secs(2), exchange).await;
-            let Ok(response) = response else {
-                // The availability stream stays open and never offers a piece.
-                continue;
-            };
-            let response = response?;
-            let text = String::from_utf8_lossy(&response);
-            let pieces = text.starts_with("HTTP/1.1 200") && target.contains("/pieces");
-            ensure!(!pieces, "{target}: {} bytes", response.len());
+            let response = raw::request(up.address("pieces")?, "GET", &target, "").await?;
+            ensure!(
+                response.status == status,
+                "{target}: {}",
+                response.describe()
+            );
         }
     }
     Ok(())
@@ -119,7 +116,7 @@ fn a_member_cannot_read_private_content_with_the_operators_credentials() {
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let file = scene.path("password");
         std::fs::write(&file, PASSWORD)?;
-        let settings = up_settings(scene, &upstream)?
+        let settings = in_plain_text(up_settings(scene, &upstream)?)
             .of_upstream("username", USER)
             .of_upstream("password_file", file.display().to_string());
         let up = Darner::start(scene, "up", "up", &settings).await?;
@@ -169,6 +166,7 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
             "{}",
             upstream.request_log().describe()
         );
+        check_peers_get(200, &up, image).await?;
         check_secrecy(scene, &up, &[TOKEN]).await
     });
 }
