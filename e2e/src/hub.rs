@@ -2,8 +2,9 @@
 //!
 //! Like the real hub, it redirects small files to another path, and large ones to a storage at
 //! another address with a new signature each time, for `GET` only. The files of gated models can be
-//! listed without a token. Lists have several pages. For large files, a special transfer protocol
-//! is offered.
+//! listed without a token, but not the hashes of large ones. An old or differently capitalised name
+//! is redirected before access is checked. Lists have several pages. For large files, a special
+//! transfer protocol is offered.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,9 +40,13 @@ use crate::upstream::TestUpstream;
 pub const MODEL: &str = "Team/Model-1B";
 /// The same model, which requires [`TOKEN`].
 pub const GATED: &str = "Team/Gated";
+/// The same model, which does not exist without [`TOKEN`].
+pub const PRIVATE: &str = "Team/Private";
+/// What a repository's name ended with before it was renamed.
+pub const OLD_SUFFIX: &str = "-old";
 /// A dataset.
 pub const DATASET: &str = "team/data";
-/// Grants access to the gated model.
+/// Grants access to gated and private models.
 pub const TOKEN: &str = "hf_canary5ecre7";
 /// The largest file of each repository.
 pub const WEIGHTS: &str = "model.safetensors";
@@ -89,6 +94,10 @@ struct HubState {
     hangs: AtomicBool,
     /// Whether the last byte of each response with a file is wrong.
     corrupts: AtomicBool,
+    /// Whether [`MODEL`] is gated too.
+    has_new_gate: AtomicBool,
+    /// Whether the branch of [`BRANCH`] is deleted.
+    lacks_branch: AtomicBool,
     seen: Mutex<Vec<HubRequest>>,
     sent: Mutex<BTreeMap<&'static str, u64>>,
     /// The file whose first byte is wrong the next time that it is sent.
@@ -175,6 +184,16 @@ impl ModelHub {
     /// Stops responding to requests.
     pub fn hang(&self) {
         self.state.hangs.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes [`MODEL`] a gated model.
+    pub fn gate(&self) {
+        self.state.has_new_gate.store(true, Ordering::Relaxed);
+    }
+
+    /// Deletes the branch of [`BRANCH`].
+    pub fn delete_branch(&self) {
+        self.state.lacks_branch.store(true, Ordering::Relaxed);
     }
 
     /// Sets whether files are sent with a wrong byte.
@@ -359,7 +378,14 @@ async fn hub_handler(State(state): State<Arc<HubState>>, request: Request) -> Re
     }
     let path = percent_encoding::percent_decode_str(request.uri().path());
     let path = path.decode_utf8_lossy().into_owned();
-    for (name, api) in [(MODEL, "models"), (GATED, "models"), (DATASET, "datasets")] {
+    let models = [MODEL, GATED, PRIVATE].map(|name| (name, "models"));
+    for (name, api) in models.into_iter().chain([(DATASET, "datasets")]) {
+        if let Some(location) = present_name(name, request.uri()) {
+            return answer(307, &[("location", &location)], "Temporary Redirect");
+        }
+        if name == PRIVATE && !has_access(&request) {
+            continue;
+        }
         let resolve_prefix = match api {
             "datasets" => format!("/datasets/{name}/resolve/"),
             _ => format!("/{name}/resolve/"),
@@ -379,7 +405,20 @@ async fn hub_handler(State(state): State<Arc<HubState>>, request: Request) -> Re
         }
     }
     let headers = [("x-error-code", "RepoNotFound"), CHALLENGE];
-    answer(401, &headers, "Invalid username or password.")
+    match request.headers().contains_key(header::AUTHORIZATION) {
+        true => answer(404, &headers[..1], "Repository not found"),
+        false => answer(401, &headers, "Invalid username or password."),
+    }
+}
+
+/// The target with the repository's present `name`, if it has an old or differently capitalised one.
+fn present_name(name: &str, target: &http::Uri) -> Option<String> {
+    let (target, lower) = (target.to_string(), name.to_ascii_lowercase());
+    let at = target.to_ascii_lowercase().find(&format!("/{lower}"))? + 1;
+    let rest = &target[at + name.len()..];
+    let rest = rest.strip_prefix(OLD_SUFFIX).unwrap_or(rest);
+    let present = format!("{}{name}{rest}", &target[..at]);
+    (present != target).then_some(present)
 }
 
 async fn storage_handler(State(state): State<Arc<HubState>>, request: Request) -> Response {
@@ -404,14 +443,9 @@ async fn storage_handler(State(state): State<Arc<HubState>>, request: Request) -
     }
 }
 
-/// The answer to clients without access to a model.
-fn refused(name: &str, request: &Request) -> Option<Response> {
+fn has_access(request: &Request) -> bool {
     let authorization = request.headers().get(header::AUTHORIZATION);
-    let is_known =
-        authorization.is_some_and(|authorization| *authorization == format!("Bearer {TOKEN}"));
-    let headers = [("x-error-code", "GatedRepo"), CHALLENGE];
-    let refusal = || answer(401, &headers, "Access to the model is restricted.");
-    (name == GATED && !is_known).then(refusal)
+    authorization.is_some_and(|authorization| *authorization == format!("Bearer {TOKEN}"))
 }
 
 fn host(request: &Request) -> &str {
@@ -420,6 +454,21 @@ fn host(request: &Request) -> &str {
 }
 
 impl HubState {
+    fn is_gated(&self, name: &str) -> bool {
+        name == GATED || (name == MODEL && self.has_new_gate.load(Ordering::Relaxed))
+    }
+
+    /// The answer to clients without access to a gated model.
+    fn refused(&self, name: &str, request: &Request) -> Option<Response> {
+        let has_token = request.headers().contains_key(header::AUTHORIZATION);
+        let headers = [("x-error-code", "GatedRepo"), CHALLENGE];
+        let refusal = || match has_token {
+            true => answer(403, &headers[..1], "Access to the model is restricted."),
+            false => answer(401, &headers, "Access to the model is restricted."),
+        };
+        (self.is_gated(name) && !has_access(request)).then(refusal)
+    }
+
     /// Records a request, and refuses it if it exceeds the limit.
     fn record_request(&self, request: &Request) -> Option<Response> {
         self.seen.lock().push(HubRequest {
@@ -441,29 +490,32 @@ impl HubState {
         let requested = rest.trim_start_matches('/');
         let revision = requested.strip_prefix("revision/").unwrap_or(requested);
         let is_second = [BRANCH.0, BRANCH.1].contains(&revision);
+        let refusal = self.refused(name, request);
+        let missing = || answer(404, &[("x-error-code", "RevisionNotFound")], "");
         match revision {
-            _ if requested.starts_with("tree/") => self.tree(host(request), path, query),
+            "auth-check" => refusal.unwrap_or_else(|| answer(200, &[], "OK")),
+            _ if requested.starts_with("tree/") => {
+                self.tree(host(request), path, query, refusal.is_some())
+            }
+            _ if revision == BRANCH.0 && self.lacks_branch.load(Ordering::Relaxed) => missing(),
             _ if is_second || ["", "main", COMMIT].contains(&revision) => {
                 let commit = if is_second { BRANCH.1 } else { COMMIT };
                 let files = self.files.keys();
                 let files: Vec<_> = files.map(|path| json!({"rfilename": path})).collect();
-                let gated = match name {
-                    GATED => json!("manual"),
-                    _ => json!(false),
+                let gated = match self.is_gated(name) {
+                    true => json!("manual"),
+                    false => json!(false),
                 };
                 // A different number each time, as on the real hub.
                 let downloads = self.signed.fetch_add(1, Ordering::Relaxed);
                 let about = json!({
-                    "id": name, "modelId": name, "sha": commit, "private": false, "gated": gated,
+                    "id": name, "modelId": name, "sha": commit, "private": name == PRIVATE, "gated": gated,
                     "disabled": false, "tags": [], "downloads": downloads, "likes": 1,
                     "siblings": files,
                 });
                 json_answer(&[], &about)
             }
-            _ => {
-                let missing = || answer(404, &[("x-error-code", "RevisionNotFound")], "");
-                refused(name, request).unwrap_or_else(missing)
-            }
+            _ => refusal.unwrap_or_else(missing),
         }
     }
 
@@ -477,7 +529,7 @@ impl HubState {
         request: &Request,
     ) -> Response {
         let is_open = ["README.md", ".gitattributes"].contains(&file);
-        if let Some(refusal) = refused(name, request).filter(|_| !is_open) {
+        if let Some(refusal) = self.refused(name, request).filter(|_| !is_open) {
             return refusal;
         }
         let Some((file, content)) = self.files.get_key_value(file) else {
@@ -519,7 +571,7 @@ impl HubState {
         }
     }
 
-    fn tree(self: &Arc<Self>, host: &str, path: &str, query: &str) -> Response {
+    fn tree(self: &Arc<Self>, host: &str, path: &str, query: &str, hides: bool) -> Response {
         let from: usize = query
             .split("cursor=")
             .nth(1)
@@ -531,6 +583,7 @@ impl HubState {
                 "type": "file", "path": path, "size": content.len(), "oid": hash[..40],
             });
             if content.len() >= LARGE {
+                let hash = if hides { &"*".repeat(64) } else { hash };
                 entry["lfs"] = json!({"oid": hash, "size": content.len(), "pointerSize": 134});
                 entry["xetHash"] = json!(hash);
             }

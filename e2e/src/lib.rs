@@ -42,6 +42,7 @@ pub mod runtime;
 pub mod scene;
 pub mod simulated_node;
 pub mod skopeo;
+pub mod stranger;
 pub mod strict;
 pub mod system;
 pub mod test_member;

@@ -2,10 +2,11 @@
 //! balancers in front of them.
 //!
 //! [`LIST`] has all quirks. Each is a function from a request and the normal answer to the answer
-//! that is sent.
+//! that is sent. A registry can turn private; [`GATES`] has the ways in which it then refuses strangers.
 
 mod answer;
 mod content;
+mod gates;
 mod list;
 
 use std::collections::{HashMap, HashSet};
@@ -13,9 +14,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use axum::extract::{Request, State};
 use axum::response::Response;
+use bytes::Bytes;
+use darner_proto::digest::Digest;
 use http::header::USER_AGENT;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -23,6 +26,7 @@ use tokio::task::JoinSet;
 
 pub use answer::{QuirkAnswer, QuirkRequest};
 use content::QuirkContent;
+pub use gates::{ACCOUNT, ACCOUNT_TOKEN, GATES};
 pub use list::LIST;
 
 use crate::image::TestImage;
@@ -32,6 +36,8 @@ pub struct Quirk {
     /// Letters, digits and hyphens, since it is part of the registry's name.
     pub name: &'static str,
     pub change: fn(&QuirkRequest, QuirkAnswer) -> QuirkAnswer,
+    /// Turns the normal answer into that for a stranger, once the registry is private.
+    pub gate: fn(&QuirkRequest, QuirkAnswer) -> QuirkAnswer,
     /// The size of the largest layer in bytes.
     pub layer: usize,
     /// Whether a pull takes more than ten seconds.
@@ -64,6 +70,8 @@ struct QuirkState {
     /// Method, path and user agent of each request.
     seen: Mutex<HashSet<String>>,
     tokens_expired: AtomicBool,
+    is_private: AtomicBool,
+    is_limiting: AtomicBool,
 }
 
 /// One of the two hosts.
@@ -91,6 +99,8 @@ impl QuirkyRegistry {
             request_count: AtomicUsize::default(),
             seen: Mutex::default(),
             tokens_expired: AtomicBool::default(),
+            is_private: AtomicBool::default(),
+            is_limiting: AtomicBool::default(),
         });
         let mut tasks = JoinSet::new();
         for (listener, is_other) in listeners.into_iter().zip([false, true]) {
@@ -129,6 +139,22 @@ impl QuirkyRegistry {
         self.state.request_count.load(Ordering::Relaxed)
     }
 
+    /// The bytes of a blob or manifest.
+    pub fn content(&self, digest: &Digest) -> Result<Bytes> {
+        let content = self.state.content.get(&digest.to_string());
+        Ok(content.context("no such content")?.bytes.clone())
+    }
+
+    /// From now on only [`ACCOUNT`] has access.
+    pub fn turn_private(&self) {
+        self.state.is_private.store(true, Ordering::Relaxed);
+    }
+
+    /// From now on every request gets 429, for longer than a download waits.
+    pub fn limit(&self) {
+        self.state.is_limiting.store(true, Ordering::Relaxed);
+    }
+
     /// Makes tokens expire.
     pub fn expire_tokens(&self) {
         self.state.tokens_expired.store(true, Ordering::Relaxed);
@@ -144,7 +170,7 @@ async fn answer(State(host): State<QuirkHost>, request: Request) -> Response {
         let mut seen = served.seen.lock();
         seen.insert(request_key)
     };
-    let quirk_request = QuirkRequest {
+    let mut quirk_request = QuirkRequest {
         is_repeated: !is_new,
         method: parts.method,
         path: parts.uri.path().to_owned(),
@@ -154,7 +180,20 @@ async fn answer(State(host): State<QuirkHost>, request: Request) -> Response {
         is_other,
         hosts: served.hosts.map(|host| format!("http://{host}")),
     };
-    let normal = content::plain(&served.content, &quirk_request);
+    if served.is_limiting.load(Ordering::Relaxed) {
+        return QuirkAnswer::refusal(429)
+            .with("retry-after", "60")
+            .send()
+            .await;
+    }
+    let mut normal = content::plain(&served.content, &quirk_request);
+    let is_signed = parts.uri.query() == Some(gates::SIGNATURE);
+    if served.is_private.load(Ordering::Relaxed) && !is_signed {
+        if let Some(token) = gates::account_token(&quirk_request) {
+            return token.send().await;
+        }
+        normal = gates::guard(&served.quirk, &mut quirk_request, normal);
+    }
     if quirk_request.path.contains(NOWHERE) {
         return normal.send().await;
     }

@@ -144,6 +144,8 @@ pub enum ResolveMode {
     Removed,
     /// By asking the sender, which has a new answer from upstream; the receiver keeps a copy.
     Learn,
+    /// By a new look-up, because upstream has withdrawn what the sender held.
+    Recheck,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -153,6 +155,17 @@ pub enum ResolveTarget {
     Blob(Digest),
 }
 
+impl ResolveTarget {
+    /// The same kind of content, named by `digest`.
+    #[must_use]
+    pub fn by_digest(&self, digest: Digest) -> Self {
+        match self {
+            Self::Manifest(_) => Self::Manifest(Reference::Digest(digest)),
+            Self::Blob(_) => Self::Blob(digest),
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResolveReply {
     /// It exists and is public.
@@ -160,15 +173,71 @@ pub enum ResolveReply {
     /// Anonymous clients are refused.
     NotPublic,
     NotFound,
-    /// Upstream cannot be reached and there is no record.
+    /// Upstream gave no usable answer and there is no record.
     Unavailable {
-        /// The reason, for the log and the client.
-        detail: String,
+        failure: LookupFailure,
         /// How long the registry told the node to back off.
         backoff: Duration,
+        /// Set if upstream's last answer was a refusal.
+        withdrawal: Option<Withdrawal>,
     },
-    /// Upstream has not answered yet: retry the same request.
+}
+
+/// Why a look-up has no answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LookupFailure {
+    pub cause: FailureCause,
+    /// The error, for logs and jobs. It may come from another node.
+    pub detail: String,
+}
+
+/// Why upstream gave no usable answer. Its text is for clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FailureCause {
+    /// The request goes on: a retry of the look-up joins it.
+    #[error("the registry has not answered yet")]
     Pending,
+    #[error("the registry cannot be reached")]
+    Unreachable,
+    #[error("the registry did not answer in time")]
+    TimedOut,
+    #[error("the registry is rate limiting requests (429)")]
+    RateLimited,
+    #[error("the registry answered with status {0}")]
+    Status(u16),
+    #[error("the registry has a manifest larger than 4 MiB, the most that is passed on")]
+    TooLarge,
+    #[error("the registry sent an invalid response")]
+    InvalidResponse,
+    #[error("the registry refuses access to public repositories")]
+    RefusesAll,
+    /// A fault of a node or its settings, or a cause that an earlier version did not send.
+    #[error("the registry cannot be asked (see the mirror's log)")]
+    Other,
+}
+
+impl FailureCause {
+    pub fn with_detail(self, detail: impl Into<String>) -> LookupFailure {
+        LookupFailure {
+            cause: self,
+            detail: detail.into(),
+        }
+    }
+}
+
+impl From<FailureCause> for LookupFailure {
+    fn from(cause: FailureCause) -> Self {
+        cause.with_detail(cause.to_string())
+    }
+}
+
+/// Upstream has refused what it may have served before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Withdrawal {
+    /// Anonymous clients were refused the repository; otherwise only the target of the look-up is affected.
+    pub whole_repository: bool,
+    /// Milliseconds since upstream's response.
+    pub age_ms: u64,
 }
 
 /// Public content, as the registry described it.
@@ -285,8 +354,8 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             repository: Some((&request.source).into()),
             reference: Some(reference),
             held_only: request.mode != ResolveMode::Owner,
-            removed: request.mode == ResolveMode::Removed,
-            learn: request.mode == ResolveMode::Learn,
+            removed: matches!(request.mode, ResolveMode::Removed | ResolveMode::Recheck),
+            learn: matches!(request.mode, ResolveMode::Learn | ResolveMode::Recheck),
             quiet_ms: millis(request.backoff),
         }
     }
@@ -313,7 +382,8 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
             target,
             mode: match (request.held_only, request.removed, request.learn) {
                 (false, ..) => ResolveMode::Owner,
-                (true, _, true) => ResolveMode::Learn,
+                (true, true, true) => ResolveMode::Recheck,
+                (true, false, true) => ResolveMode::Learn,
                 (true, true, false) => ResolveMode::Removed,
                 (true, false, false) => ResolveMode::Held,
             },
@@ -341,16 +411,35 @@ impl From<&ResolveReply> for wire::ResolveReply {
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
             ResolveReply::NotFound => outcome(wire::ResolveOutcome::NotFound),
-            ResolveReply::Unavailable { detail, backoff } => Self {
-                detail: detail.clone(),
-                quiet_ms: millis(*backoff),
-                ..outcome(wire::ResolveOutcome::Unavailable)
-            },
-            ResolveReply::Pending => Self {
-                detail: "the registry has not answered yet".to_owned(),
-                pending: true,
-                ..outcome(wire::ResolveOutcome::Unavailable)
-            },
+            ResolveReply::Unavailable {
+                failure,
+                backoff,
+                withdrawal,
+            } => {
+                use wire::FailureCause as Wire;
+                let (cause, status) = match failure.cause {
+                    FailureCause::Pending | FailureCause::Other => (Wire::Unspecified, 0),
+                    FailureCause::Unreachable => (Wire::Unreachable, 0),
+                    FailureCause::TimedOut => (Wire::TimedOut, 0),
+                    FailureCause::RateLimited => (Wire::RateLimited, 0),
+                    FailureCause::Status(status) => (Wire::Status, status),
+                    FailureCause::TooLarge => (Wire::TooLarge, 0),
+                    FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
+                    FailureCause::RefusesAll => (Wire::RefusesAll, 0),
+                };
+                Self {
+                    pending: failure.cause == FailureCause::Pending,
+                    cause: cause.into(),
+                    status: status.into(),
+                    detail: failure.detail.clone(),
+                    quiet_ms: millis(*backoff),
+                    withdrawal: withdrawal.map(|withdrawal| wire::Withdrawal {
+                        whole_repository: withdrawal.whole_repository,
+                        age_ms: withdrawal.age_ms,
+                    }),
+                    ..outcome(wire::ResolveOutcome::Unavailable)
+                }
+            }
         }
     }
 }
@@ -384,11 +473,29 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             }
             wire::ResolveOutcome::NotPublic => Ok(Self::NotPublic),
             wire::ResolveOutcome::NotFound => Ok(Self::NotFound),
-            wire::ResolveOutcome::Unavailable if reply.pending => Ok(Self::Pending),
-            wire::ResolveOutcome::Unavailable => Ok(Self::Unavailable {
-                detail: reply.detail,
-                backoff: capped_backoff(reply.quiet_ms),
-            }),
+            wire::ResolveOutcome::Unavailable => {
+                use wire::FailureCause as Wire;
+                let cause = match reply.cause() {
+                    _ if reply.pending => FailureCause::Pending,
+                    Wire::Unspecified => FailureCause::Other,
+                    Wire::Unreachable => FailureCause::Unreachable,
+                    Wire::TimedOut => FailureCause::TimedOut,
+                    Wire::RateLimited => FailureCause::RateLimited,
+                    Wire::Status => u16::try_from(reply.status)
+                        .map_or(FailureCause::Other, FailureCause::Status),
+                    Wire::TooLarge => FailureCause::TooLarge,
+                    Wire::InvalidResponse => FailureCause::InvalidResponse,
+                    Wire::RefusesAll => FailureCause::RefusesAll,
+                };
+                Ok(Self::Unavailable {
+                    failure: cause.with_detail(reply.detail),
+                    backoff: capped_backoff(reply.quiet_ms),
+                    withdrawal: reply.withdrawal.map(|withdrawal| Withdrawal {
+                        whole_repository: withdrawal.whole_repository,
+                        age_ms: withdrawal.age_ms,
+                    }),
+                })
+            }
             wire::ResolveOutcome::Unspecified => Err(Invalid::new("outcome", "is missing")),
         }
     }

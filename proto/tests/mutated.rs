@@ -113,6 +113,14 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         stale: false,
         content: b"x".to_vec(),
     });
+    let unavailable = ResolveReply::Unavailable {
+        failure: darner_proto::peer::FailureCause::Status(503).into(),
+        backoff: Duration::from_secs(1),
+        withdrawal: Some(darner_proto::peer::Withdrawal {
+            whole_repository: true,
+            age_ms: 3,
+        }),
+    };
     let private = PrivateRequest {
         request: request.clone(),
         authorization: "Bearer t".to_owned(),
@@ -133,6 +141,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
     let good = [
         encoded::<wire::ResolveRequest>(&request),
         encoded::<wire::ResolveReply>(&found),
+        encoded::<wire::ResolveReply>(&unavailable),
         encoded::<wire::PrivateRequest>(&private),
         encoded::<wire::PrivateReply>(&reply),
         encoded::<wire::Availability>(&frame),

@@ -2168,7 +2168,8 @@ pub struct ResolveRequest {
     pub removed: bool,
     /// With held_only: the sender has a new answer from upstream, and the receiver is the next owner
     /// of the repository. The receiver sends it the same question and keeps a copy. The reply to this
-    /// request has no meaning.
+    /// request has no meaning. With removed too: upstream has withdrawn what the sender held, and the
+    /// receiver looks it up again even if its own record is fresh.
     #[prost(bool, tag = "8")]
     pub learn: bool,
     #[prost(oneof = "resolve_request::Reference", tags = "2, 3, 4")]
@@ -2207,9 +2208,10 @@ pub struct ResolveReply {
     /// The answer has expired, but upstream cannot be reached.
     #[prost(bool, tag = "8")]
     pub stale: bool,
-    /// For an outcome other than FOUND: upstream's response, for the client.
+    /// With the cause STATUS: the status of upstream's response.
     #[prost(uint32, tag = "9")]
     pub status: u32,
+    /// With UNAVAILABLE: the error, for logs and jobs.
     #[prost(string, tag = "10")]
     pub detail: ::prost::alloc::string::String,
     /// With UNAVAILABLE: how long the registry told the node to back off.
@@ -2218,6 +2220,21 @@ pub struct ResolveReply {
     /// With UNAVAILABLE: upstream has not answered yet. Retry the same request.
     #[prost(bool, tag = "12")]
     pub pending: bool,
+    /// With UNAVAILABLE and not pending.
+    #[prost(enumeration = "FailureCause", tag = "13")]
+    pub cause: i32,
+    /// With UNAVAILABLE: upstream's last answer was a refusal, so older records must not be served.
+    #[prost(message, optional, tag = "14")]
+    pub withdrawal: ::core::option::Option<Withdrawal>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Withdrawal {
+    /// Anonymous clients were refused the repository; otherwise only what was asked about is affected.
+    #[prost(bool, tag = "1")]
+    pub whole_repository: bool,
+    /// Time since upstream's response.
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
 }
 /// To a seed: a look-up in a private repository, with the credentials of the sender's client.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2304,6 +2321,51 @@ impl ResolveOutcome {
             "RESOLVE_OUTCOME_NOT_PUBLIC" => Some(Self::NotPublic),
             "RESOLVE_OUTCOME_NOT_FOUND" => Some(Self::NotFound),
             "RESOLVE_OUTCOME_UNAVAILABLE" => Some(Self::Unavailable),
+            _ => None,
+        }
+    }
+}
+/// Why upstream gave no usable answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailureCause {
+    Unspecified = 0,
+    Unreachable = 1,
+    TimedOut = 2,
+    RateLimited = 3,
+    Status = 4,
+    TooLarge = 5,
+    InvalidResponse = 6,
+    RefusesAll = 7,
+}
+impl FailureCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILURE_CAUSE_UNSPECIFIED",
+            Self::Unreachable => "FAILURE_CAUSE_UNREACHABLE",
+            Self::TimedOut => "FAILURE_CAUSE_TIMED_OUT",
+            Self::RateLimited => "FAILURE_CAUSE_RATE_LIMITED",
+            Self::Status => "FAILURE_CAUSE_STATUS",
+            Self::TooLarge => "FAILURE_CAUSE_TOO_LARGE",
+            Self::InvalidResponse => "FAILURE_CAUSE_INVALID_RESPONSE",
+            Self::RefusesAll => "FAILURE_CAUSE_REFUSES_ALL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILURE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILURE_CAUSE_UNREACHABLE" => Some(Self::Unreachable),
+            "FAILURE_CAUSE_TIMED_OUT" => Some(Self::TimedOut),
+            "FAILURE_CAUSE_RATE_LIMITED" => Some(Self::RateLimited),
+            "FAILURE_CAUSE_STATUS" => Some(Self::Status),
+            "FAILURE_CAUSE_TOO_LARGE" => Some(Self::TooLarge),
+            "FAILURE_CAUSE_INVALID_RESPONSE" => Some(Self::InvalidResponse),
+            "FAILURE_CAUSE_REFUSES_ALL" => Some(Self::RefusesAll),
             _ => None,
         }
     }

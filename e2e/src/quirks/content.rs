@@ -21,7 +21,7 @@ const BLOCK: usize = 512;
 /// Content for requests by digest or tag.
 #[derive(Debug, Clone)]
 pub(super) struct QuirkContent {
-    bytes: Bytes,
+    pub(super) bytes: Bytes,
     media_type: &'static str,
     digest: Digest,
 }

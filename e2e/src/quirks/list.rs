@@ -9,9 +9,10 @@ use flate2::write::GzEncoder;
 
 use super::Quirk;
 use super::answer::{QuirkAnswer, QuirkRequest};
+use super::gates;
 
 /// For layers that are read with one request.
-const SMALL: usize = 100_000;
+pub(super) const SMALL: usize = 100_000;
 /// For layers that are read in parts.
 const LARGE: usize = 24 << 20;
 
@@ -88,10 +89,14 @@ pub const LIST: &[Quirk] = &[
     slow(quirk("paused-layers", paused_layers)),
 ];
 
-const fn quirk(name: &'static str, change: fn(&QuirkRequest, QuirkAnswer) -> QuirkAnswer) -> Quirk {
+pub(super) const fn quirk(
+    name: &'static str,
+    change: fn(&QuirkRequest, QuirkAnswer) -> QuirkAnswer,
+) -> Quirk {
     Quirk {
         name,
         change,
+        gate: gates::challenge,
         layer: SMALL,
         is_slow: false,
     }
@@ -265,11 +270,11 @@ fn limited_once(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
 
 /// Blobs are in a storage that accepts signed `GET` requests without credentials, and nothing else.
 fn storage(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
-    if !request.is_blob() {
+    if !request.is_blob() || normal.status == 401 {
         return normal;
     }
     match (request.is_other, request.is_head(), request.authorization()) {
-        (false, ..) => redirect_to_other_host(request),
+        (false, ..) => redirect_to_other_host(request, &format!("?{}", gates::SIGNATURE)),
         (true, false, None) => normal,
         _ => QuirkAnswer::new(403, "application/xml", "<Error/>"),
     }
@@ -278,13 +283,13 @@ fn storage(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
 /// A company's own host name, which redirects to a registry with anonymous tokens.
 fn other_registry(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
     match request.is_other {
-        false => redirect_to_other_host(request),
+        false => redirect_to_other_host(request, ""),
         true => tokens(request, normal, r#"Bearer realm="{}/token",service="r""#),
     }
 }
 
-fn redirect_to_other_host(request: &QuirkRequest) -> QuirkAnswer {
-    let location = format!("{}{}", request.hosts[1], request.path);
+fn redirect_to_other_host(request: &QuirkRequest, query: &str) -> QuirkAnswer {
+    let location = format!("{}{}{query}", request.hosts[1], request.path);
     QuirkAnswer::new(307, "text/html", "").with("location", location)
 }
 
@@ -349,7 +354,7 @@ fn expired(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAns
     let valid_token = if request.tokens_expired {
         "second"
     } else {
-        "first"
+        "t"
     };
     if request.path == "/token" {
         let reply = format!(r#"{{"token":"{valid_token}","expires_in":3600}}"#);

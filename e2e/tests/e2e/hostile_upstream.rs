@@ -96,8 +96,10 @@ fn an_unavailable_blob_is_404_before_its_first_byte() {
         for status in [404, 401, 403, 429, 500] {
             upstream.clear_rules();
             client.get(&tag_path(image)).await?;
-            upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Status(status)));
+            // After a refusal the mirror asks about the blob before it downloads it.
             let path = image.blob_path(image.largest()?);
+            ensure!(client.head(&path).await?.status == 200, "{status}");
+            upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Status(status)));
             let response = with_timeout(client.get(&path)).await?;
             ensure!(response.status == 404, "{status}: {}", response.describe());
             ensure!(
@@ -282,7 +284,7 @@ fn a_resumed_request_gets_bytes_or_an_error() {
             let mut response = request.send().await?;
             let status = response.status().as_u16();
             if status == 404 {
-                return Ok(());
+                break;
             }
             ensure!(status == 206, "{status}");
             let before = length;
@@ -300,6 +302,11 @@ fn a_resumed_request_gets_bytes_or_an_error() {
                 "three empty responses at offset {length}"
             );
         }
+        let sent = upstream.request_log().blob_bytes(image);
+        ensure!(
+            sent >= blob.size,
+            "upstream sent only {sent} bytes, so none may be wrong"
+        );
         Ok(())
     });
 }

@@ -44,6 +44,7 @@ mod private;
 mod private_nodes;
 mod private_outage;
 mod private_passwords;
+mod private_strangers;
 mod process_failures;
 mod proxy;
 mod proxy_programs;

@@ -230,6 +230,63 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
 }
 
 #[test]
+fn a_gated_model_loads_under_an_old_or_differently_capitalised_name() {
+    scene::run("models_renamed", async |scene| {
+        let hub = ModelHub::start()?;
+        let node = start_node(scene, &hub).await?;
+        let names = [format!("{GATED}{}", hub::OLD_SUFFIX), GATED.to_lowercase()];
+        for (version, name) in CLIENTS.into_iter().zip(names) {
+            let mut download = snapshot(scene, &node, version, &name)?;
+            download.env("HF_TOKEN", TOKEN);
+            download_and_check(&hub, download).await?;
+        }
+        hub.check_read_once()
+    });
+}
+
+#[test]
+fn a_deleted_branch_comes_back_from_no_node_when_the_hub_fails() {
+    scene::run("models_deleted", async |scene| {
+        let hub = ModelHub::start()?;
+        let mut cluster = hub.cluster(scene, seeds(2).mirrors(2)).await?;
+        let client = reqwest::Client::builder().no_proxy().build()?;
+        let status = async |node: &Darner, branch: &str| {
+            let url = format!(
+                "{}{PATH}/api/models/{MODEL}/revision/{branch}",
+                node.url("registry")?
+            );
+            anyhow::Ok(client.get(url).send().await?.status())
+        };
+        for node in cluster.seeds.iter().chain(&cluster.mirrors) {
+            ensure!(status(node, BRANCH.0).await? == 200 && status(node, "main").await? == 200);
+        }
+        hub.delete_branch();
+        // Only one mirror asks while the hub still answers.
+        let is_deleted =
+            async || (status(&cluster.mirrors[0], BRANCH.0).await.ok()? == 404).then_some(());
+        wait::until("the branch to be missing", is_deleted).await?;
+        hub.allow(0);
+        let check = async |node: &Darner| {
+            let is_limited = async || (status(node, BRANCH.0).await.ok()? == 429).then_some(());
+            // A node's own record is fresh for a second, and a stale one would be served for a day.
+            wait::until(&format!("{} to drop the branch", node.name()), is_limited).await?;
+            ensure!(status(node, "main").await? == 200, "{}", node.name());
+            Ok(())
+        };
+        for node in cluster.mirrors.iter().chain(&cluster.seeds) {
+            check(node).await?;
+        }
+        for seed in &mut cluster.seeds {
+            seed.kill()?;
+        }
+        let mirror = &mut cluster.mirrors[1];
+        mirror.kill()?;
+        mirror.restart().await?;
+        check(mirror).await
+    });
+}
+
+#[test]
 fn wrong_bytes_of_a_peer_reach_no_client() {
     scene::run("models_liar", async |scene| {
         let hub = ModelHub::start()?;
@@ -424,17 +481,28 @@ fn a_model_of_the_real_hub() {
     const REAL: &str = "sentence-transformers/all-MiniLM-L6-v2";
     const LOAD: &str = "import sys, huggingface_hub as hub\n\
         print(hub.snapshot_download(sys.argv[1], allow_patterns=['*.json', 'vocab.txt', 'model.safetensors']))";
+    // Any response shows that the Hub can be reached, and a broken client fails before the request.
+    const PROBE: &str = "import huggingface_hub as hub\n\
+        head, url = hub.get_session().head, hub.constants.ENDPOINT\n\
+        try: head(url, timeout=20); print('reached')\n\
+        except Exception as error: print(type(error).__name__)";
     scene::run("models_real", async |scene| {
         let directory = |name: &str| scene.make_directory(name);
+        let mut probe = hub::client_with_host_settings(CLIENTS[0])?;
+        probe.args(["-c", PROBE]);
+        match String::from_utf8(run(probe).await?.stdout)?.trim() {
+            "reached" => {}
+            "ConnectError" | "ConnectTimeout" | "ProxyError" => {
+                println!("SKIPPED a_model_of_the_real_hub: the Hub cannot be reached from here");
+                return Ok(());
+            }
+            other => anyhow::bail!("the request to the Hub failed with {other}"),
+        }
         let mut direct = hub::client_with_host_settings(CLIENTS[0])?;
         direct
             .env("HF_HOME", directory("direct")?)
             .args(["-c", LOAD, REAL]);
-        let direct = finish(direct).await?;
-        if !direct.status.success() {
-            println!("SKIPPED a_model_of_the_real_hub: the Hub cannot be reached from here");
-            return Ok(());
-        }
+        let direct = run(direct).await?;
         let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?;
         let node = Darner::start(scene, "up", "up", &settings).await?;

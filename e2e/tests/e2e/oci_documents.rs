@@ -122,7 +122,7 @@ async fn start(scene: &Scene) -> Result<(QuirkyRegistry, Darner)> {
         name: "documents",
         change: answer,
         layer: 2000,
-        is_slow: false,
+        ..darner_e2e::quirks::LIST[0]
     };
     let registry = QuirkyRegistry::start(quirk).await?;
     let settings = up_settings_at(scene, &registry.url())?;

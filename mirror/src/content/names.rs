@@ -6,7 +6,7 @@
 //!
 //! A look-up uses this node's record if it is fresh, or else tries other sources in turn: [`plan::LookupPlan`] decides the
 //! order and this file sends the requests, through [`nodes`] to other nodes and through [`upstream`] to the registry.
-//! With `keep_removed`, content that upstream has removed is answered from the old records.
+//! Content that upstream has removed is answered from the old records only with `keep_removed`: see [`withdrawals`].
 //!
 //! A slow registry gets one request, however long it takes; each caller has its own timeout.
 //!
@@ -23,6 +23,7 @@ mod records;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upstream;
+mod withdrawals;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,8 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::peer::{
-    RESOLVE_DEADLINE, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
+    FailureCause, RESOLVE_DEADLINE, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest,
+    ResolveTarget,
 };
 use darner_service::shutdown::ProcessShutdown;
 use tokio::time::{Instant, timeout};
@@ -86,7 +88,7 @@ struct ResolverInner {
 struct Lookup {
     source: Source,
     target: ResolveTarget,
-    by: LookupVia,
+    by: LookupKind,
 }
 
 /// The result of [`Resolver::learn_image`].
@@ -101,12 +103,12 @@ pub(crate) enum LearnImageOutcome {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum LookupVia {
-    /// The repository's owners, for clients of this node.
-    Owners,
-    /// This node as an owner, for the cluster.
-    Owner,
-    /// The registry, for clients and for the cluster.
+enum LookupKind {
+    /// For a client of this node: the repository's owners are asked first.
+    Client,
+    /// For another node, which takes this one for an owner: no other owner is asked.
+    Peer,
+    /// The request to the registry, which both kinds share.
     Upstream,
 }
 
@@ -134,12 +136,6 @@ impl Resolver {
         }
     }
 
-    /// A manifest, with its bytes.
-    pub async fn manifest(&self, source: &Source, reference: &Reference) -> ResolveReply {
-        let target = ResolveTarget::Manifest(reference.clone());
-        self.look_up(source, target).await.into()
-    }
-
     /// The manifest that a tag means right now, as the manager's orders need it: cached and stale answers are not used.
     /// A mirror asks the seeds if there are any, since it may be unable to reach upstream itself.
     pub async fn manifest_now(&self, source: &Source, tag: &Tag) -> LookupAnswer {
@@ -148,27 +144,20 @@ impl Resolver {
         let seeds = plan::trusted(&target, swarm.owners());
         let answer = match seeds.is_empty() || swarm.me().role == Role::Seed {
             true => upstream::ask(self, source, &target).await,
-            false => self.search(source, &target, LookupVia::Owners).await,
+            false => self.search(source, &target, LookupKind::Client).await,
         };
         match answer {
-            LookupAnswer::Found(found) if found.stale => LookupAnswer::Unavailable {
-                detail: "cannot resolve the tag: upstream is unavailable".to_owned(),
-            },
+            LookupAnswer::Found(found) if found.stale => LookupAnswer::Unavailable(
+                FailureCause::Other.with_detail("cannot resolve the tag: upstream is unavailable"),
+            ),
             answer => answer,
         }
     }
 
-    /// A blob: its size, and that it belongs to the public repository.
-    pub async fn blob(&self, source: &Source, digest: &Digest) -> ResolveReply {
-        self.look_up(source, ResolveTarget::Blob(*digest))
-            .await
-            .into()
-    }
-
-    /// Asks upstream for a blob's size, since a manifest may be wrong about it. `None` if upstream cannot be asked or
-    /// gives no size.
-    pub async fn measure(&self, source: &Source, digest: &Digest) -> Option<u64> {
-        upstream::measure(self, source, digest).await
+    /// Asks upstream about a blob, since a manifest may be wrong about its size. A refusal is recorded, so the next
+    /// look-up of the blob sees it.
+    pub async fn measure(&self, source: &Source, digest: &Digest) -> LookupAnswer {
+        upstream::ask(self, source, &ResolveTarget::Blob(*digest)).await
     }
 
     /// Resolves a tag in the background before a client asks, if this node is a seed or knows one.
@@ -177,7 +166,7 @@ impl Resolver {
         let swarm = &self.inner.swarm;
         let has_seeds = !plan::trusted(&target, swarm.owners()).is_empty();
         if has_seeds || swarm.me().role == Role::Seed {
-            drop(self.join(source, &target, LookupVia::Owners));
+            drop(self.join(source, &target, LookupKind::Client));
         }
     }
 
@@ -196,9 +185,9 @@ impl Resolver {
         }
         let answer = match ask {
             ResolveMode::Owner => {
-                let answer = self.join(&source, &target, LookupVia::Owner);
+                let answer = self.join(&source, &target, LookupKind::Peer);
                 let answer = timeout(RESOLVE_DEADLINE, answer).await;
-                answer.unwrap_or(LookupAnswer::Pending)
+                answer.unwrap_or_else(|_| FailureCause::Pending.into())
             }
             ResolveMode::Held => {
                 self.held_only(&source, &target, StalenessLimit::Stretched)
@@ -209,14 +198,27 @@ impl Resolver {
                     .await
             }
             ResolveMode::Learn => {
-                drop(self.join(&source, &target, LookupVia::Owners));
-                LookupAnswer::Pending
+                drop(self.join(&source, &target, LookupKind::Client));
+                FailureCause::Pending.into()
+            }
+            ResolveMode::Recheck => {
+                let search = self.search(&source, &target, LookupKind::Client);
+                drop(timeout(RESOLVE_DEADLINE, search).await);
+                FailureCause::Pending.into()
             }
         };
         let mut reply = answer.into();
-        if let (ResolveReply::Unavailable { backoff, .. }, Some(upstream)) = (&mut reply, upstream)
+        if let (
+            ResolveReply::Unavailable {
+                backoff,
+                withdrawal,
+                ..
+            },
+            Some(upstream),
+        ) = (&mut reply, upstream)
         {
             *backoff = upstream.rate_limit_left();
+            *withdrawal = self.withdrawal(&source, &target);
         }
         reply
     }
@@ -229,9 +231,7 @@ impl Resolver {
     ) -> LookupAnswer {
         let held = self.held(source, target, limit).await;
         held.map_or_else(
-            || LookupAnswer::Unavailable {
-                detail: "nothing is held here".to_owned(),
-            },
+            || LookupAnswer::Unavailable(FailureCause::Other.with_detail("nothing is held here")),
             LookupAnswer::Found,
         )
     }
@@ -257,9 +257,7 @@ impl Resolver {
                     .await;
                 LearnImageOutcome::Answered
             }
-            LookupAnswer::Unavailable { .. } | LookupAnswer::Pending => {
-                LearnImageOutcome::Unanswered
-            }
+            LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
             LookupAnswer::NotPublic | LookupAnswer::NotFound | LookupAnswer::Removed(_) => {
                 LearnImageOutcome::Answered
             }
@@ -270,7 +268,7 @@ impl Resolver {
     pub async fn look_up(&self, source: &Source, target: ResolveTarget) -> LookupAnswer {
         match self.held(source, &target, StalenessLimit::Fresh).await {
             Some(found) => LookupAnswer::Found(found),
-            None => self.join(source, &target, LookupVia::Owners).await,
+            None => self.join(source, &target, LookupKind::Client).await,
         }
     }
 
@@ -292,13 +290,19 @@ impl Resolver {
             tag: (upstream.tag_ttl(), tag),
             public: (PUBLIC_FOR, public),
         };
-        records
+        let found = records
             .look_up_record(source, target, limit, lifetimes)
-            .await
+            .await;
+        found.filter(|found| !self.is_withdrawn(source, target, &found.digest, None))
     }
 
     /// Joins the look-up in progress, or starts one.
-    fn join(&self, source: &Source, target: &ResolveTarget, by: LookupVia) -> Flight<LookupAnswer> {
+    fn join(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        by: LookupKind,
+    ) -> Flight<LookupAnswer> {
         let lookup = Lookup {
             source: source.clone(),
             target: target.clone(),
@@ -308,8 +312,8 @@ impl Resolver {
         self.inner.flights.join(lookup.clone(), || async move {
             let Lookup { source, target, .. } = &lookup;
             match by {
-                LookupVia::Upstream => upstream::ask(&resolver, source, target).await,
-                LookupVia::Owner | LookupVia::Owners => {
+                LookupKind::Upstream => upstream::ask(&resolver, source, target).await,
+                LookupKind::Peer | LookupKind::Client => {
                     resolver.resolve_uncached(source, target, by).await
                 }
             }
@@ -320,7 +324,7 @@ impl Resolver {
         &self,
         source: &Source,
         target: &ResolveTarget,
-        by: LookupVia,
+        by: LookupKind,
     ) -> LookupAnswer {
         // Another look-up may just have ended.
         if let Some(found) = self.held(source, target, StalenessLimit::Fresh).await {
@@ -328,7 +332,7 @@ impl Resolver {
         }
         let answer = self.search(source, target, by).await;
         match answer {
-            LookupAnswer::NotFound if by == LookupVia::Owners => {
+            LookupAnswer::NotFound if by == LookupKind::Client => {
                 let removed = self.removed(source, target).await;
                 removed.map_or(LookupAnswer::NotFound, LookupAnswer::Removed)
             }
@@ -337,14 +341,19 @@ impl Resolver {
     }
 
     /// Tries the sources in turn until one has an answer.
-    async fn search(&self, source: &Source, target: &ResolveTarget, by: LookupVia) -> LookupAnswer {
+    async fn search(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        by: LookupKind,
+    ) -> LookupAnswer {
         let swarm = &self.inner.swarm;
         let owners = match by {
-            LookupVia::Owners => {
+            LookupKind::Client => {
                 let trusted = plan::trusted(target, swarm.owners());
                 plan::owners(source, &trusted, &swarm.me().id)
             }
-            LookupVia::Owner | LookupVia::Upstream => Vec::new(),
+            LookupKind::Peer | LookupKind::Upstream => Vec::new(),
         };
         let mut search = LookupPlan::new(owners);
         while let Some(step) = search.next(self.all_endpoints_down(source)) {
@@ -361,8 +370,7 @@ impl Resolver {
             };
             match answer {
                 None => {}
-                Some(LookupAnswer::Pending) => search.pending(step),
-                Some(LookupAnswer::Unavailable { detail }) => search.unavailable(detail),
+                Some(LookupAnswer::Unavailable(failure)) => search.failed(step, failure),
                 Some(answer) => return answer,
             }
         }
@@ -373,23 +381,21 @@ impl Resolver {
                 return LookupAnswer::Found(found);
             }
         }
-        LookupAnswer::Unavailable {
-            detail: search.detail,
-        }
+        LookupAnswer::Unavailable(search.failure)
     }
 
     async fn ask_upstream(&self, source: &Source, target: &ResolveTarget) -> LookupAnswer {
         let started_at = Instant::now();
         let answer = timeout(
             UPSTREAM_TIMEOUT,
-            self.join(source, target, LookupVia::Upstream),
+            self.join(source, target, LookupKind::Upstream),
         )
         .await;
         answer.unwrap_or_else(|_| {
             if let Some(upstream) = self.inner.upstreams.get(&source.registry) {
                 upstream.record_abandoned(started_at);
             }
-            LookupAnswer::Pending
+            FailureCause::Pending.into()
         })
     }
 
@@ -399,7 +405,9 @@ impl Resolver {
     }
 
     fn keep_public(&self, source: &Source, since_ms: u64) {
-        if self.inner.records.keep_public(source, since_ms) {
+        let records = &self.inner.records;
+        if records.store.reinstate(source, None, since_ms) && records.keep_public(source, since_ms)
+        {
             self.inner.swarm.announce(vec![repository_key(source)]);
         }
     }

@@ -42,6 +42,7 @@ mod scrub;
 mod shared_disk;
 mod span;
 mod verify;
+mod withdrawals;
 mod write_back;
 mod wrong_bytes;
 
@@ -315,12 +316,6 @@ impl ContentStore {
     pub fn set_public(&self, source: &Source, unix_ms: u64) -> Result<(), StoreError> {
         self.inner
             .record(|records| records.set_public(source, Some(unix_ms), now_ms()))
-    }
-
-    /// Removes the record that upstream allows anonymous access. Fails like [`ContentStore::set_tag`].
-    pub fn forget_public(&self, source: &Source) -> Result<(), StoreError> {
-        self.inner
-            .record(|records| records.set_public(source, None, now_ms()))
     }
 }
 

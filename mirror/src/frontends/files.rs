@@ -113,9 +113,10 @@ impl From<OpenError> for FileRefusal {
             // Not 416, which curl and wget take for a complete file.
             OpenError::CannotResume => StatusCode::CONFLICT,
             OpenError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
-            OpenError::NoRoom | OpenError::Mismatch | OpenError::NoSource => {
-                StatusCode::BAD_GATEWAY
-            }
+            OpenError::NoRoom
+            | OpenError::Mismatch
+            | OpenError::NoSource
+            | OpenError::Upstream(_) => StatusCode::BAD_GATEWAY,
         };
         Self::new(status, error.to_string())
     }

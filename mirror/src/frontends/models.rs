@@ -28,7 +28,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::Source;
+use darner_proto::name::{Reference, Source};
 use darner_proto::peer::ResolveTarget;
 use darner_service::settings::RouteTo;
 use darner_service::traces::TraceParent;
@@ -234,14 +234,17 @@ impl ModelCall<'_> {
             return Err(OpenError::Blocked.into());
         }
         let authorization = self.authorization();
+        let Ok(tag) = TAG.parse::<Reference>() else {
+            return Ok(None);
+        };
+        let is_withdrawn =
+            content.is_withdrawn(&source, None) || content.is_withdrawn(&source, Some(tag.clone()));
         for authorization in [None, authorization.cloned()] {
-            if let Some(known) = known.get(&(source.clone(), authorization)).await {
+            let known = known.get(&(source.clone(), authorization)).await;
+            if let Some(known) = known.filter(|known| !(known.is_public && is_withdrawn)) {
                 return Ok(Some(known));
             }
         }
-        let Ok(tag) = TAG.parse() else {
-            return Ok(None);
-        };
         let caller = caller(authorization, self.deadline);
         let manifest = match content
             .resolve(&source, &ResolveTarget::Manifest(tag), caller)
@@ -287,11 +290,12 @@ impl ModelCall<'_> {
         TraceParent::current().text("darner.repository", source);
         TraceParent::current().text("darner.object", &object);
         let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
+        let mut token = self.authorization().filter(|_| !known.is_public);
         loop {
             let mut accounted = accounting.begin(self.outlet);
             let deadline = accounted.deadline();
             let sent = match accounted.admit().await {
-                true => self.send(known, digest, &described, deadline).await,
+                true => self.send(known, digest, token, &described, deadline).await,
                 false => Err(OpenError::TimedOut),
             };
             let reply = match sent {
@@ -299,6 +303,14 @@ impl ModelCall<'_> {
                 Err(OpenError::Blocked) => {
                     accounting.metrics.failed(RequestFailure::Blocked);
                     FileRefusal::from(OpenError::Blocked).into_response().into()
+                }
+                // The model has turned gated or private since it was listed.
+                Err(_)
+                    if token != self.authorization()
+                        && self.models.content.is_withdrawn(source, None) =>
+                {
+                    token = self.authorization();
+                    continue;
                 }
                 // A container runtime would now try the registry. These clients have no other source,
                 // so they keep waiting for a slow one.
@@ -327,11 +339,12 @@ impl ModelCall<'_> {
         &self,
         known: &KnownRevision,
         digest: &Digest,
+        token: Option<&HeaderValue>,
         described: &HeaderMap,
         deadline: Instant,
     ) -> Result<Reply, OpenError> {
         let content = &self.models.content;
-        let caller = caller(self.authorization().filter(|_| !known.is_public), deadline);
+        let caller = caller(token, deadline);
         let blob = match content
             .resolve(&known.source, &ResolveTarget::Blob(*digest), caller)
             .await

@@ -76,8 +76,9 @@ pub(crate) async fn respond(
     };
     // The manifest may state a wrong size.
     match service.remeasure(content, call.deadline).await {
-        Some(content) => respond_with_bytes(service, call, &content, described).await,
-        None => Err(error),
+        Ok(content) => respond_with_bytes(service, call, &content, described).await,
+        Err(Some(cause)) if error == OpenError::NoSource => Err(OpenError::Upstream(cause)),
+        Err(_) => Err(error),
     }
 }
 

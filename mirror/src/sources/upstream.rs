@@ -19,6 +19,7 @@
 //! ```
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates.
 
+mod account;
 mod auth_steps;
 mod body;
 mod challenge;
@@ -67,11 +68,10 @@ use http::HeaderValue;
 use parking_lot::RwLock;
 use url::Url;
 
-use crate::cache::LazyCache;
 use crate::sources::bandwidth::Bandwidth;
+use account::PublicBlobs;
 pub use body::ByteStream;
 use endpoint::Endpoint;
-pub(crate) use error::TOO_LARGE;
 use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
@@ -88,10 +88,6 @@ pub use version::{settled_date, validator};
 
 /// The largest manifest or index. The specification lets registries refuse larger ones.
 pub const MAX_MANIFEST: usize = 4 << 20;
-/// How long a repository is cached as public.
-const PUBLIC_CACHE_TTL: Duration = Duration::from_secs(10 * 60);
-/// How many public repositories are cached.
-const MAX_PUBLIC: u64 = 10_000;
 
 /// The configured registries, which may change while the process runs. Clones share them.
 #[derive(Debug, Clone)]
@@ -122,8 +118,7 @@ struct RegistryClient {
     registry: Endpoint,
     /// Asked before the registry itself, in this order.
     mirrors: Vec<Endpoint>,
-    /// Repositories that recently allowed anonymous reads.
-    public: LazyCache<RepositoryName, ()>,
+    public: PublicBlobs,
 }
 
 /// Which credentials are sent upstream.
@@ -377,9 +372,8 @@ impl Upstream {
         }
     }
 
-    /// Reads `range` of a blob of `size` bytes with the operator's credentials. A whole blob is requested without
-    /// `Range`, which every registry and cache accepts; the first partial read shows whether ranges work. Only public
-    /// blobs are read: the result is shared, so the operator's credentials must not grant clients access.
+    /// Reads `range` of a public blob of `size` bytes. A whole blob is requested without `Range`, which every registry
+    /// and cache accepts; the first partial read shows whether ranges work.
     pub async fn blob(
         &self,
         repository: &RepositoryName,
@@ -387,15 +381,12 @@ impl Upstream {
         range: Range<u64>,
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
-        let public = self.inner.check_public(repository, digest).await;
-        public.map_err(|fault| self.inner.to_error(fault))?;
+        let blob = (repository, digest, size);
         let mut failover = EndpointFailover::new(&self.inner);
         let opened = loop {
             let (endpoint, retry_policy) = failover.next();
-            let opened = match endpoint.ask_blob(repository, digest, &range, size, retry_policy) {
-                Ok(ask) => endpoint.blob(ask, &range, size).await,
-                Err(fault) => Err(fault),
-            };
+            let opened = self.inner.public_blob(endpoint, blob, &range, retry_policy);
+            let opened = Box::pin(opened).await;
             if let Some(settled) = failover.settle(endpoint, opened) {
                 break settled.map(|opened| (opened, self.inner.mirror_index(endpoint)));
             }
@@ -473,15 +464,15 @@ impl UpstreamAsClient {
         let RegistryClient { registry, .. } = &*self.upstream.inner;
         let mut credential = self.credential.clone();
         credential.set_sensitive(true);
-        let opened =
-            match registry.ask_blob(repository, digest, &range, size, UpstreamRetryPolicy::LAST) {
-                Ok(ask) => {
-                    registry
-                        .blob(ask.with_client_auth(credential), &range, size)
-                        .await
-                }
-                Err(fault) => Err(fault),
-            };
+        let (blob, policy) = ((repository, digest, size), UpstreamRetryPolicy::LAST);
+        let opened = match registry.ask_blob(blob, &range, Access::Anonymous, policy) {
+            Ok(ask) => {
+                registry
+                    .blob(ask.with_client_auth(credential), &range, size)
+                    .await
+            }
+            Err(fault) => Err(fault),
+        };
         let opened = opened.map_err(|fault| self.upstream.inner.to_error(fault))?;
         Ok(self.upstream.body(opened, None))
     }
@@ -492,27 +483,6 @@ impl RegistryClient {
     fn mirror_index(&self, endpoint: &Endpoint) -> Option<usize> {
         let mut mirrors = self.mirrors.iter();
         mirrors.position(|mirror| std::ptr::eq(mirror, endpoint))
-    }
-
-    /// Fails unless the blob is public. Without configured credentials, the read itself proves that.
-    async fn check_public(
-        &self,
-        repository: &RepositoryName,
-        digest: &Digest,
-    ) -> Result<(), UpstreamFault> {
-        if !self.registry.requester.has_credentials() || self.public.contains_key(repository) {
-            return Ok(());
-        }
-        self.registry
-            .head_blob(
-                repository,
-                digest,
-                Access::Anonymous,
-                UpstreamRetryPolicy::LAST,
-            )
-            .await?;
-        self.public.insert(repository.clone(), ()).await;
-        Ok(())
     }
 
     fn to_error(&self, fault: UpstreamFault) -> UpstreamError {

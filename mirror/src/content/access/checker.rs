@@ -9,12 +9,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Source, Tag};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use tokio::time::{Instant, timeout_at};
 
 use super::grants::{self, AccessAttempt, AccessStep, GrantCaller, UpstreamVerdict};
@@ -76,6 +76,8 @@ pub struct AccessDecision {
     pub known: Option<KnownContent>,
     /// The remaining lifetime of the grant.
     pub left: Duration,
+    /// Set if upstream was asked and gave no verdict.
+    pub failure: Option<FailureCause>,
 }
 
 /// Clones share the state.
@@ -147,16 +149,52 @@ impl AccessChecker {
             },
         };
         let mut step = self.access.begin(&attempt);
-        if step == AccessStep::Prove && self.is_upstream_unreachable(access_request.source) {
+        let is_withdrawn = self.is_withdrawn(access_request, known.as_ref());
+        if is_withdrawn && matches!(step, AccessStep::Serve { .. }) {
+            step = AccessStep::Prove;
+        }
+        if step == AccessStep::Prove
+            && !is_withdrawn
+            && self.is_upstream_unreachable(access_request.source)
+        {
             step = self.access.without_upstream(&attempt);
         }
+        let mut failure = None;
         if step == AccessStep::Prove {
-            let (proof, described) = self.prove(access_request).await;
-            step = self.access.proved(&attempt, proof);
+            let proved = self.prove(access_request, known.is_some()).await;
+            failure = proved.as_ref().err().copied();
+            let (proof, described) = proved.unwrap_or((UpstreamVerdict::Unreachable, None));
+            step = match self.access.proved(&attempt, proof) {
+                AccessStep::Serve { stale: true } if is_withdrawn => AccessStep::FallBackToRegistry,
+                step => step,
+            };
             known = described.or(known);
         }
         let left = self.update_credentials(access_request.source, credential, attempt.caller, step);
-        AccessDecision { step, known, left }
+        AccessDecision {
+            step,
+            known,
+            left,
+            failure,
+        }
+    }
+
+    /// Whether upstream has last answered "not found" for the content, to any client.
+    fn is_withdrawn(
+        &self,
+        access_request: &AccessRequest<'_>,
+        known: Option<&KnownContent>,
+    ) -> bool {
+        let AccessRequest { source, target, .. } = access_request;
+        let is_withdrawn = |target: &ResolveTarget| {
+            self.access
+                .store()
+                .withdrawn_at(source, Some(target))
+                .is_some()
+        };
+        known.is_some_and(|known| {
+            is_withdrawn(target) || is_withdrawn(&target.by_digest(known.digest))
+        })
     }
 
     /// Whether the client has a grant that is extended while upstream is unreachable.
@@ -227,41 +265,42 @@ impl AccessChecker {
         (link.manifest == manifest).then_some(KnownContent { digest, link })
     }
 
-    /// Asks upstream with the client's credentials, and stores its description of the content.
+    /// Asks upstream with the client's credentials, and stores its description of the content, or that it no longer has
+    /// content that `was_known`.
     async fn prove(
         &self,
         access_request: &AccessRequest<'_>,
-    ) -> (UpstreamVerdict, Option<KnownContent>) {
-        let Some(answer) = self
-            .request_upstream(access_request, Method::HEAD, path_of(access_request.target))
-            .await
-        else {
-            return (UpstreamVerdict::Unreachable, None);
-        };
-        if !(200..300).contains(&answer.status) {
-            let refusal = match StatusCode::from_u16(answer.status) {
-                Ok(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-                    Some(UpstreamVerdict::Refused)
+        was_known: bool,
+    ) -> Result<(UpstreamVerdict, Option<KnownContent>), FailureCause> {
+        let AccessRequest { source, target, .. } = access_request;
+        let (store, requested_ms) = (self.access.store(), now_ms());
+        let answer = self.request_upstream(access_request, Method::HEAD, path_of(target));
+        let answer = answer.await?;
+        match answer.status {
+            200..300 => {}
+            401 | 403 => return Ok((UpstreamVerdict::Refused, None)),
+            404 => {
+                if was_known {
+                    store.withdraw(source, Some(target), requested_ms).await;
                 }
-                Ok(StatusCode::NOT_FOUND) => Some(UpstreamVerdict::Absent),
-                _ => None,
-            };
-            if let Some(refusal) = refusal {
-                return (refusal, None);
+                return Ok((UpstreamVerdict::Absent, None));
             }
-            let (source, status) = (access_request.source, answer.status);
-            tracing::warn!(%source, error = format!("it answered {status}"), "upstream did not say whether a client has access");
-            return (UpstreamVerdict::Unreachable, None);
+            status => {
+                tracing::warn!(%source, error = format!("it answered {status}"), "upstream did not say whether a client has access");
+                return Err(FailureCause::Status(status));
+            }
         }
         let life = grant_lifetime(access_request.headers.get(header::AUTHORIZATION));
         let known = described_by(&answer.headers, access_request.target);
         if let Some(known) = &known {
+            store.reinstate(source, Some(target), requested_ms);
+            store.reinstate(source, Some(&target.by_digest(known.digest)), requested_ms);
             self.link(access_request, known);
             if let ResolveTarget::Manifest(Reference::Tag(tag)) = access_request.target {
                 self.store_tag(access_request.source, tag, known.digest);
             }
         }
-        (UpstreamVerdict::Granted { life }, known)
+        Ok((UpstreamVerdict::Granted { life }, known))
     }
 
     /// Links the content after upstream confirmed it, to this node or to a seed.
@@ -293,9 +332,12 @@ impl AccessChecker {
         access_request: &AccessRequest<'_>,
         method: Method,
         path: String,
-    ) -> Option<Relayed> {
+    ) -> Result<Relayed, FailureCause> {
         let source = access_request.source;
-        let upstream = self.upstreams.get(&source.registry)?;
+        let upstream = self
+            .upstreams
+            .get(&source.registry)
+            .ok_or(FailureCause::Other)?;
         let request = Relay {
             method,
             path: format!("{}/{path}", source.repository),
@@ -304,14 +346,14 @@ impl AccessChecker {
         };
         let started_at = Instant::now();
         match timeout_at(access_request.deadline, upstream.relay(request)).await {
-            Ok(Ok(relayed)) => Some(relayed),
+            Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
                 tracing::warn!(%source, error = %with_causes(&error), "cannot ask upstream whether a client has access");
-                None
+                Err(error.failure_cause())
             }
             Err(_) => {
                 upstream.record_abandoned(started_at);
-                None
+                Err(FailureCause::TimedOut)
             }
         }
     }

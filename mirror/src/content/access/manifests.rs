@@ -4,6 +4,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Source;
 use darner_proto::oci::signed_payload;
+use darner_proto::peer::FailureCause;
 use http::Method;
 
 use super::checker::{
@@ -19,9 +20,8 @@ use crate::sources::upstream::{MAX_MANIFEST, Relayed};
 pub enum ManifestError {
     /// Upstream's refusal, to be passed on to the client.
     Refused(Box<Relayed>),
-    TooLarge,
     /// Upstream did not send a manifest with the right digest in time.
-    Unavailable,
+    Failed(FailureCause),
 }
 
 impl AccessChecker {
@@ -52,22 +52,22 @@ impl AccessChecker {
             });
         }
         if known.link.size > MAX_MANIFEST as u64 {
-            return Err(ManifestError::TooLarge);
+            return Err(ManifestError::Failed(FailureCause::TooLarge));
         }
         let read =
             self.request_upstream(access_request, Method::GET, format!("manifests/{digest}"));
-        let read = read.await.ok_or(ManifestError::Unavailable)?;
+        let read = read.await.map_err(ManifestError::Failed)?;
         if !(200..300).contains(&read.status) {
             return Err(ManifestError::Refused(Box::new(read)));
         }
         let media_type = media_type(&read.headers).unwrap_or(known.link.media_type.clone());
         let bytes = read_body(read, MAX_MANIFEST, access_request.deadline).await;
-        let bytes = bytes.ok_or(ManifestError::Unavailable)?;
+        let bytes = bytes.ok_or(ManifestError::Failed(FailureCause::InvalidResponse))?;
         if digest.matches(&bytes) {
             self.keep_manifest(access_request, digest, &media_type, &bytes)
                 .await;
         } else if !signed_payload(&bytes).is_some_and(|payload| digest.matches(&payload)) {
-            return Err(ManifestError::Unavailable);
+            return Err(ManifestError::Failed(FailureCause::InvalidResponse));
         }
         Ok(ManifestBytes {
             media_type,

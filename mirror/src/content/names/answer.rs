@@ -4,7 +4,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::Reference;
-use darner_proto::peer::{ResolveReply, ResolveTarget, Resolved};
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveReply, ResolveTarget, Resolved};
 
 use super::MAX_MANIFEST;
 use crate::content::downloads::ServedFrom;
@@ -21,13 +21,14 @@ pub enum LookupAnswer {
     NotFound,
     /// Upstream has removed it; this is the last public answer.
     Removed(PublicContent),
-    /// Upstream cannot be asked and nothing is held.
-    Unavailable {
-        /// Why, for the log.
-        detail: String,
-    },
-    /// Upstream is being asked and may still answer.
-    Pending,
+    /// Upstream gave no usable answer, and nothing is held.
+    Unavailable(LookupFailure),
+}
+
+impl From<FailureCause> for LookupAnswer {
+    fn from(cause: FailureCause) -> Self {
+        Self::Unavailable(cause.into())
+    }
 }
 
 /// Public content, as upstream described it.
@@ -64,11 +65,11 @@ impl From<LookupAnswer> for ResolveReply {
             }),
             LookupAnswer::NotPublic => Self::NotPublic,
             LookupAnswer::NotFound => Self::NotFound,
-            LookupAnswer::Unavailable { detail } => Self::Unavailable {
-                detail,
+            LookupAnswer::Unavailable(failure) => Self::Unavailable {
+                failure,
                 backoff: std::time::Duration::ZERO,
+                withdrawal: None,
             },
-            LookupAnswer::Pending => Self::Pending,
         }
     }
 }
@@ -95,10 +96,9 @@ pub(super) fn accept(
         ResolveReply::Found(found) => found,
         ResolveReply::NotPublic => return Some(LookupAnswer::NotPublic),
         ResolveReply::NotFound => return Some(LookupAnswer::NotFound),
-        ResolveReply::Unavailable { detail, .. } => {
-            return Some(LookupAnswer::Unavailable { detail });
+        ResolveReply::Unavailable { failure, .. } => {
+            return Some(LookupAnswer::Unavailable(failure));
         }
-        ResolveReply::Pending => return Some(LookupAnswer::Pending),
     };
     let length = found.content.len() as u64;
     let fits = match target {

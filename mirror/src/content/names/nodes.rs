@@ -7,6 +7,7 @@ use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::peer::{ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
@@ -17,7 +18,7 @@ use super::{Resolver, freshness};
 use crate::content::downloads::ServedFrom;
 
 /// Short, since a holder only reads its records.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for fetching a manifest from another mirror; it leaves time to fall back to upstream.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -28,6 +29,18 @@ impl Resolver {
         source: &Source,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
+        if digest_of(target).is_none() && !self.has_seeds() {
+            // No owner was asked about the tag, and one may know that it is withdrawn.
+            let swarm = &self.inner.swarm;
+            let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
+            let request = self.request(source, target, ResolveMode::Held);
+            join_all(
+                owners
+                    .iter()
+                    .map(|owner| self.exchange(owner, &request, HOLDER_TIMEOUT)),
+            )
+            .await;
+        }
         match self.held(source, target, StalenessLimit::Stretched).await {
             Some(found) => Some(found),
             None => {
@@ -96,6 +109,43 @@ impl Resolver {
         });
     }
 
+    /// Sends a request to another node, and records the rate limit and the withdrawal that the node reports.
+    pub(super) async fn exchange(
+        &self,
+        host: &Host,
+        request: &ResolveRequest,
+        time_limit: Duration,
+    ) -> Option<ResolveReply> {
+        let ResolveRequest { source, target, .. } = request;
+        let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(error)) => {
+                tracing::debug!(host = %host.id, %source, %error, "a look-up at another node failed");
+                return None;
+            }
+            Err(_) => {
+                tracing::debug!(host = %host.id, %source, "a node does not answer in time");
+                return None;
+            }
+        };
+        if let ResolveReply::Unavailable {
+            backoff,
+            withdrawal,
+            ..
+        } = &reply
+        {
+            let is_seed = host.role == Role::Seed;
+            if is_seed && let Some(upstream) = self.inner.upstreams.get(&source.registry) {
+                // The registry's rate limit applies to the whole cluster.
+                upstream.record_peer_rate_limit(*backoff);
+            }
+            if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds()) {
+                self.record_withdrawal(source, target, withdrawal).await;
+            }
+        }
+        Some(reply)
+    }
+
     /// Asks another node and records its answer. `None` if no usable answer arrives in time.
     pub(super) async fn ask_node(
         &self,
@@ -103,43 +153,56 @@ impl Resolver {
         request: &ResolveRequest,
         time_limit: Duration,
     ) -> Option<LookupAnswer> {
+        let ResolveRequest { source, target, .. } = request;
         let requested_ms = freshness::now_ms();
-        let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(error)) => {
-                tracing::debug!(host = %host.id, source = %request.source, %error, "a look-up at another node failed");
-                return None;
-            }
-            Err(_) => {
-                tracing::debug!(host = %host.id, source = %request.source, "a node does not answer in time");
-                return None;
-            }
-        };
-        if let ResolveReply::Unavailable { backoff, .. } = &reply
-            && host.role == Role::Seed
-            && let Some(upstream) = self.inner.upstreams.get(&request.source.registry)
-        {
-            // The registry's rate limit applies to the whole cluster.
-            upstream.record_peer_rate_limit(*backoff);
-        }
-        let refuses = matches!(reply, ResolveReply::NotPublic | ResolveReply::NotFound);
-        if refuses && host.role != Role::Seed {
-            // A mirror's refusal cannot be verified, so upstream is asked.
+        let reply = self.exchange(host, request, time_limit).await?;
+        let Some(answer) = accept(reply, target, host) else {
+            tracing::warn!(host = %host.id, %source, "a node's answer does not match the request");
             return None;
-        }
-        let answer = accept(reply, &request.target, host);
+        };
         match &answer {
-            Some(LookupAnswer::Found(found)) => {
-                self.record_answer(request, found, requested_ms).await
+            LookupAnswer::Found(found) if self.is_outdated(request, found, requested_ms) => {
+                return None;
+            }
+            LookupAnswer::Found(found) => self.record_answer(request, found, requested_ms).await,
+            // A mirror's refusal cannot be verified, so upstream is asked.
+            LookupAnswer::NotPublic | LookupAnswer::NotFound if host.role != Role::Seed => {
+                return None;
             }
             // The seed may not know that the repository was public, so this node checks for an outage itself.
-            Some(LookupAnswer::NotPublic) => return Some(self.denied(&request.source).await),
-            Some(_) => {}
-            None => {
-                tracing::warn!(host = %host.id, source = %request.source, "a node's answer does not match the request");
+            LookupAnswer::NotPublic => {
+                return Some(self.denied(source, target, requested_ms).await.0);
             }
+            LookupAnswer::NotFound => drop(self.withdraw(source, target, requested_ms).await),
+            LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => {}
         }
-        answer
+        Some(answer)
+    }
+
+    /// Whether another node's answer may be older than a withdrawal that this node knows of. A fresh answer of a seed
+    /// that asks upstream for the cluster never is.
+    fn is_outdated(
+        &self,
+        request: &ResolveRequest,
+        found: &PublicContent,
+        requested_ms: u64,
+    ) -> bool {
+        let ResolveRequest {
+            source,
+            target,
+            mode,
+            ..
+        } = request;
+        if *mode == ResolveMode::Owner && found.from == ServedFrom::Seed && !found.stale {
+            return false;
+        }
+        let refused = self.inner.records.store.withdrawn_at(source, None);
+        // The age of an answer about a digest is that of the repository, which may have lost just this content.
+        let checked_ms = digest_of(target)
+            .is_none()
+            .then(|| requested_ms.saturating_sub(found.age_ms));
+        refused.is_some_and(|refused| public_since(*mode, found, requested_ms) <= refused)
+            || self.is_withdrawn(source, target, &found.digest, checked_ms)
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
@@ -151,12 +214,8 @@ impl Resolver {
     ) {
         let records = &self.inner.records;
         let source = &request.source;
-        let since = match request.mode {
-            // The verdict may be past the usual limits, but it is no older than the answer itself.
-            ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
-            _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
-        };
-        self.keep_public(source, since);
+        self.reinstate(source, &request.target, &found.digest, requested_ms);
+        self.keep_public(source, public_since(request.mode, found, requested_ms));
         match &request.target {
             ResolveTarget::Blob(digest) => records.keep_blob(source, digest, found.size),
             ResolveTarget::Manifest(reference) => {
@@ -189,12 +248,15 @@ impl Resolver {
         u64::try_from(fresh.as_millis()).unwrap_or(u64::MAX)
     }
 
+    fn has_seeds(&self) -> bool {
+        let swarm = &self.inner.swarm;
+        let is_seed = |host: &Host| host.role == Role::Seed;
+        is_seed(swarm.me()) || swarm.owners().iter().any(is_seed)
+    }
+
     /// Whether there is no seed and upstream is unreachable. Only then is a mirror's answer about a tag used.
     fn is_left_to_mirrors(&self, source: &Source) -> bool {
-        let swarm = &self.inner.swarm;
-        let mut owners = swarm.owners();
-        owners.push(swarm.me().clone());
-        owners.iter().all(|host| host.role != Role::Seed) && self.all_endpoints_down(source)
+        !self.has_seeds() && self.all_endpoints_down(source)
     }
 
     /// Asks nodes that hold the repository's records or the content.
@@ -268,5 +330,14 @@ impl Resolver {
             mode: ask,
             backoff: upstream.map_or(Duration::ZERO, |upstream| upstream.rate_limit_left()),
         }
+    }
+}
+
+/// When upstream last confirmed that the repository of another node's answer is public.
+fn public_since(mode: ResolveMode, found: &PublicContent, requested_ms: u64) -> u64 {
+    match mode {
+        // The verdict may be past the usual limits, but it is no older than the answer itself.
+        ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
+        _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
     }
 }

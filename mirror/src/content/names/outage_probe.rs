@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use darner_proto::name::{RegistryName, Source};
+use darner_proto::peer::{FailureCause, ResolveTarget};
 use tokio::time::timeout;
 
 use super::Resolver;
@@ -29,15 +30,29 @@ pub(super) fn outages() -> RegistryOutages {
 }
 
 impl Resolver {
-    /// Handles a refused anonymous request: `source` is no longer public, unless its registry has an outage.
-    pub(super) async fn denied(&self, source: &Source) -> LookupAnswer {
+    /// Handles an anonymous request of `requested_ms` that was refused: `source` is no longer public, unless its registry
+    /// has an outage. Also returns whether that outdates a record of this node.
+    pub(super) async fn denied(
+        &self,
+        source: &Source,
+        target: &ResolveTarget,
+        requested_ms: u64,
+    ) -> (LookupAnswer, bool) {
         if self.refuses_all(source).await {
-            return LookupAnswer::Unavailable {
-                detail: "the registry refuses access to public repositories".to_owned(),
-            };
+            return (FailureCause::RefusesAll.into(), false);
         }
-        self.inner.records.forget_public(source);
-        LookupAnswer::NotPublic
+        let was_public = self.inner.records.store.public_since(source).is_some();
+        let upstream = self.inner.upstreams.get(&source.registry);
+        // Without a record there was no probe, so the refusal must not outrank the records of other nodes.
+        if !was_public && upstream.is_some_and(|upstream| upstream.is_public()) {
+            return (LookupAnswer::NotPublic, false);
+        }
+        if was_public {
+            // Some registries refuse single tags, and another tag may make the repository public again.
+            self.withdraw(source, target, requested_ms).await;
+        }
+        let outdates = self.withdraw_repository(source, requested_ms).await;
+        (LookupAnswer::NotPublic, outdates)
     }
 
     async fn refuses_all(&self, source: &Source) -> bool {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use darner_proto::id::{Host, HostId, Role, repository_key};
 use darner_proto::name::Source;
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::rendezvous;
 
 use super::answer::digest_of;
@@ -34,7 +34,7 @@ pub(super) enum LookupStep {
 pub(super) struct LookupPlan {
     steps: VecDeque<LookupStep>,
     /// Why there is no answer.
-    pub(super) detail: String,
+    pub(super) failure: LookupFailure,
 }
 
 impl LookupPlan {
@@ -45,7 +45,7 @@ impl LookupPlan {
             steps: owners
                 .chain([LookupStep::Upstream, LookupStep::LastKnown])
                 .collect(),
-            detail: "no node answers".to_owned(),
+            failure: FailureCause::Other.with_detail("no node answers"),
         }
     }
 
@@ -58,17 +58,16 @@ impl LookupPlan {
         self.steps.pop_front()
     }
 
-    /// `step` is still waiting for a slow registry. Tries a stale answer first, then waits for `step` again.
-    pub(super) fn pending(&mut self, step: LookupStep) {
-        self.steps.push_front(step);
-        self.prefer_last_known();
-    }
-
-    /// The last source cannot reach upstream. Other owners are skipped, as they would fail too; this node may not.
-    pub(super) fn unavailable(&mut self, detail: String) {
-        self.detail = detail;
-        self.steps
-            .retain(|step| !matches!(step, LookupStep::Owner(_)));
+    /// `step` has no answer from upstream, so a stale answer is tried next. A step that still waits for a slow registry
+    /// is repeated after that. Otherwise the other owners are skipped, as they would fail too; this node may not.
+    pub(super) fn failed(&mut self, step: LookupStep, failure: LookupFailure) {
+        if failure.cause == FailureCause::Pending {
+            self.steps.push_front(step);
+        } else {
+            self.failure = failure;
+            self.steps
+                .retain(|step| !matches!(step, LookupStep::Owner(_)));
+        }
         self.prefer_last_known();
     }
 
@@ -152,8 +151,8 @@ mod tests {
             });
             match replies.next() {
                 Some(&"silent") => {}
-                Some(&"pending") => search.pending(step),
-                Some(&"unavailable") => search.unavailable("no".to_owned()),
+                Some(&"pending") => search.failed(step, FailureCause::Pending.into()),
+                Some(&"unavailable") => search.failed(step, FailureCause::Unreachable.into()),
                 _ => break,
             }
         }

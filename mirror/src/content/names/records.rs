@@ -48,7 +48,7 @@ impl StalenessLimit {
 /// The records. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct Records {
-    store: ContentStore,
+    pub(super) store: ContentStore,
 }
 
 impl Records {
@@ -169,6 +169,10 @@ impl Records {
         let mut forgotten = RecordsToRemove::default();
         links.retain_mut(|(digest, link)| {
             let Some(known) = self.store.link(source, digest) else {
+                // Clients ask for a blob before they push it.
+                let blob = ResolveTarget::Blob(*digest);
+                self.store
+                    .reinstate(source, Some(&blob), freshness::now_ms());
                 return true;
             };
             let differ = known.size != link.size && self.store.size_of(digest).is_none();
@@ -234,13 +238,6 @@ impl Records {
     /// The registry's public repositories, and when each was last confirmed as public.
     pub(super) fn public(&self, registry: &RegistryName) -> Vec<(Source, u64)> {
         self.store.public_repositories(registry)
-    }
-
-    /// Records that the repository is no longer public.
-    pub(super) fn forget_public(&self, source: &Source) {
-        if self.store.public_since(source).is_some() {
-            log_failure(source, self.store.forget_public(source));
-        }
     }
 }
 

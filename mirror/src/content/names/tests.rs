@@ -6,6 +6,7 @@ mod now;
 mod outage;
 mod removed;
 mod trust;
+mod withdrawn;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,6 +138,19 @@ impl ResolverTestNode {
             backoff: Duration::ZERO,
         };
         self.resolver.answer(request).await
+    }
+}
+
+/// Look-ups, with answers that can be compared.
+impl Resolver {
+    async fn manifest(&self, source: &Source, reference: &Reference) -> ResolveReply {
+        let target = ResolveTarget::Manifest(reference.clone());
+        self.look_up(source, target).await.into()
+    }
+
+    async fn blob(&self, source: &Source, digest: &Digest) -> ResolveReply {
+        let target = ResolveTarget::Blob(*digest);
+        self.look_up(source, target).await.into()
     }
 }
 

@@ -4,13 +4,13 @@
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source, Tag};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::telemetry::with_causes;
 use tokio::time::Instant;
 
 use super::answer::{LookupAnswer, PublicContent, digest_of};
 use super::records::StalenessLimit;
-use super::{LookupVia, Resolver, freshness};
+use super::{LookupKind, Resolver, freshness};
 use crate::content::downloads::ServedFrom;
 use crate::sources::upstream::{
     Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, declared_media_type,
@@ -22,23 +22,23 @@ pub(super) async fn ask(
     source: &Source,
     target: &ResolveTarget,
 ) -> LookupAnswer {
-    let lookup = match UpstreamLookup::of(resolver, source) {
-        Ok(lookup) => lookup,
-        Err(detail) => return LookupAnswer::Unavailable { detail },
+    let Some(lookup) = UpstreamLookup::of(resolver, source) else {
+        let registry = &source.registry;
+        let detail = format!("{registry} is not configured on the node that was asked");
+        return LookupAnswer::Unavailable(FailureCause::Other.with_detail(detail));
     };
     if lookup.is_missing(target).await {
         return LookupAnswer::NotFound;
     }
+    let requested_ms = freshness::now_ms();
     match lookup.ask(target).await {
+        Ok(LookupAnswer::Found(found)) => {
+            resolver.reinstate(source, target, &found.digest, requested_ms);
+            LookupAnswer::Found(found)
+        }
         Ok(answer) => answer,
-        Err(error) => lookup.refused(target, &error).await,
+        Err(error) => lookup.refused(target, &error, requested_ms).await,
     }
-}
-
-/// Asks upstream for a blob's size, ignoring what manifests say.
-pub(super) async fn measure(resolver: &Resolver, source: &Source, digest: &Digest) -> Option<u64> {
-    let lookup = UpstreamLookup::of(resolver, source).ok()?;
-    Some(lookup.blob(digest).await.ok()?.size)
 }
 
 struct UpstreamLookup<'a> {
@@ -48,15 +48,11 @@ struct UpstreamLookup<'a> {
 }
 
 impl<'a> UpstreamLookup<'a> {
-    /// Fails if the registry is not configured on this node.
-    fn of(resolver: &'a Resolver, source: &'a Source) -> Result<Self, String> {
-        let registry = &source.registry;
-        let upstream = resolver.inner.upstreams.get(registry);
-        let upstream = upstream
-            .ok_or_else(|| format!("{registry} is not configured on the node that was asked"))?;
-        Ok(Self {
+    /// `None` if the registry is not configured on this node.
+    fn of(resolver: &'a Resolver, source: &'a Source) -> Option<Self> {
+        Some(Self {
             resolver,
-            upstream,
+            upstream: resolver.inner.upstreams.get(&source.registry)?,
             source,
         })
     }
@@ -88,24 +84,33 @@ impl<'a> UpstreamLookup<'a> {
         }
     }
 
-    async fn refused(&self, target: &ResolveTarget, error: &UpstreamError) -> LookupAnswer {
-        match error.kind() {
-            UpstreamErrorKind::Denied => self.resolver.denied(self.source).await,
+    async fn refused(
+        &self,
+        target: &ResolveTarget,
+        error: &UpstreamError,
+        requested_ms: u64,
+    ) -> LookupAnswer {
+        let (resolver, source) = (self.resolver, self.source);
+        let (answer, outdates) = match error.kind() {
+            UpstreamErrorKind::Denied => resolver.denied(source, target, requested_ms).await,
             UpstreamErrorKind::NotFound => {
                 if self.is_kept(target).await {
-                    let key = (self.source.clone(), target.clone());
-                    let missing = &self.resolver.inner.missing;
-                    missing.insert(key, Instant::now()).await;
+                    let key = (source.clone(), target.clone());
+                    resolver.inner.missing.insert(key, Instant::now()).await;
                 }
-                LookupAnswer::NotFound
+                let outdates = resolver.withdraw(source, target, requested_ms).await;
+                (LookupAnswer::NotFound, outdates)
             }
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid => {
-                tracing::warn!(source = %self.source, error = %with_causes(error), "upstream cannot be asked about a repository");
-                LookupAnswer::Unavailable {
-                    detail: error.to_string(),
-                }
+                tracing::warn!(%source, error = %with_causes(error), "upstream cannot be asked about a repository");
+                let failure = error.failure_cause().with_detail(error.to_string());
+                (LookupAnswer::Unavailable(failure), false)
             }
+        };
+        if outdates {
+            resolver.announce_withdrawal(source, target).await;
         }
+        answer
     }
 
     /// One `HEAD` for all nodes; the manifest itself is read only if it is not held.
@@ -161,7 +166,7 @@ impl<'a> UpstreamLookup<'a> {
         }
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         self.resolver
-            .join(self.source, &target, LookupVia::Upstream)
+            .join(self.source, &target, LookupKind::Upstream)
             .await
     }
 

@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_proto::peer::FailureCause;
 use darner_service::telemetry::with_causes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
@@ -55,6 +56,8 @@ pub(crate) enum OpenError {
     CannotResume,
     #[error("no source could deliver the content")]
     NoSource,
+    #[error("{0}, and no node could deliver the content")]
+    Upstream(FailureCause),
     #[error("no source delivers the content in time")]
     TimedOut,
 }

@@ -6,7 +6,7 @@
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::oci::manifest_digest;
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, ready};
@@ -58,13 +58,11 @@ pub(crate) enum ResolveError {
     /// too, the caller may have the last public version.
     Removed(Box<Descriptor>),
     /// Upstream cannot say now whether the caller has access.
-    AccessUnknown,
+    AccessUnknown(Option<FailureCause>),
     /// The caller has access, but the manifest could not be read.
     Manifest(ManifestError),
     /// Upstream cannot be asked, and nothing is held.
-    Unavailable {
-        detail: String,
-    },
+    Unavailable(LookupFailure),
 }
 
 impl CallerKind {
@@ -122,7 +120,7 @@ impl ContentService {
         if has_credentials && self.is_known_private(repository) {
             return self.resolve_private(repository, target, caller).await;
         }
-        let detail = match self
+        let failure = match self
             .look_up_anonymously(repository, target, caller.kind, caller.deadline)
             .await
         {
@@ -139,10 +137,9 @@ impl ContentService {
             // grant.
             _ if has_credentials => return self.resolve_private(repository, target, caller).await,
             LookupAnswer::NotFound => return Err(ResolveError::NotFound),
-            LookupAnswer::Unavailable { detail } => detail,
-            LookupAnswer::Pending => "the registry has not answered yet".to_owned(),
+            LookupAnswer::Unavailable(failure) => failure,
         };
-        Err(ResolveError::Unavailable { detail })
+        Err(ResolveError::Unavailable(failure))
     }
 
     /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same store.
@@ -175,23 +172,42 @@ impl ContentService {
         Ok(())
     }
 
-    /// The blob with the size that upstream gives it, if a manifest has stated another. The request goes on after
-    /// `deadline`, for the next client.
+    /// Asks upstream about a public blob that no source delivered. The request goes on after `deadline`, for the next
+    /// client. Returns the blob with upstream's size if a manifest has stated another, or else how upstream fails, if it does.
     pub(crate) async fn remeasure(
         &self,
         blob: &Descriptor,
         deadline: Instant,
-    ) -> Option<Descriptor> {
+    ) -> Result<Descriptor, Option<FailureCause>> {
         let is_certain = blob.is_private || self.is_stored(blob);
-        let repository = blob.repository().filter(|_| !is_certain)?.clone();
+        let repository = blob
+            .repository()
+            .filter(|_| !is_certain)
+            .ok_or(None)?
+            .clone();
         let (resolver, digest) = (self.0.resolver.clone(), blob.digest);
         let shutdown = &self.0.public.parts().shutdown;
         let measured = shutdown.spawn(async move { resolver.measure(&repository, &digest).await });
-        let size = timeout_at(deadline, measured).await.ok()?.ok()??;
-        (size != blob.size).then(|| Descriptor {
-            size,
-            ..blob.clone()
-        })
+        match timeout_at(deadline, measured).await {
+            Ok(Ok(LookupAnswer::Found(PublicContent { size, .. }))) if size != blob.size => {
+                Ok(Descriptor {
+                    size,
+                    ..blob.clone()
+                })
+            }
+            Ok(Ok(LookupAnswer::Unavailable(failure))) => Err(Some(failure.cause)),
+            _ => Err(None),
+        }
+    }
+
+    /// Whether upstream has last refused anonymous clients the repository, or this manifest of it. Front ends must then
+    /// not use what they have cached.
+    pub(crate) fn is_withdrawn(&self, repository: &Source, manifest: Option<Reference>) -> bool {
+        let target = manifest.map(ResolveTarget::Manifest);
+        self.0
+            .resolver
+            .withdrawn_at(repository, target.as_ref())
+            .is_some()
     }
 
     /// Refuses what is blocked before upstream is asked. A tag is [resolved first](crate::content::blocked).
@@ -251,7 +267,7 @@ impl ContentService {
             }
             _ => timeout_at(deadline, resolver.look_up(repository, target.clone())).await,
         };
-        answer.unwrap_or(LookupAnswer::Pending)
+        answer.unwrap_or_else(|_| FailureCause::Pending.into())
     }
 
     fn public(
@@ -308,7 +324,12 @@ impl ContentService {
             passwords: caller.may_send_passwords,
             deadline: caller.deadline,
         };
-        let AccessDecision { step, known, .. } = private.decide(&request).await;
+        let AccessDecision {
+            step,
+            known,
+            failure,
+            ..
+        } = private.decide(&request).await;
         let is_operator = caller.kind == CallerKind::Operator;
         if !is_operator {
             self.0.decisions.count(step);
@@ -316,10 +337,10 @@ impl ContentService {
         let freshness = match step {
             AccessStep::Serve { stale } => freshness(target, stale),
             AccessStep::Relay | AccessStep::Prove => return Err(ResolveError::Denied),
-            AccessStep::FallBackToRegistry => return Err(ResolveError::AccessUnknown),
+            AccessStep::FallBackToRegistry => return Err(ResolveError::AccessUnknown(failure)),
         };
         if is_operator && freshness == Freshness::Stale {
-            return Err(ResolveError::AccessUnknown);
+            return Err(ResolveError::AccessUnknown(failure));
         }
         self.remember_private(repository, caller.kind).await;
         let known = known.ok_or(ResolveError::Undescribed)?;

@@ -42,6 +42,8 @@ pub(super) enum IndexTable {
     Tags,
     /// Repository and digest to the media type and size.
     Links,
+    /// Repository and name to the time at which upstream refused it.
+    Withdrawals,
     /// The store's own state.
     State,
 }
@@ -49,7 +51,7 @@ pub(super) enum IndexTable {
 type IndexTableDefinition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
 impl IndexTable {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Blobs,
         Self::PieceMaps,
         Self::Contents,
@@ -57,6 +59,7 @@ impl IndexTable {
         Self::Repositories,
         Self::Tags,
         Self::Links,
+        Self::Withdrawals,
         Self::State,
     ];
 
@@ -69,6 +72,7 @@ impl IndexTable {
             Self::Repositories => "repositories",
             Self::Tags => "tags",
             Self::Links => "links",
+            Self::Withdrawals => "withdrawals",
             Self::State => "state",
         })
     }
@@ -110,6 +114,7 @@ pub(super) struct LoadedIndex {
     pub(super) tags: IndexRows,
     pub(super) links: IndexRows,
     pub(super) terms: IndexRows,
+    pub(super) withdrawals: IndexRows,
 }
 
 impl StoreIndex {
@@ -255,6 +260,7 @@ fn load(database: &Database) -> Result<LoadedIndex, redb::Error> {
         tags: rows(database, IndexTable::Tags)?,
         links: rows(database, IndexTable::Links)?,
         terms: rows(database, IndexTable::Terms)?,
+        withdrawals: rows(database, IndexTable::Withdrawals)?,
     })
 }
 

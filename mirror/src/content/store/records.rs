@@ -10,6 +10,7 @@ use darner_proto::name::{Source, Tag};
 
 use super::encoding::RepositoryRecord;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
+use super::withdrawals::Withdrawals;
 use super::{LinkRecord, TagRecord};
 
 /// More repositories than a node usually pulls from.
@@ -39,6 +40,7 @@ const BOUNDS: RecordLimits = RecordLimits {
 pub(super) struct StoreRecords {
     pub(super) repositories: HashMap<Source, RepositoryEntry>,
     pub(super) count: usize,
+    pub(super) withdrawals: Withdrawals,
     /// Increases with every record.
     age: u64,
     bounds: RecordLimits,
@@ -66,6 +68,7 @@ impl StoreRecords {
         let mut records = Self {
             repositories: HashMap::new(),
             count: 0,
+            withdrawals: Withdrawals::load(loaded),
             age: 0,
             bounds: BOUNDS,
         };
@@ -331,7 +334,7 @@ fn source_key(source: &Source) -> Vec<u8> {
 }
 
 /// A source contains no zero byte, so the key can be split again.
-fn key(source: &Source, rest: &[u8]) -> Vec<u8> {
+pub(super) fn key(source: &Source, rest: &[u8]) -> Vec<u8> {
     let mut key = source_key(source);
     key.push(0);
     key.extend_from_slice(rest);
@@ -354,7 +357,7 @@ fn parse_source(key: &[u8]) -> Option<Source> {
     })
 }
 
-fn split(key: &[u8]) -> Option<(Source, &[u8])> {
+pub(super) fn split(key: &[u8]) -> Option<(Source, &[u8])> {
     let end = key.iter().position(|byte| *byte == 0)?;
     Some((parse_source(&key[..end])?, &key[end + 1..]))
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::Preheater;
 use super::failure::PreheatError;
 use crate::content::access::checker::MANIFESTS;
+use crate::content::access::manifests::ManifestError;
 use crate::content::service::{Caller, CallerKind, ResolveError};
 
 /// No client waits, so registries get more time.
@@ -32,8 +33,8 @@ impl Preheater {
         let upstream = self.upstreams.get(&repository.registry);
         let upstream = upstream.ok_or(ResolveError::NotPublic)?;
         let credential = upstream.own_credential(&repository.repository).await;
-        let credential = credential.map_err(|error| ResolveError::Unavailable {
-            detail: with_causes(&error),
+        let credential = credential.map_err(|error| {
+            ResolveError::Unavailable(error.failure_cause().with_detail(with_causes(&error)))
         })?;
         Ok(HeaderMap::from_iter([
             (header::ACCEPT, HeaderValue::from_static(MANIFESTS)),
@@ -52,13 +53,17 @@ impl From<ResolveError> for PreheatError {
             ResolveError::NotFound | ResolveError::Removed(_) => Self::NotFound(SystemTime::now()),
             ResolveError::NotPublic => Self::NotPublic,
             ResolveError::Denied => Self::Denied,
-            ResolveError::Undescribed | ResolveError::AccessUnknown => {
+            ResolveError::AccessUnknown(Some(cause))
+            | ResolveError::Manifest(ManifestError::Failed(cause)) => {
+                Self::Unavailable(cause.to_string())
+            }
+            ResolveError::Undescribed | ResolveError::AccessUnknown(None) => {
                 Self::Unavailable("the registry does not describe the image".to_owned())
             }
             ResolveError::Manifest(_) => {
                 Self::Unavailable("the manifest was not received".to_owned())
             }
-            ResolveError::Unavailable { detail } => Self::Unavailable(detail),
+            ResolveError::Unavailable(failure) => Self::Unavailable(failure.detail),
         }
     }
 }

@@ -63,7 +63,12 @@ impl FileFront {
             Ok(reply) => Ok(self.count(reply)),
             Err(OpenError::TimedOut) => Err(timed_out()),
             Err(error @ (OpenError::Blocked | OpenError::CannotResume)) => Err(error.into()),
-            Err(OpenError::NoRoom | OpenError::Mismatch | OpenError::NoSource) => {
+            Err(
+                OpenError::NoRoom
+                | OpenError::Mismatch
+                | OpenError::NoSource
+                | OpenError::Upstream(_),
+            ) => {
                 let message = format!("the nodes that hold {digest} did not deliver it");
                 Err(FileRefusal::new(StatusCode::BAD_GATEWAY, message))
             }

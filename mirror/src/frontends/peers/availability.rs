@@ -14,7 +14,7 @@ use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Source;
-use darner_proto::peer::{Availability, ENDS_IN, ResolveReply, WAITING_REPORT_LIFETIME};
+use darner_proto::peer::{Availability, ENDS_IN, ResolveTarget, WAITING_REPORT_LIFETIME};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use tokio::sync::watch;
@@ -24,6 +24,7 @@ use super::uploads::{Holding, UploadChildId};
 use super::{PeerServerState, PieceRefusal, child, complete_content};
 use crate::content::downloads::OpenedContent;
 use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
+use crate::content::names::LookupAnswer;
 use crate::sources::swarm::peers::encode_frame;
 
 /// A child gets a frame at least this often, so that it knows that bytes are still arriving.
@@ -70,7 +71,10 @@ async fn public(
 ) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let (size, source) = parse_query(query)?;
     serving.check_repository(&source)?;
-    let ResolveReply::Found(found) = serving.resolver.blob(&source, task).await else {
+    let blob = serving
+        .resolver
+        .look_up(&source, ResolveTarget::Blob(*task));
+    let LookupAnswer::Found(found) = blob.await else {
         return Err(PieceRefusal::NotHeld);
     };
     if found.size != size {

@@ -163,7 +163,8 @@ fn refusal(reply: ResolveReply) -> PrivateReply {
 
 fn unavailable(detail: &str) -> ResolveReply {
     ResolveReply::Unavailable {
-        detail: detail.to_owned(),
+        failure: darner_proto::peer::FailureCause::Other.with_detail(detail),
+        withdrawal: None,
         backoff: Duration::ZERO,
     }
 }

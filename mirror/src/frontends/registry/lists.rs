@@ -1,11 +1,13 @@
 //! Caches lists of tags and referrers, to serve while their registry is unreachable.
 //!
 //! Only responses to anonymous requests are cached. They are dropped as soon as an anonymous client
-//! is refused the list, or content of the repository.
+//! is refused the list, or content of the repository. A list that names a manifest which upstream
+//! has withdrawn is not served.
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use darner_proto::name::Source;
+use darner_proto::name::{Reference, Source};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::RegistryFront;
@@ -23,6 +25,7 @@ const MAX_LIST: usize = 2 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ListKey {
     source: Source,
+    object: String,
     path: String,
     namespace: Option<String>,
     query: Option<String>,
@@ -62,6 +65,7 @@ impl RegistryFront {
     pub(super) async fn list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let key = ListKey {
             source: call.request.source.clone(),
+            object: call.request.object.to_string(),
             path: call.path.to_owned(),
             namespace: call.request.namespace.clone(),
             query: call.request.query.clone(),
@@ -85,7 +89,7 @@ impl RegistryFront {
     async fn cached_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<Reply> {
         let max_age = self.upstreams.get(&key.source.registry)?.tag_stale();
         let cached = self.last_lists.0.get(key).await?;
-        if cached.at.elapsed() >= max_age {
+        if cached.at.elapsed() >= max_age || self.is_outdated(call, &cached.list) {
             return None;
         }
         let list = if call.is_head() {
@@ -101,6 +105,25 @@ impl RegistryFront {
             response,
             source: None,
         })
+    }
+
+    /// Whether upstream has withdrawn the repository, the subject of the list, or one of its entries.
+    fn is_outdated(&self, call: &RegistryCall<'_>, list: &[u8]) -> bool {
+        let list: Value = serde_json::from_slice(list).unwrap_or_default();
+        let entries = |name| {
+            list.get(name)
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+        };
+        let names = entries("tags").chain(entries("manifests").map(|entry| &entry["digest"]));
+        let names = names.filter_map(|name| name.as_str()?.parse().ok());
+        let subject = match call.request.object {
+            RequestedObject::Referrers(digest) => Some(Reference::Digest(digest)),
+            _ => None,
+        };
+        let mut all = names.chain(subject).map(Some).chain([None]);
+        all.any(|manifest| self.content.is_withdrawn(&call.request.source, manifest))
     }
 
     /// Caches the response to an anonymous request.
@@ -128,7 +151,12 @@ impl RegistryFront {
             }
             (_, RequestedObject::Tags) => self.last_lists.forget(&key.source),
             // Referrers may be cached under a tag, for which clients need a token.
-            _ => self.last_lists.0.invalidate(&key).await,
+            _ => {
+                let subject = call.request.object.to_string();
+                let is_same =
+                    move |other: &ListKey| other.source == key.source && other.object == subject;
+                self.last_lists.0.invalidate_keys(is_same);
+            }
         }
         Ok(Reply {
             response: Response::from_parts(head, Body::from(list)),

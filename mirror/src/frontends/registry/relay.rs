@@ -10,6 +10,7 @@ use std::io;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::name::Source;
+use darner_proto::peer::FailureCause;
 use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use tokio::time::timeout_at;
@@ -27,7 +28,7 @@ use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::Reply;
 use crate::frontends::respond::describe_part;
 use crate::frontends::respond::range::{WantedRange, wanted};
-use crate::sources::upstream::{Relay, Relayed, TOO_LARGE};
+use crate::sources::upstream::{Relay, Relayed};
 
 /// The headers that clients need from upstream's response.
 const PASSED_ON: [HeaderName; 9] = [
@@ -77,7 +78,7 @@ impl RegistryFront {
         let status = relayed.status();
         if !call.passes(status) {
             self.failed(RequestFailure::Relay);
-            return Err(call.unavailable("the registry cannot answer at the moment"));
+            return Err(call.unavailable(&FailureCause::Status(status.as_u16()).to_string()));
         }
         if status.is_success() {
             return Ok(call.reply(status, relayed));
@@ -135,7 +136,7 @@ impl RegistryFront {
             Ok(Err(error)) => {
                 tracing::warn!(%source, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
                 self.failed(RequestFailure::Relay);
-                Err(call.unanswered("the registry cannot be reached", &error.to_string()))
+                Err(call.unavailable(&error.failure_cause().to_string()))
             }
             Err(_) => {
                 self.failed(RequestFailure::Relay);
@@ -176,15 +177,6 @@ impl Relayed {
 }
 
 impl RegistryCall<'_> {
-    /// A refusal because upstream did not answer. It says so if the response was too large, since a
-    /// retry would not help then.
-    pub(super) fn unanswered(&self, message: &str, detail: &str) -> RegistryRefusal {
-        match detail.contains(TOO_LARGE) {
-            true => self.unavailable(&format!("the registry has {TOO_LARGE}")),
-            false => self.unavailable(message),
-        }
-    }
-
     fn is_list(&self) -> bool {
         matches!(
             self.request.object,

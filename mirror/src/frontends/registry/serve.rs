@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::name::RegistryName;
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{LookupFailure, ResolveTarget};
 use darner_service::traces::TraceParent;
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
@@ -21,7 +21,6 @@ use crate::frontends::accounting::BUSY;
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
 use crate::http_server::BodyOutlet;
-use crate::sources::upstream::TOO_LARGE;
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
@@ -249,25 +248,22 @@ impl RegistryFront {
                 }
                 own => Ok(own),
             },
-            ResolveError::AccessUnknown => {
+            ResolveError::AccessUnknown(cause) => {
                 self.failed(RequestFailure::Relay);
-                Err(call.unavailable("access to it cannot be checked now"))
+                let why = cause.map_or_else(String::new, |cause| format!(": {cause}"));
+                Err(call.unavailable(&format!("access to it cannot be checked now{why}")))
             }
             ResolveError::Manifest(ManifestError::Refused(relayed)) => {
                 self.pass(call, *relayed).await
             }
-            ResolveError::Manifest(ManifestError::TooLarge) => {
-                Err(call.unavailable(&format!("the registry has {TOO_LARGE}")))
+            ResolveError::Manifest(ManifestError::Failed(cause)) => {
+                Err(call.unavailable(&cause.to_string()))
             }
-            ResolveError::Manifest(ManifestError::Unavailable) => {
-                Err(call.unavailable("the registry did not send the manifest"))
-            }
-            ResolveError::Unavailable { detail } => {
+            ResolveError::Unavailable(LookupFailure { cause, detail }) => {
                 let ContentRequest { source, object, .. } = call.request;
                 tracing::warn!(%source, %object, detail, "cannot resolve a name");
                 self.failed(RequestFailure::Resolve);
-                let message = "the registry cannot be reached, and the content is not held here";
-                Err(call.unanswered(message, &detail))
+                Err(call.unavailable(&format!("{cause}, and the content is not held here")))
             }
         }
     }

@@ -158,8 +158,12 @@ impl Endpoint {
             Err(fault) if on_account && fault.is_limit() => {
                 let head =
                     Box::pin(self.head_manifest(repository, reference, access, retry_policy)).await;
-                head.map_err(|_| fault)?;
-                Box::pin(self.read(repository, reference, Access::Configured, retry_policy)).await
+                let Some(public) = head.ok().and_then(|head| head.digest) else {
+                    return Err(fault);
+                };
+                // By digest, since a tag may mean another manifest for the account.
+                let public = Reference::Digest(public);
+                Box::pin(self.read(repository, &public, Access::Configured, retry_policy)).await
             }
             read => read,
         }
@@ -248,17 +252,15 @@ impl Endpoint {
         total(&answer).ok_or(UpstreamFault::InvalidResponse("a blob without a size"))
     }
 
-    /// Builds a request for `range` of a blob of `size` bytes, with this node's credentials.
+    /// Builds a request for `range` of a blob of `size` bytes.
     pub(super) fn ask_blob(
         &self,
-        repository: &RepositoryName,
-        digest: &Digest,
+        (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
-        size: u64,
+        access: Access,
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
-        let access = Access::Configured;
         let ask = OutgoingRegistryRequest {
             may_queue: true,
             ..self.ask(

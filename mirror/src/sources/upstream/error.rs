@@ -10,14 +10,12 @@ use std::time::Duration;
 
 use darner_proto::invalid::Invalid;
 use darner_proto::name::RegistryName;
+use darner_proto::peer::FailureCause;
 use darner_service::pem::PemError;
 use darner_service::text_file::TextFileError;
 use http::StatusCode;
 
 use super::dial::AddressRefused;
-
-/// The error text for a manifest over the size limit.
-pub(crate) const TOO_LARGE: &str = "a manifest larger than 4 MiB, the most that is passed on";
 
 /// The longest `Retry-After` that a client's request can wait for.
 const MAX_SHORT_RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -105,7 +103,7 @@ pub(super) enum UpstreamFault {
     Token(#[source] Arc<UpstreamFault>),
     #[error("sent an invalid response: {0}")]
     InvalidResponse(&'static str),
-    #[error("has {}", TOO_LARGE)]
+    #[error("has a manifest larger than 4 MiB, the most that is passed on")]
     Large,
     #[error("now has a different version of the file")]
     Changed,
@@ -249,6 +247,40 @@ impl UpstreamFault {
         }
     }
 
+    fn cause(&self) -> FailureCause {
+        match self {
+            Self::Status(status) | Self::Storage(status) => FailureCause::Status(status.as_u16()),
+            Self::Limited(_) => FailureCause::RateLimited,
+            Self::Token(fault) => fault.cause(),
+            Self::Large => FailureCause::TooLarge,
+            Self::TimedOut(_) | Self::Stalled { .. } => FailureCause::TimedOut,
+            Self::Network(_) | Self::Ended(..) | Self::Broken(_) | Self::Short { .. } => {
+                FailureCause::Unreachable
+            }
+            Self::Redirects(_)
+            | Self::Redirect(_)
+            | Self::NoToken(_)
+            | Self::InvalidResponse(_)
+            | Self::Changed => FailureCause::InvalidResponse,
+            Self::Unknown
+            | Self::Setup(_)
+            | Self::File(..)
+            | Self::Pem(..)
+            | Self::CredentialsFile(..)
+            | Self::CredentialHelper(_)
+            | Self::Credentials(_)
+            | Self::Client(_)
+            | Self::Full
+            | Self::Stopping
+            | Self::ForbiddenAddress
+            | Self::NoCredentials
+            | Self::Refused
+            | Self::Realm(_)
+            | Self::NotAllowed(_)
+            | Self::Request(_) => FailureCause::Other,
+        }
+    }
+
     fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Status(status) | Self::Storage(status) => Some(*status),
@@ -323,6 +355,11 @@ impl UpstreamError {
 
     pub fn kind(&self) -> UpstreamErrorKind {
         self.fault.kind()
+    }
+
+    /// What a client is told.
+    pub fn failure_cause(&self) -> FailureCause {
+        self.fault.cause()
     }
 
     /// The HTTP status that caused the error, if any.

@@ -12,8 +12,8 @@
 //! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is made of the hub's own
 //! responses, see [`listing`].
 //!
-//! Any client may list the files of a gated model, and read its card and licence. So the manifest is given only to
-//! callers that may open the largest large file at the hub, or, without such a file, that pass its `auth-check`.
+//! Any client may list the files of a gated model, and read its card and licence. The hub also redirects an old or
+//! differently capitalised name before it checks access. So none of these proves access: [`Hub::check`] says what does.
 
 pub(crate) mod listing;
 
@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
+use darner_service::settings::UpstreamSettings;
 use http::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LINK, LOCATION, RANGE,
     WWW_AUTHENTICATE,
@@ -35,6 +36,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
+use super::origin::redirected;
 use super::sign_in::RegistryAccount;
 use super::validate::CONTENT_DIGEST;
 use super::{MAX_MANIFEST, Upstream};
@@ -43,6 +45,8 @@ use listing::{HubListing, MANIFEST};
 
 /// The size of a file that is redirected to.
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
+/// The hash of a file that is redirected to.
+const LINKED_ETAG: HeaderName = HeaderName::from_static("x-linked-etag");
 const MAX_REDIRECTS: usize = 3;
 /// Pages of a listing: the hub puts a thousand files on each.
 const MAX_PAGES: usize = 50;
@@ -57,6 +61,8 @@ const MAX_CACHED_MANIFESTS: u64 = 32;
 #[derive(Debug)]
 pub(super) struct Hub {
     base: Url,
+    /// How long a cached manifest stands for the hub's answer about a revision.
+    revision_fresh_for: Duration,
     /// Manifests by repository and credential, since access differs between clients. An entry is locked during the
     /// lookup, which coalesces concurrent requests.
     known: LazyCache<(String, Option<HeaderValue>), HubManifestSlot>,
@@ -68,8 +74,8 @@ type HubManifestSlot = Arc<Mutex<Option<HubManifest>>>;
 #[derive(Debug, Clone)]
 struct HubManifest {
     bytes: Bytes,
-    /// The file path of each blob.
-    paths: Arc<HashMap<Digest, String>>,
+    /// The file path and size of each blob.
+    paths: Arc<HashMap<Digest, (String, u64)>>,
     made: Instant,
 }
 
@@ -107,13 +113,15 @@ impl Upstream {
 }
 
 impl Hub {
-    /// The adapter for the hub at `url`; `None` if `registry` is not the hub.
-    pub(super) fn of(registry: &str, url: &str) -> Option<Self> {
-        let mut base = Url::parse(url).ok().filter(|_| registry == REGISTRY)?;
+    /// The adapter for the hub; `None` if the settings are those of a registry.
+    pub(super) fn of(settings: &UpstreamSettings) -> Option<Self> {
+        let is_hub = settings.name.as_str() == REGISTRY;
+        let mut base = Url::parse(&settings.url).ok().filter(|_| is_hub)?;
         let place = base.path().trim_end_matches('/').to_owned();
         base.set_path(&format!("{place}/"));
         Some(Self {
             base,
+            revision_fresh_for: settings.tag_ttl.min(MANIFEST_FRESH_FOR),
             known: LazyCache::expiring(MAX_CACHED_MANIFESTS, PATHS_CACHE_TTL),
         })
     }
@@ -175,8 +183,9 @@ impl Hub {
         name: &str,
         reference: &str,
     ) -> Result<HubManifest, HubFailure> {
-        let known = self.known(caller, name, MANIFEST_FRESH_FOR).await?;
         let requested: Option<Digest> = reference.parse().ok();
+        let limit = requested.map_or(self.revision_fresh_for, |_| MANIFEST_FRESH_FOR);
+        let known = self.known(caller, name, limit).await?;
         match requested.is_some_and(|requested| !requested.matches(&known.bytes)) {
             true => Err(missing()),
             false => Ok(known),
@@ -199,23 +208,21 @@ impl Hub {
         };
         let known = self.known(caller, name, limit).await?;
         let digest: Digest = digest.parse().map_err(|_| missing())?;
-        let path = known.paths.get(&digest).ok_or_else(missing)?;
+        let (path, size) = known.paths.get(&digest).ok_or_else(missing)?;
         let mut requested = caller.request(request.method(), self.file(&revision, path));
         if let Some(range) = request.headers().get(RANGE) {
             requested.headers_mut().insert(RANGE, range.clone());
         }
-        let answer = caller.client.execute(requested).await?;
-        let size = answer.headers().get(LINKED_SIZE).cloned();
-        let is_there = answer.status().is_success() || answer.status().is_redirection();
-        match size.filter(|_| is_there && request.method() == Method::HEAD) {
-            // Its storage signs addresses for `GET` alone.
-            Some(size) => Ok(made(
-                StatusCode::OK,
-                &[(CONTENT_LENGTH, size)],
-                Bytes::new(),
-            )),
-            None => Ok(answer),
+        let answer = self.follow(caller, requested).await?;
+        if is_denial(&answer) {
+            self.forget(caller);
         }
+        if request.method() != Method::HEAD || !offers_file(&answer) {
+            return Ok(answer);
+        }
+        // The storage signs addresses for `GET` alone.
+        let size = [(CONTENT_LENGTH, HeaderValue::from(*size))];
+        Ok(made(StatusCode::OK, &size, Bytes::new()))
     }
 
     /// The manifest of a repository, from the cache if it is younger than `limit`.
@@ -233,7 +240,14 @@ impl Hub {
             return Ok(known.clone());
         }
         let revision = Revision::of_name(name).ok_or_else(missing)?;
-        let listing = self.listing(caller, &revision).await?;
+        let listing = self.listing(caller, &revision).await;
+        if let Err(HubFailure::Answered(answer)) = &listing
+            && (is_denial(answer) || answer.status() == StatusCode::NOT_FOUND)
+            && place.take().is_some()
+        {
+            self.forget(caller);
+        }
+        let listing = listing?;
         let bytes = Bytes::from(serde_json::to_vec(&listing).map_err(|_| missing())?);
         let known = HubManifest {
             bytes,
@@ -242,6 +256,13 @@ impl Hub {
         };
         *place = Some(known.clone());
         Ok(known)
+    }
+
+    /// Drops a caller's manifests after the hub has contradicted one: others may be of the same model.
+    fn forget(&self, caller: &HubCaller<'_>) {
+        let authorization = caller.authorization.clone();
+        self.known
+            .invalidate_keys(move |(_, of)| *of == authorization);
     }
 
     async fn listing(
@@ -261,7 +282,7 @@ impl Hub {
             let Some(url) = next else { break };
             let (page, headers) = self.json(caller, url.clone()).await?;
             let Value::Array(page) = page else {
-                return Err(missing());
+                return Err(invalid());
             };
             tree.extend(page);
             next = next_page(&headers).and_then(|link| url.join(link).ok());
@@ -274,67 +295,98 @@ impl Hub {
         Ok(listing)
     }
 
-    /// Checks access by requesting a large file, or else with the hub's API for that. The file list of a gated model is
-    /// public, but a registry serves a manifest only to clients that may read its content.
+    /// Checks that the caller may read all files, since a registry serves a manifest only to clients that may read its
+    /// content. The hub must show every hash, offer the largest large file and, for a gated repository, pass its
+    /// `auth-check`. Some proxies of the hub lack that route; then the large file decides.
     async fn check(
         &self,
         caller: &HubCaller<'_>,
         revision: &Revision,
         listing: &HubListing,
     ) -> Result<(), HubFailure> {
-        if let Some(path) = listing.guarded() {
+        let guarded = listing.guarded();
+        if listing.is_gated() {
+            let (kind, repository) = (revision.kind.plural(), &revision.repository);
+            let url = self.at(&format!("api/{kind}/{repository}/auth-check"));
+            let answer = self
+                .follow(caller, caller.request(&Method::GET, url))
+                .await?;
+            match answer.status() {
+                status if status.is_success() => {}
+                StatusCode::NOT_FOUND if guarded.is_some() => {}
+                status if status.is_redirection() => return Err(caller.denied()),
+                _ => return Err(answer.into()),
+            }
+        }
+        if let Some(path) = guarded {
             let request = caller.request(&Method::HEAD, self.file(revision, path));
-            let answer = caller.client.execute(request).await?;
-            return match answer.status().is_success() || answer.status().is_redirection() {
-                true => Ok(()),
-                false => Err(answer.into()),
-            };
+            let answer = self.follow(caller, request).await?;
+            match answer.status().is_redirection() {
+                _ if offers_file(&answer) => {}
+                // Another host has the file, and the repository has no gate that it could hide.
+                true if !listing.is_gated() => {}
+                true => return Err(caller.denied()),
+                false => return Err(answer.into()),
+            }
         }
-        if !listing.is_gated() {
-            return Ok(());
-        }
-        let (kind, repository) = (revision.kind.plural(), &revision.repository);
-        let url = self.at(&format!("api/{kind}/{repository}/auth-check"));
-        let answer = caller.get(url).await?;
-        match answer.status().is_success() {
-            true => Ok(()),
-            false => Err(answer.into()),
+        match listing.hides_hashes() {
+            true => Err(caller.denied()),
+            false => Ok(()),
         }
     }
 
-    /// Fetches a JSON document. Follows redirects, which the hub sends for renamed repositories.
+    /// Sends a request, and follows the redirects that lead to the repository's present name.
+    async fn follow(
+        &self,
+        caller: &HubCaller<'_>,
+        mut request: Request,
+    ) -> Result<Response, HubFailure> {
+        for _ in 0..=MAX_REDIRECTS {
+            let mut next = request.try_clone().ok_or_else(invalid)?;
+            let answer = caller.client.execute(request).await?;
+            let location = answer.headers().get(LOCATION);
+            let location = location.filter(|_| answer.status().is_redirection());
+            let Some(url) = location.and_then(|to| redirected(next.url(), to)) else {
+                return Ok(answer);
+            };
+            if offers_file(&answer) || url.origin() != self.base.origin() {
+                return Ok(with_location(answer, &url));
+            }
+            *next.url_mut() = url;
+            request = next;
+        }
+        Err(invalid())
+    }
+
+    /// Fetches a JSON document.
     async fn json(
         &self,
         caller: &HubCaller<'_>,
-        mut url: Url,
+        url: Url,
     ) -> Result<(Value, HeaderMap), HubFailure> {
-        for _ in 0..=MAX_REDIRECTS {
-            if url.origin() != self.base.origin() {
-                break;
-            }
-            let mut answer = caller.get(url.clone()).await?;
-            if answer.status().is_redirection() {
-                let location = answer.headers().get(LOCATION);
-                let next = location.and_then(|to| url.join(to.to_str().ok()?).ok());
-                url = next.ok_or_else(missing)?;
-                continue;
-            }
-            if !answer.status().is_success() {
-                return Err(answer.into());
-            }
-            let headers = std::mem::take(answer.headers_mut());
-            let mut bytes = BytesMut::new();
-            while let Some(chunk) = answer.chunk().await? {
-                bytes.extend_from_slice(&chunk);
-                // Too large for a manifest.
-                if bytes.len() > MAX_MANIFEST {
-                    return Err(missing());
-                }
-            }
-            let value = serde_json::from_slice(&bytes).map_err(|_| missing())?;
-            return Ok((value, headers));
+        if url.origin() != self.base.origin() {
+            return Err(missing());
         }
-        Err(missing())
+        let mut answer = self
+            .follow(caller, caller.request(&Method::GET, url))
+            .await?;
+        if answer.status().is_redirection() {
+            return Err(missing());
+        }
+        if !answer.status().is_success() {
+            return Err(answer.into());
+        }
+        let headers = std::mem::take(answer.headers_mut());
+        let mut bytes = BytesMut::new();
+        while let Some(chunk) = answer.chunk().await? {
+            bytes.extend_from_slice(&chunk);
+            // Too large for a manifest.
+            if bytes.len() > MAX_MANIFEST {
+                return Err(missing());
+            }
+        }
+        let value = serde_json::from_slice(&bytes).map_err(|_| invalid())?;
+        Ok((value, headers))
     }
 
     fn at(&self, rest: &str) -> Url {
@@ -358,6 +410,15 @@ impl HubCaller<'_> {
         request
     }
 
+    /// The refusal that the hub has for this caller at a gate.
+    fn denied(&self) -> HubFailure {
+        let status = match self.authorization {
+            Some(_) => StatusCode::FORBIDDEN,
+            None => StatusCode::UNAUTHORIZED,
+        };
+        made(status, &[], Bytes::new()).into()
+    }
+
     async fn get(&self, url: Url) -> Result<Response, reqwest::Error> {
         self.client.execute(self.request(&Method::GET, url)).await
     }
@@ -375,6 +436,14 @@ fn with_basic_challenge(mut answer: Response) -> Response {
     if answer.status() == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static("Basic realm=\"a token of the hub as password\"");
         answer.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    }
+    answer
+}
+
+/// Makes a redirect absolute: the transport would resolve it against the request of the distribution API.
+fn with_location(mut answer: Response, url: &Url) -> Response {
+    if let Ok(location) = HeaderValue::try_from(url.as_str()) {
+        answer.headers_mut().insert(LOCATION, location);
     }
     answer
 }
@@ -410,6 +479,24 @@ fn manifest_response(known: &HubManifest, method: &Method) -> Response {
         false => known.bytes.clone(),
     };
     made(StatusCode::OK, &headers, body)
+}
+
+/// Whether the hub has checked access to a file: it sends the file, or describes it in a redirect.
+fn offers_file(answer: &Response) -> bool {
+    let describes = [LINKED_SIZE, LINKED_ETAG].map(|name| answer.headers().contains_key(name));
+    answer.status().is_success() || (answer.status().is_redirection() && describes.contains(&true))
+}
+
+fn is_denial(answer: &Response) -> bool {
+    matches!(
+        answer.status(),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+    )
+}
+
+/// For a response that the hub's API never sends, such as a proxy's page. It says nothing about the repository.
+fn invalid() -> HubFailure {
+    made(StatusCode::BAD_GATEWAY, &[], Bytes::new()).into()
 }
 
 fn missing() -> HubFailure {

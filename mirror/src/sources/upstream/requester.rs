@@ -23,6 +23,7 @@ use super::setup::UpstreamSetup;
 use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
+use super::validate;
 
 #[derive(Debug)]
 pub(super) struct RegistryRequester {
@@ -149,6 +150,10 @@ impl RegistryRequester {
         let tries = tries.when(|fault| fault.is_transient() && !elsewhere(fault) && !whole(fault));
         let hop = timeout_at(deadline, tries).await;
         let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(ask.retry_policy.headers)))?;
+        let is_head = ask.method == Method::HEAD;
+        if ask.kind == UpstreamRequestKind::Blob && is_head && is_web_page(&hop) {
+            return Err(UpstreamFault::InvalidResponse("a web page for a blob"));
+        }
         Ok(self.answer(ask, hop, permit))
     }
 
@@ -381,6 +386,15 @@ fn passable(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
         true => Err(refusal(&hop, status)),
         false => Ok(hop),
     }
+}
+
+/// Whether a success is only a page, such as a gateway's login form. It proves no access: a `HEAD` has no bytes that
+/// could be checked against the digest.
+fn is_web_page(hop: &FinalResponse) -> bool {
+    let headers = hop.response.headers();
+    hop.response.status().is_success()
+        && validate::media_type(headers).is_some_and(|declared| declared == "text/html")
+        && validate::content_digest(headers).is_none()
 }
 
 fn is_denied(hop: &FinalResponse) -> bool {

@@ -169,15 +169,17 @@ impl RegistryRequester {
         if let Some(known) = self.tokens.current(&key).await? {
             return Ok(Some(known));
         }
-        let request = self.sign_in_request(SignInScope::Repository(repository), None);
-        let Some(challenge) =
-            Challenge::of(&self.transport.origin, &self.ask(&request).await?.headers)?
-        else {
-            return Ok(None);
-        };
-        self.tokens
-            .answer_challenge(&self.transport, &key, &challenge)
-            .await
+        // A registry that refuses `HEAD`, or hides repositories, sends its challenge only at `/v2/`.
+        for scope in [SignInScope::Repository(repository), SignInScope::Nothing] {
+            let headers = self.ask(&self.sign_in_request(scope, None)).await?.headers;
+            if let Some(challenge) = Challenge::of(&self.transport.origin, &headers)? {
+                let answered = self
+                    .tokens
+                    .answer_challenge(&self.transport, &key, &challenge);
+                return answered.await;
+            }
+        }
+        Ok(None)
     }
 
     /// The status of an anonymous request to `/v2/`.

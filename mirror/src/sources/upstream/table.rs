@@ -9,6 +9,7 @@ use darner_proto::name::RegistryName;
 use darner_service::settings::RouteSettings;
 use darner_service::shutdown::ProcessShutdown;
 
+use super::RegistryClient;
 use super::clients::GuardedConnectionPool;
 use super::endpoint::Endpoint;
 use super::error::UpstreamError;
@@ -16,8 +17,6 @@ use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
 use super::requester::RegistryRequester;
 use super::setup::{Authorities, UpstreamSetup};
 use super::wildcard::Wildcard;
-use super::{MAX_PUBLIC, PUBLIC_CACHE_TTL, RegistryClient};
-use crate::cache::LazyCache;
 
 /// The registries, and the operator's routes to other hosts.
 #[derive(Debug, Clone, Default)]
@@ -157,7 +156,7 @@ impl RegistryClientFactory {
             name: name.clone(),
             registry: endpoint(&setup)?,
             mirrors: mirrors.collect::<Result<_, _>>()?,
-            public: LazyCache::expiring(MAX_PUBLIC, PUBLIC_CACHE_TTL),
+            public: Default::default(),
             setup,
         })
     }

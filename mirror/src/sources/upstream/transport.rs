@@ -105,7 +105,7 @@ impl RegistryTransport {
         };
         Ok(Self {
             pool,
-            hub: Hub::of(settings.name.as_str(), &settings.url),
+            hub: Hub::of(settings),
             setup: setup.clone(),
             origin,
             limits: UpstreamRateLimits::default(),

@@ -150,3 +150,24 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
     assert!(matches!(ask().await, LookupAnswer::Unavailable { .. }));
     found(node.held("a", v1()).await);
 }
+
+#[tokio::test]
+async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
+    for (status, cause) in [
+        (400, FailureCause::Status(400)),
+        (429, FailureCause::RateLimited),
+        (500, FailureCause::Status(500)),
+    ] {
+        let fake = Fake::start().await;
+        fake.fail(StatusCode::from_u16(status).ok());
+        let seed = ResolverTestNode::start("seed", &fake, MINUTE, &[]).await;
+        let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, &[]).await;
+        let request = node
+            .resolver
+            .request(&source("a"), &v1(), ResolveMode::Owner);
+        match node.resolver.ask_node(&seed.host, &request, MINUTE).await {
+            Some(LookupAnswer::Unavailable(failure)) => assert_eq!(failure.cause, cause),
+            other => panic!("{other:?}"),
+        }
+    }
+}

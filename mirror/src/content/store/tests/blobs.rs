@@ -195,7 +195,7 @@ async fn records_of_repositories_survive() {
     store.add_links(&source, &[(digest, link.clone())]).unwrap();
     store.set_public(&source, 1234).unwrap();
     store.set_public(&other, 5).unwrap();
-    store.forget_public(&other).unwrap();
+    assert!(store.withdraw(&other, None, 6).await);
     drop(store);
 
     let store = open(&fixture.path).unwrap();
@@ -205,5 +205,6 @@ async fn records_of_repositories_survive() {
     assert_eq!(store.tag(&other, &tag), None);
     assert_eq!(store.link(&other, &digest), None);
     assert_eq!(store.public_since(&other), None);
+    assert_eq!(store.withdrawn_at(&other, None), Some(6));
     assert!(store.sources().contains(&source));
 }

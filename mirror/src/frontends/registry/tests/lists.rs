@@ -102,3 +102,19 @@ async fn referrers_kept_under_a_tag_are_found_and_filtered() {
     assert_eq!(text(&head, "content-length"), length);
     assert_eq!(length, body.len().to_string());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_with_a_deleted_tag_is_not_served_while_the_registry_is_down() {
+    let fake = Fake::start().await;
+    let front = RegistryFront::start(&fake).await;
+    // Both list `v1`. A request for a missing signature says nothing about the list.
+    for (repository, missing) in [("a", "v1"), ("b", "sha256-0.sig")] {
+        let list = front.get(&format!("/v2/{repository}/tags/list")).await;
+        assert_eq!(list.status(), 200);
+        let tag = format!("/v2/{repository}/manifests/{missing}");
+        assert_eq!(front.get(&tag).await.status(), 404);
+    }
+    fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
+    assert_eq!(front.get("/v2/a/tags/list").await.status(), 503);
+    assert_eq!(front.get("/v2/b/tags/list").await.status(), 200);
+}

@@ -76,3 +76,28 @@ async fn invalid_requests_are_refused_without_contacting_upstream() {
     }
     assert_eq!(fake.asked(""), 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_told_how_the_registry_failed() {
+    for (status, told) in [
+        (400, "status 400"),
+        (429, "rate limiting"),
+        (500, "status 500"),
+    ] {
+        let fake = Fake::start().await;
+        let layer = format!("/v2/a/blobs/{}", fake.image("a", 10).layer);
+        let front = RegistryFront::start(&fake).await;
+        assert_eq!(front.get("/v2/a/manifests/v1").await.status(), 200);
+        fake.fail(StatusCode::from_u16(status).ok());
+        let token = [("authorization", "Bearer good")];
+        let manifest = "/v2/b/manifests/v1";
+        let mut requests = vec![(manifest, &[][..]), (manifest, &token)];
+        // After 429 and 500 a download is retried for longer than its headers wait.
+        requests.extend((status == 400).then_some((layer.as_str(), &[][..])));
+        for (path, headers) in requests {
+            let refusal = front.send(reqwest::Method::GET, path, headers).await;
+            let message = refusal.text().await.unwrap();
+            assert!(message.contains(told), "{status}, {path}: {message}");
+        }
+    }
+}

@@ -39,3 +39,27 @@ async fn removed_content_is_served_to_clients_that_upstream_no_longer_serves() {
         assert_eq!(warning.contains("has removed this"), is_old, "{warning}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_private_tag_is_served_to_no_client_while_the_registry_is_down() {
+    let fake = Fake::start().await;
+    fake.image("a", 10);
+    fake.allow("a", &["Bearer one", "Bearer two"]);
+    let front = RegistryFront::start(&fake).await;
+    let status = async |token| {
+        let headers = [("authorization", token)];
+        let response = front.send(reqwest::Method::GET, "/v2/a/manifests/v1", &headers);
+        response.await.status()
+    };
+    assert_eq!(status("Bearer one").await, 200);
+    fake.remove("a");
+    assert_eq!(status("Bearer two").await, 404);
+    fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
+    assert_eq!(status("Bearer one").await, 503);
+    // Until it is pushed again.
+    fake.fail(None);
+    fake.image("a", 10);
+    assert_eq!(status("Bearer two").await, 200);
+    fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
+    assert_eq!(status("Bearer one").await, 200);
+}

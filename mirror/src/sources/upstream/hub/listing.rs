@@ -99,10 +99,11 @@ impl HubListing {
         files.map(|(path, file)| (path.to_owned(), file)).collect()
     }
 
-    /// Where each file with a digest is.
-    pub(super) fn paths(&self) -> HashMap<Digest, String> {
+    /// The path and size of each file with a digest.
+    pub(super) fn paths(&self) -> HashMap<Digest, (String, u64)> {
         let files = self.tree.iter().filter_map(file);
-        let files = files.filter_map(|(path, file)| Some((file.digest?, path.to_owned())));
+        let files =
+            files.filter_map(|(path, file)| Some((file.digest?, (path.to_owned(), file.size))));
         files.collect()
     }
 
@@ -110,6 +111,12 @@ impl HubListing {
     pub(super) fn is_gated(&self) -> bool {
         let gated = self.info.get("gated");
         gated.is_some_and(|gated| !gated.is_null() && *gated != false)
+    }
+
+    /// Whether the hub masks hashes, as it does for callers without access. Such files would be missing from the layers.
+    pub(super) fn hides_hashes(&self) -> bool {
+        let mut files = self.tree.iter().filter_map(file);
+        files.any(|(_, file)| file.is_large && file.digest.is_none())
     }
 
     /// A file that can be read only with access to the whole repository. Small files prove nothing: a gated model's
@@ -201,5 +208,6 @@ mod tests {
         ]);
         assert_eq!(all.guarded(), Some("weights"));
         assert_eq!(all.files()["weights"].digest, None);
+        assert!(all.hides_hashes() && !listing(vec![small("LICENSE")]).hides_hashes());
     }
 }

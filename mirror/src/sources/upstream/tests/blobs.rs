@@ -151,18 +151,22 @@ async fn a_body_of_another_length_ends_with_an_error() {
     }
 }
 
+async fn open_as_client(registry: &ScriptedRegistry, range: Range<u64>) -> BlobBody {
+    let caller = plain(registry).as_caller(HeaderValue::from_static("Bearer t"));
+    let opened = caller.blob(&repository(), &digest(), range, 10).await;
+    opened.unwrap()
+}
+
 #[tokio::test]
 async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
     let storage = ScriptedRegistry::start(|seen, _| stored(seen)).await;
     let location = format!("{}/bucket/x?sig={CANARY}", storage.url_as_localhost());
     let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
-        // Its metadata is public; reading it needs credentials.
-        "" if seen.method == Method::HEAD => answer(200, &[], BLOB),
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(307, &[("location", &location)], ""),
     })
     .await;
-    let body = open(&configured(&registry), 2..5).await.unwrap();
+    let body = open_as_client(&registry, 2..5).await;
     assert_eq!(read(body).await.0, b"234");
     let seen = storage.seen();
     assert_eq!(seen.len(), 1);
@@ -174,6 +178,8 @@ async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
 #[tokio::test]
 async fn the_operators_credentials_read_only_public_blobs() {
     let registry = ScriptedRegistry::start(|seen, _| match seen.header("authorization") {
+        // Metadata is not content.
+        "" if seen.method == Method::HEAD => answer(200, &[], BLOB),
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(200, &[], BLOB),
     })
@@ -190,21 +196,62 @@ async fn the_operators_credentials_read_only_public_blobs() {
     );
 }
 
+/// A registry with tokens that limits anonymous `GET`s. It answers anonymous `HEAD`s of the blob with `head`.
+async fn limiting(head: fn() -> axum::response::Response) -> ScriptedRegistry {
+    ScriptedRegistry::start(
+        move |seen, _| match (&*seen.path, seen.header("authorization")) {
+            ("/token", "") => answer(200, &[], r#"{"token":"anonymous"}"#),
+            ("/token", _) => answer(200, &[], r#"{"token":"account"}"#),
+            (_, "Bearer account") => stored(seen),
+            (_, "Bearer anonymous") if seen.method == Method::GET => answer(429, &[], ""),
+            (path, "Bearer anonymous") if path.ends_with(&digest().to_string()) => head(),
+            _ => {
+                let realm = format!(r#"Bearer realm="http://{}/token""#, seen.header("host"));
+                answer(401, &[("www-authenticate", &realm)], "")
+            }
+        },
+    )
+    .await
+}
+
+#[tokio::test]
+async fn under_a_rate_limit_the_account_reads_each_blob_that_is_offered_anonymously() {
+    let registry = limiting(|| answer(200, &[], BLOB)).await;
+    let upstream = configured(&registry);
+    assert_eq!(read(open(&upstream, 0..10).await.unwrap()).await.0, BLOB);
+    let (repository, private) = (repository(), Digest::sha256(b"9876543210"));
+    let refused = upstream.blob(&repository, &private, 0..10, 10).await;
+    assert_eq!(refused.unwrap_err().kind(), UpstreamErrorKind::Denied);
+}
+
+#[tokio::test]
+async fn a_login_page_does_not_make_a_blob_public() {
+    let pages: [fn() -> _; 2] = [
+        || answer(200, &[("content-type", "text/html")], "<p>log in!"),
+        || answer(200, &[], "please log in"),
+    ];
+    for page in pages {
+        let upstream = configured(&limiting(page).await);
+        assert_eq!(
+            open(&upstream, 0..10).await.unwrap_err().status(),
+            Some(429)
+        );
+    }
+}
+
 #[tokio::test]
 async fn another_port_is_another_host() {
     let storage = ScriptedRegistry::start(|seen, _| stored(seen)).await;
     let location = storage.url();
     let registry = ScriptedRegistry::start(move |seen, before| match before {
-        0 => answer(200, &[], BLOB),
-        1 => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
-        2 => answer(307, &[("location", "/elsewhere")], ""),
-        3 if !seen.header("authorization").is_empty() => {
+        0 => answer(307, &[("location", "/elsewhere")], ""),
+        1 if !seen.header("authorization").is_empty() => {
             answer(307, &[("location", &location)], "")
         }
         _ => answer(500, &[], ""),
     })
     .await;
-    let body = open(&configured(&registry), 0..10).await.unwrap();
+    let body = open_as_client(&registry, 0..10).await;
     assert_eq!(read(body).await.0, BLOB);
     assert_eq!(storage.seen()[0].header("authorization"), "");
 }

@@ -29,6 +29,10 @@ fn script(
         let json = |value: Value| answer(200, &[], value.to_string());
         let path = seen.path.as_str();
         let may_read = token.is_none_or(|token| seen.header("authorization") == token);
+        if path.contains("/team/old/") {
+            let location = path.replace("/team/old/", "/team/model/");
+            return answer(307, &[("location", &location)], "");
+        }
         if path.starts_with("/api/models/team/model/revision/") {
             return json(json!({"sha": COMMIT, "gated": token.is_some()}));
         }
@@ -45,6 +49,8 @@ fn script(
         match path {
             "/storage" if seen.method == Method::GET => answer(200, &[], WEIGHTS),
             "/api/whoami-v2" if token.is_some() && may_read => answer(200, &[], "{}"),
+            // As at a proxy of the hub, which lacks this route.
+            _ if path.ends_with("/auth-check") => answer(404, &[], ""),
             _ => answer(401, &[("www-authenticate", CHALLENGE)], ""),
         }
     }
@@ -127,4 +133,37 @@ async fn a_public_file_list_gives_no_access_to_a_gated_model() {
     let hub = client(settings).upstream;
     let manifest = hub.manifest(&commit, &latest, Access::Configured).await;
     assert!(!manifest.unwrap().bytes.is_empty());
+}
+
+#[tokio::test]
+async fn the_redirect_of_an_old_name_gives_no_access_to_a_gated_model() {
+    let registry = ScriptedRegistry::start(script(Some("Bearer canary-5ecre7"))).await;
+    let settings = settings::UpstreamSettings {
+        credentials: credentials(),
+        ..settings::UpstreamSettings::new(REGISTRY.parse().unwrap(), registry.url(), 4)
+    };
+    let hub = client(settings).upstream;
+    let old: RepositoryName = format!("models/team/old/{COMMIT}").parse().unwrap();
+    let (latest, weights) = (tag(), Digest::sha256(WEIGHTS));
+    let denied = hub.manifest(&old, &latest, Access::Anonymous).await;
+    assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);
+    let size = hub.head_blob(&old, &weights, Access::Configured).await;
+    let denied = hub.blob(&old, &weights, 0..7, size.unwrap()).await;
+    assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);
+}
+
+#[tokio::test]
+async fn a_manifest_never_lacks_files_whose_hashes_the_hub_hides() {
+    let registry = ScriptedRegistry::start(|seen: &ScriptedRequest, _| {
+        let lfs = json!({"oid": "*".repeat(64), "size": 7});
+        let body = match seen.path.contains("/tree/") {
+            true => json!([{"type": "file", "path": "a", "size": 7, "oid": "1", "lfs": lfs}]),
+            false => json!({"sha": COMMIT}),
+        };
+        answer(200, &[], body.to_string())
+    })
+    .await;
+    let (hub, commit, latest) = (hub(&registry), at(COMMIT), tag());
+    let denied = hub.manifest(&commit, &latest, Access::Anonymous).await;
+    assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);
 }

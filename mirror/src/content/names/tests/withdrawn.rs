@@ -1,0 +1,189 @@
+//! What upstream has withdrawn does not come back when upstream fails.
+
+use super::*;
+
+const DOWN: Option<StatusCode> = Some(StatusCode::TOO_MANY_REQUESTS);
+
+/// Nodes whose tags are never fresh.
+async fn node(name: &str, role: Role, fake: &Fake, owners: &[Host]) -> ResolverTestNode {
+    ResolverTestNode::start_as((name, role), fake, Duration::ZERO, owners).await
+}
+
+async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
+    match node.resolver.look_up(&source("a"), target.clone()).await {
+        LookupAnswer::Found(_) => true,
+        LookupAnswer::Unavailable(failure) => {
+            assert_eq!(failure.cause, FailureCause::RateLimited);
+            false
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Makes the node ask upstream about digests again.
+fn age(node: &ResolverTestNode) {
+    let hour_ago = freshness::now_ms() - 3_600_000;
+    node.store.set_public(&source("a"), hour_ago).unwrap();
+}
+
+#[tokio::test]
+async fn a_deleted_name_stays_deleted_and_others_are_still_served() {
+    for deleted in 0..3 {
+        let fake = Fake::start().await;
+        let image = fake.image("a", 10);
+        let node = node("me", Role::Seed, &fake, &[]).await;
+        let by_digest = ResolveTarget::Manifest(Reference::Digest(image.manifest));
+        let targets = [v1(), by_digest, ResolveTarget::Blob(image.layer)];
+        found(node.tag("a", "v1").await);
+        fake.remove("a");
+        age(&node);
+        let answer = node
+            .resolver
+            .look_up(&source("a"), targets[deleted].clone())
+            .await;
+        assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
+        fake.fail(DOWN);
+        for (number, target) in targets.iter().enumerate() {
+            // A tag goes with its manifest.
+            let is_gone = number == deleted || (number, deleted) == (0, 1);
+            assert_eq!(
+                is_served(&node, target).await,
+                !is_gone,
+                "{deleted}: {target:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
+    let fake = Fake::start().await;
+    let seed = node("seed", Role::Seed, &fake, &[]).await;
+    let mirror = node("me", Role::Mirror, &fake, std::slice::from_ref(&seed.host)).await;
+    let layer = ResolveTarget::Blob(fake.image("a", 10).layer);
+    fake.remove("a");
+    for target in [v1(), layer.clone()] {
+        let answer = mirror.resolver.look_up(&source("a"), target).await;
+        assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
+    }
+    fake.image("a", 10);
+    found(mirror.tag("a", "v1").await);
+    fake.fail(DOWN);
+    for node in [&seed, &mirror] {
+        assert!(is_served(node, &v1()).await && is_served(node, &layer).await);
+    }
+}
+
+#[tokio::test]
+async fn a_mirror_that_missed_the_refusal_hears_of_it_from_the_owner() {
+    for (role, turns_private) in [Role::Seed, Role::Mirror]
+        .into_iter()
+        .flat_map(|role| [(role, false), (role, true)])
+    {
+        let fake = Fake::start().await;
+        let image = fake.image("a", 10);
+        let owner = node("owner", role, &fake, &[]).await;
+        let owners = std::slice::from_ref(&owner.host);
+        let witness = node("witness", Role::Mirror, &fake, owners).await;
+        let other = node("other", Role::Mirror, &fake, owners).await;
+        for node in [&witness, &other] {
+            found(node.tag("a", "v1").await);
+        }
+        age(&other);
+        match turns_private {
+            true => fake.make_private("a"),
+            false => fake.remove("a"),
+        }
+        let refusal = witness.tag("a", "v1").await;
+        assert!(matches!(
+            refusal,
+            ResolveReply::NotFound | ResolveReply::NotPublic
+        ));
+        fake.fail(DOWN);
+        for node in [&other, &witness, &owner] {
+            let is_layer_served = is_served(node, &ResolveTarget::Blob(image.layer)).await;
+            assert_eq!(
+                is_layer_served, !turns_private,
+                "{role:?}, {}",
+                node.host.id
+            );
+            assert!(!is_served(node, &v1()).await, "{role:?}, {}", node.host.id);
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_older_answer_of_another_node_is_not_taken() {
+    for turns_private in [false, true] {
+        let fake = Fake::start().await;
+        let image = fake.image("a", 10);
+        let holder = ResolverTestNode::start("holder", &fake, MINUTE, &[]).await;
+        found(holder.tag("a", "v1").await);
+        match turns_private {
+            true => fake.make_private("a"),
+            false => fake.remove("a"),
+        }
+        // This node never held the image.
+        let node = node("me", Role::Seed, &fake, &[]).await;
+        let (holders, repository) = (std::slice::from_ref(&holder.host), source("a"));
+        for target in [v1(), ResolveTarget::Blob(image.layer)] {
+            node.resolver.look_up(&repository, target.clone()).await;
+            let limit = StalenessLimit::Stretched;
+            let answer = node.resolver.newest(holders, &repository, &target, limit);
+            assert!(answer.await.is_none(), "{target:?}");
+        }
+        assert_eq!(node.store.public_since(&repository), None);
+    }
+}
+
+#[tokio::test]
+async fn the_next_seed_drops_its_fresh_copy() {
+    let fake = Fake::start().await;
+    fake.image("a", 10);
+    let one = ResolverTestNode::start("one", &fake, MINUTE, &[]).await;
+    let two = ResolverTestNode::start("two", &fake, MINUTE, &[]).await;
+    let seeds = vec![one.host.clone(), two.host.clone()];
+    for seed in [&one, &two] {
+        found(seed.tag("a", "v1").await);
+        seed.membership.send_modify(|members| {
+            *members = Arc::new(ClusterView {
+                seeds: seeds.clone(),
+                ..ClusterView::default()
+            });
+        });
+        while seed.resolver.inner.swarm.owners().len() < 2 {
+            tokio::task::yield_now().await;
+        }
+    }
+    let first = plan::owners(&source("a"), &seeds, &"me".parse().unwrap()).remove(0);
+    let (owner, next) = match first.id == one.host.id {
+        true => (one, two),
+        false => (two, one),
+    };
+    fake.remove("a");
+    let (repository, tag) = (source("a"), "v1".parse().unwrap());
+    let refusal = owner.resolver.manifest_now(&repository, &tag).await;
+    assert!(matches!(refusal, LookupAnswer::NotFound), "{refusal:?}");
+    let dropped = async {
+        while matches!(next.held("a", v1()).await, ResolveReply::Found(_)) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(MINUTE, dropped).await.unwrap();
+}
+
+#[tokio::test]
+async fn keep_removed_serves_a_deleted_tag_in_an_outage() {
+    let fake = Fake::start().await;
+    fake.image("a", 10);
+    let settings = settings::UpstreamSettings {
+        keep_removed: 60 * MINUTE,
+        ..fake.settings(Duration::ZERO)
+    };
+    let node = ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await;
+    found(node.tag("a", "v1").await);
+    fake.remove("a");
+    found(node.tag("a", "v1").await);
+    fake.fail(DOWN);
+    assert!(is_served(&node, &v1()).await);
+}
