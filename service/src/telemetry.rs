@@ -10,6 +10,7 @@ use std::io;
 use std::panic::PanicHookInfo;
 use std::time::SystemTime;
 
+use rustls::CertificateError;
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, ParseError, filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -40,7 +41,7 @@ pub fn check_filter(filter: &str) -> Result<(), ParseError> {
 }
 
 /// An error with its causes, in one line. A cause that the error quotes itself is not repeated.
-pub fn with_causes(error: &dyn Error) -> String {
+pub fn with_causes(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(error.source(), |error| (*error).source());
     let mut text = error.to_string();
     for cause in causes.map(ToString::to_string) {
@@ -48,13 +49,30 @@ pub fn with_causes(error: &dyn Error) -> String {
             text = format!("{text}: {cause}");
         }
     }
-    // The messages of the TLS library for certificates that are not valid at this time.
-    let times = ["certificate not valid yet", "certificate expired"];
-    if times.iter().any(|words| text.contains(words)) {
+    if let Some(
+        CertificateError::Expired
+        | CertificateError::ExpiredContext { .. }
+        | CertificateError::NotValidYet
+        | CertificateError::NotValidYetContext { .. },
+    ) = certificate_error(error)
+    {
         let now = humantime::format_rfc3339_seconds(SystemTime::now());
         text = format!("{text}; if the clock of this machine is wrong, set it: it says {now}");
     }
     text
+}
+
+/// Why TLS refused the other side's certificate, if that is the cause of `error`.
+pub fn certificate_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a CertificateError> {
+    // The `source` of an I/O error skips the error that it wraps.
+    let next = |error: &&'a (dyn Error + 'static)| match error.downcast_ref::<io::Error>() {
+        Some(error) => error.get_ref().map(|inner| inner as _),
+        None => (*error).source(),
+    };
+    std::iter::successors(Some(error), next).find_map(|error| match error.downcast_ref()? {
+        rustls::Error::InvalidCertificate(refusal) => Some(refusal),
+        _ => None,
+    })
 }
 
 /// Starts logging to standard error.
@@ -139,6 +157,17 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+
+    #[test]
+    fn only_a_certificate_out_of_its_time_raises_doubts_about_the_clock() {
+        let message = |refusal| {
+            let tls = io::Error::other(rustls::Error::InvalidCertificate(refusal));
+            with_causes(&io::Error::other(tls))
+        };
+        assert!(message(CertificateError::Expired).contains("clock"));
+        assert!(!message(CertificateError::UnknownIssuer).contains("clock"));
+        assert!(!with_causes(&io::Error::other("certificate expired")).contains("clock"));
+    }
 
     #[derive(Clone, Default)]
     struct CapturedLogOutput(Arc<Mutex<Vec<u8>>>);

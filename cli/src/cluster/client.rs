@@ -7,7 +7,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darner_service::telemetry::with_causes;
+use darner_service::telemetry::certificate_error;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -88,7 +88,7 @@ pub(crate) enum ClientError {
 fn why_unreachable(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
     let cause = causes.last().unwrap_or(error);
-    match with_causes(error).contains("certificate") {
+    match certificate_error(error).is_some() {
         true => format!(
             "has a certificate that is not trusted here: {cause}; to trust it, set SSL_CERT_FILE to its CA file"
         ),

@@ -282,7 +282,7 @@ struct MirrorClient<'a> {
 impl<'a> MirrorClient<'a> {
     fn new(mirror: MirrorEndpoint<'a>) -> Result<Self, MirrorProbeError> {
         let local_error =
-            |error: &dyn std::error::Error| MirrorProbeError::Local(with_causes(error));
+            |error: &(dyn std::error::Error + 'static)| MirrorProbeError::Local(with_causes(error));
         let mut builder = Client::builder().no_proxy().timeout(TIMEOUT);
         if let Some(ca) = mirror.ca {
             let ca =
