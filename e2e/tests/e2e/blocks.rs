@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::hub::{COMMIT, MODEL, ModelHub, PATH, WEIGHTS};
+use darner_e2e::hub::{COMMIT, MODEL, ModelHub, OLD_SUFFIX, PATH, WEIGHTS};
 use darner_e2e::operator::{run_darner, run_json};
 use darner_e2e::preheating::log_in_and_wait_for_nodes;
 use darner_e2e::scene::{self, Scene};
@@ -149,6 +149,11 @@ fn a_model_has_one_name_for_every_command() {
             block(scene, &form)?;
             until_status(403).await?;
             until_preheat_is_refused(scene, &model).await?;
+            for name in [MODEL.to_uppercase(), format!("{MODEL}{OLD_SUFFIX}")] {
+                let file = format!("{via}{PATH}/{name}/resolve/main/{WEIGHTS}");
+                let response = http.head(file).send().await?;
+                ensure!(response.status() == 403, "{form}: {response:?}");
+            }
             unblock(scene, &form)?;
             until_status(200).await?;
         }

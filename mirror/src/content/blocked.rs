@@ -15,6 +15,8 @@ use parking_lot::{Mutex, RwLock};
 
 /// Manifests whose blocked tag is remembered. A runtime needs its entry for some seconds.
 const MAX_REFUSED_TAGS: usize = 4096;
+/// Revisions of renamed models that are remembered. Each look-up of a revision records it again.
+const MAX_RENAMED: usize = 4096;
 
 /// What this node refuses to serve. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -22,6 +24,8 @@ pub(crate) struct Blocklist {
     rules: Arc<RwLock<Arc<Rules>>>,
     /// The blocked tag by which a manifest was last asked for.
     refused_tags: Arc<Mutex<HashMap<(Source, Digest), Tag>>>,
+    /// The present name of each revision that was asked for by an old name of its model.
+    renamed: Arc<Mutex<HashMap<Source, Source>>>,
 }
 
 impl Blocklist {
@@ -79,8 +83,20 @@ impl Blocklist {
         if rules.blocked.is_empty() {
             return false;
         }
-        let spellings = RepositorySpellings::of(source);
-        rules.blocked.iter().any(|it| it.covers(&spellings, tag))
+        let present = self.renamed.lock().get(source).cloned();
+        present.iter().chain([source]).any(|name| {
+            let spellings = RepositorySpellings::of(name);
+            rules.blocked.iter().any(|it| it.covers(&spellings, tag))
+        })
+    }
+
+    /// From now on a block of `present` applies to `old` too.
+    pub(crate) fn record_rename(&self, old: &Source, present: Source) {
+        let mut renamed = self.renamed.lock();
+        if renamed.len() >= MAX_RENAMED {
+            renamed.clear();
+        }
+        renamed.insert(old.clone(), present);
     }
 
     pub(crate) fn set(&self, rules: Arc<Rules>) {

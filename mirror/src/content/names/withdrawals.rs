@@ -8,7 +8,7 @@
 //! upstream reports the withdrawal in place of an answer.
 
 use darner_proto::digest::Digest;
-use darner_proto::hub::{REGISTRY, Revision};
+use darner_proto::hub::Revision;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Source};
 use darner_proto::peer::{RESOLVE_TIMEOUT, ResolveMode, ResolveTarget, Withdrawal};
@@ -45,10 +45,10 @@ impl Resolver {
     pub(super) async fn withdraw_repository(&self, source: &Source, at_ms: u64) -> bool {
         let store = &self.inner.records.store;
         let mut refused = vec![source.clone()];
-        if let Some(revision) = revision_of(source) {
+        if let Some(revision) = Revision::of_source(source) {
             let public = store.public_repositories(&source.registry).into_iter();
             refused.extend(public.map(|(other, _)| other).filter(|other| {
-                revision_of(other).is_some_and(|other| is_refused_too(&revision, &other))
+                Revision::of_source(other).is_some_and(|other| is_refused_too(&revision, &other))
             }));
         }
         let mut outdates = false;
@@ -143,11 +143,6 @@ impl Resolver {
 
 fn is_latest(at_ms: u64, confirmed_ms: Option<u64>) -> bool {
     confirmed_ms.is_none_or(|known| freshness::replaces(at_ms, known, freshness::now_ms()))
-}
-
-fn revision_of(source: &Source) -> Option<Revision> {
-    let is_hub = source.registry.as_str() == REGISTRY;
-    is_hub.then(|| Revision::of_name(source.repository.as_str()))?
 }
 
 /// The hub grants access to a model with all its revisions, and ignores the case of its name. It describes the branches

@@ -21,6 +21,7 @@ use crate::content::access::checker::{AccessDecision, AccessRequest};
 use crate::content::access::grants::AccessStep;
 use crate::content::access::manifests::ManifestError;
 use crate::content::names::{LookupAnswer, PublicContent};
+use crate::sources::upstream::hub::listing::present_name;
 
 /// The program that asks for content.
 pub(crate) struct Caller<'a> {
@@ -102,6 +103,11 @@ impl ContentService {
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
             return resolved;
         };
+        if let Ok(manifest) = &resolved
+            && let Some(present) = present_name(repository, &manifest.manifest_bytes())
+        {
+            self.0.blocked.record_rename(repository, present);
+        }
         match resolved {
             // The client is to log in, so that this node learns which digest to refuse after the tag.
             Err(ResolveError::NotPublic | ResolveError::Denied) if is_anonymous => resolved,

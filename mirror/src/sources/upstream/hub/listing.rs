@@ -6,6 +6,8 @@
 use std::collections::{HashMap, HashSet};
 
 use darner_proto::digest::Digest;
+use darner_proto::hub::Revision;
+use darner_proto::name::Source;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -128,6 +130,21 @@ impl HubListing {
             .max_by_key(|(_, file)| file.size)
             .map(|(path, _)| path)
     }
+}
+
+/// The repository that stands for the same revision under the name that the hub gives in its `manifest`, if that is another.
+pub(crate) fn present_name(source: &Source, manifest: &[u8]) -> Option<Source> {
+    let requested = Revision::of_source(source)?;
+    let listing: HubListing = serde_json::from_slice(manifest).ok()?;
+    let present = Revision {
+        repository: listing.info.get("id")?.as_str()?.to_owned(),
+        ..requested
+    };
+    let present = Source {
+        registry: source.registry.clone(),
+        repository: present.name()?,
+    };
+    (present != *source).then_some(present)
 }
 
 fn file(entry: &Value) -> Option<(&str, HubFile)> {
