@@ -157,6 +157,7 @@ class Node:
         self.clients = clients
         self.settings = self.disk / "settings"
         (self.disk / "root").mkdir(parents=True)
+        self.make_data_disk()
         shutil.copytree(PLACE / "settings", self.settings)
         network = {
             "cniVersion": "0.4.0",
@@ -189,6 +190,26 @@ class Node:
         run(*inside, "route", "add", "default", "via", CONTROL_PLANE)
         run("ip", "netns", "exec", self.name, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         self.start()
+
+    def make_data_disk(self):
+        """Gives /var/lib a file system of its own, so that the kubelet and the mirror do not see this machine's."""
+        file, self.data = self.disk / "data.ext4", self.disk / "var/lib"
+        self.data.mkdir(parents=True)
+        run("truncate", "--size=2G", file)
+        run("mkfs.ext4", "-q", "-m0", "-O", "^has_journal", file)
+        run("mount", "-o", "loop,nobarrier,noinit_itable", file, self.data)
+        file.unlink()
+
+    def space(self):
+        """The free and the total bytes of /var/lib."""
+        space = os.statvfs(self.data)
+        return space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize
+
+    def fill(self, percent_free):
+        """Takes space in /var/lib, as a workload does, until this much is free."""
+        free, total = self.space()
+        with open(self.data / "filler", "ab") as filler:
+            os.posix_fallocate(filler.fileno(), filler.tell(), int(free - total * percent_free / 100))
 
     def start(self):
         self.cgroups = []
@@ -294,8 +315,6 @@ def write_settings(token):
             "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
             "resolvConf": "/etc/resolv.conf",
             "failSwapOn": False,
-            "evictionHard": {"memory.available": "50Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
-            "imageGCHighThresholdPercent": 100,
             "nodeStatusUpdateFrequency": "2s",
             "syncFrequency": "10s",
         },
@@ -435,9 +454,11 @@ class Cluster:
         self.registry = start("registry", "docker-registry", "serve", PLACE / "settings/registry.yaml")
 
     def push(self, name, megabytes=1):
-        """Pushes a new idle image with an extra layer of `megabytes` of random data."""
+        """Pushes a new idle image with an extra layer of `megabytes` of random data. Returns that layer's digest."""
         noise = PLACE / "noise"
         shutil.rmtree(noise, ignore_errors=True)
         noise.mkdir()
         (noise / "noise").write_bytes(os.urandom(megabytes * 1_000_000))
         push(name, [self.pause, image.layer(noise, {})], {"Entrypoint": ["/pause"], "User": "65535:65535"})
+        largest = max((PLACE / "image/blobs/sha256").iterdir(), key=lambda blob: blob.stat().st_size)
+        return f"sha256:{largest.name}"

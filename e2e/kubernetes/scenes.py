@@ -1,5 +1,7 @@
 """Tests of the Helm chart. The scenes (test cases) run in order on one cluster."""
 
+import contextlib
+import glob
 import json
 import os
 import subprocess
@@ -468,6 +470,59 @@ def without_servers(cluster):
     assert kubectl("get", "secret", "darner-cluster-key", "--output=jsonpath={.data}") == key
     pulls(cluster)
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
+
+
+def is_open(file):
+    """Whether any process of the cluster has the file open."""
+    wanted = file.stat()
+    for descriptor in glob.glob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.stat(descriptor), wanted):
+                return True
+    return False
+
+
+@scene
+def disk_pressure(cluster):
+    """The store gives way before the kubelet acts, and holds nothing of an image that the kubelet removes."""
+    # The node keeps its DiskPressure taint for minutes, so this scene is the last.
+    node = cluster.nodes[0]
+    layer_bytes = 30_000_000
+    layers = {name: cluster.push(f"registry-1.docker.io/library/{name}:1", 30) for name in ("unused", "cached")}
+    node.pull("docker.io/library/unused:1")
+    placed = {"spec": {"nodeName": node.name}}
+    run("kubectl", "run", "workload", "--image=registry.k8s.io/pause:1", f"--overrides={json.dumps(placed)}")
+    helm("install", "--create-namespace", "--set=withoutServers.enabled=true")
+    run("kubectl", "wait", "--for=condition=Ready", "pod/workload", "--timeout=60s")
+    unused = node.data / "containerd/io.containerd.content.v1.content/blobs" / layers["unused"].replace(":", "/")
+
+    def stored():
+        return metric(node, "darner_store_bytes")
+
+    def shared():
+        return metric(node, "darner_store_shared_bytes")
+
+    wait_for("containerd's image to be shared", 60, lambda: shared() > layer_bytes)
+    # The mirror would keep a copy of a layer that it has served.
+    for name, digest in layers.items():
+        url = f"http://127.0.0.1:7420/v2/library/{name}/blobs/{digest}?ns=docker.io"
+        node.run("curl", "--silent", "--show-error", "--fail", "--max-time", "60", "--output", "/dev/null", url)
+    wait_for("a stored layer", 30, lambda: stored() > layer_bytes)
+    assert is_open(unused)
+
+    node.fill(percent_free=17)
+    wait_for("an empty store", 30, lambda: stored() == 0)
+    assert not is_open(unused), "the mirror would keep the layer's blocks"
+    # The layer is 1.5 % of the disk, and its unpacked files as much. Only both together end the pressure.
+    node.fill(percent_free=12.75)
+    wait_for("the kubelet to remove the unused image", 90, lambda: not unused.exists())
+    wait_for("15 % of free space", 30, lambda: node.space()[0] > node.space()[1] * 0.15)
+    # With room for a copy, the mirror takes none.
+    (node.data / "filler").unlink()
+    wait_for("the mirror to withdraw the layer", 30, lambda: shared() < layer_bytes)
+    assert stored() < layer_bytes, "the mirror has copied the layer"
+    events = run("kubectl", "get", "events", "--all-namespaces", "--field-selector=reason=Evicted")
+    assert "Evicted" not in events, events
 
 
 def make_volumes(cluster):
