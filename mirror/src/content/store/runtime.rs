@@ -16,7 +16,7 @@ use darner_proto::name::Source;
 
 use super::index::{IndexChange, IndexTable};
 use super::inner::StoreInner;
-use super::ledger::{Ledger, RuntimeBlob};
+use super::ledger::Ledger;
 use super::{ContentStore, StoreError, StoreEvent, disk, layout, recover};
 
 /// What became of a file of the runtime that a store was to read from.
@@ -81,13 +81,15 @@ impl ContentStore {
         let Some(blob) = inner.ledger.lock().runtime_blob(digest) else {
             return;
         };
-        if blob.is_used {
-            match inner.copy_from_runtime(digest, &blob) {
+        let why = match &blob.kept {
+            Some(file) => match inner.copy_from_runtime(digest, file, blob.size) {
                 Ok(()) => return,
-                Err(error) => {
-                    tracing::info!(%digest, %error, "content that the container runtime has removed is not kept");
-                }
-            }
+                Err(error) => error.to_string(),
+            },
+            None => "the disk has been short of space".to_owned(),
+        };
+        if blob.is_used {
+            tracing::info!(%digest, why, "content that the container runtime has removed is not kept");
         }
         inner.withdraw_runtime_blob(digest);
     }
@@ -144,20 +146,19 @@ impl StoreInner {
         tracing::error!(%digest, "the container runtime's file of this content is corrupt; remove its images there and pull them again");
     }
 
-    fn copy_from_runtime(&self, digest: &Digest, blob: &RuntimeBlob) -> Result<(), StoreError> {
-        let kept = blob.kept.as_ref().ok_or_else(|| self.full(blob.size))?;
-        self.evict_and_reserve_within_capacity(blob.size)?;
+    fn copy_from_runtime(&self, digest: &Digest, kept: &File, size: u64) -> Result<(), StoreError> {
+        self.evict_and_reserve_within_capacity(size)?;
         let path = self.layout.new_file();
-        let copied = copy(kept, blob.size, digest, &path);
-        self.ledger.lock().allocated(blob.size);
+        let copied = copy(kept, size, digest, &path);
+        self.ledger.lock().allocated(size);
         let published = match copied {
-            Ok(Some(file)) => self.publish(digest, &Arc::new(file), &path, blob.size),
+            Ok(Some(file)) => self.publish(digest, &Arc::new(file), &path, size),
             Ok(None) => Err(StoreError::Mismatch(*digest)),
-            Err(error) => Err(self.write_failed(StoreError::io("write", &path, error), blob.size)),
+            Err(error) => Err(self.write_failed(StoreError::io("write", &path, error), size)),
         };
         if published.is_err() {
             layout::remove(&path);
-            self.ledger.lock().release(blob.size);
+            self.ledger.lock().release(size);
         }
         published
     }
