@@ -1,28 +1,20 @@
 //! Bounded caches whose entries expire.
 //!
-//! - An empty cache takes some 60 KB for its queues. A node knows a dozen registries and usually needs two or three,
-//!   so caches are created at their first use.
-//! - moka is compiled once for each pair of key and value types, to 90 KB of code each time. So all caches share one
-//!   pair of boxed types, and [`LazyCache`] restores the real types.
+//! An empty cache takes some 60 KB for its queues. A node knows a dozen registries and usually needs two or three, so
+//! caches are created at their first use.
 
-use std::any::Any;
-use std::borrow::Borrow;
-use std::convert::Infallible;
-use std::hash::{Hash, Hasher};
-use std::marker::PhantomData;
-use std::sync::{Arc, LazyLock};
+use std::hash::Hash;
+use std::ops::Deref;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use moka::future::{Cache, CacheBuilder};
 
-type BoxedValue = Arc<dyn Any + Send + Sync>;
-type BoxedCache = Cache<BoxedKey, BoxedValue>;
-type BoxedCacheBuilder = CacheBuilder<BoxedKey, BoxedValue, BoxedCache>;
+type Builder<K, V> = CacheBuilder<K, V, Cache<K, V>>;
+type BuildCache<K, V> = Box<dyn FnOnce() -> Cache<K, V> + Send>;
 
-pub(crate) struct LazyCache<K, V> {
-    entries: LazyLock<BoxedCache, Box<dyn FnOnce() -> BoxedCache + Send>>,
-    types: PhantomData<(K, V)>,
-}
+/// Dereferences to moka's cache.
+pub(crate) struct LazyCache<K, V>(LazyLock<Cache<K, V>, BuildCache<K, V>>);
 
 impl<K, V> LazyCache<K, V>
 where
@@ -37,9 +29,7 @@ where
     /// At most `capacity` entries, each with a time to live of its own.
     pub(crate) fn expiring_by(capacity: u64, time_to_live: fn(&V) -> Duration) -> Self {
         Self::new(capacity, move |cache| {
-            cache.expire_after(ExpiryByValue(Box::new(move |value| {
-                time_to_live(unbox(&**value))
-            })))
+            cache.expire_after(ExpiryByValue(time_to_live))
         })
     }
 
@@ -50,78 +40,43 @@ where
         time_to_live: Option<Duration>,
     ) -> Self {
         Self::new(max_bytes, move |cache| {
-            let cache = cache.weigher(move |key, value| {
-                u32::try_from(size(unbox(&*key.0), unbox(&**value))).unwrap_or(u32::MAX)
-            });
+            let weight =
+                move |key: &K, value: &V| u32::try_from(size(key, value)).unwrap_or(u32::MAX);
             match time_to_live {
-                Some(time_to_live) => cache.time_to_live(time_to_live),
-                None => cache,
+                Some(time_to_live) => cache.weigher(weight).time_to_live(time_to_live),
+                None => cache.weigher(weight),
             }
         })
     }
 
     fn new(
         capacity: u64,
-        configure: impl FnOnce(BoxedCacheBuilder) -> BoxedCacheBuilder + Send + 'static,
+        configure: impl FnOnce(Builder<K, V>) -> Builder<K, V> + Send + 'static,
     ) -> Self {
-        let build = move || {
+        Self(LazyLock::new(Box::new(move || {
             let cache = configure(Cache::builder().max_capacity(capacity));
             cache.support_invalidation_closures().build()
-        };
-        Self {
-            entries: LazyLock::new(Box::new(build)),
-            types: PhantomData,
-        }
-    }
-
-    pub(crate) fn contains_key(&self, key: &K) -> bool {
-        self.entries.contains_key(key as &dyn CacheKey)
-    }
-
-    pub(crate) async fn get(&self, key: &K) -> Option<V> {
-        let value = self.entries.get(key as &dyn CacheKey).await?;
-        Some(unbox::<V>(&*value).clone())
-    }
-
-    pub(crate) async fn insert(&self, key: K, value: V) {
-        let key = BoxedKey(Box::new(key));
-        self.entries.insert(key, Arc::new(value)).await;
-    }
-
-    pub(crate) async fn remove(&self, key: &K) -> Option<V> {
-        let value = self.entries.remove(key as &dyn CacheKey).await?;
-        Some(unbox::<V>(&*value).clone())
-    }
-
-    pub(crate) async fn invalidate(&self, key: &K) {
-        self.entries.invalidate(key as &dyn CacheKey).await;
+        })))
     }
 
     pub(crate) fn invalidate_keys(&self, matches: impl Fn(&K) -> bool + Send + Sync + 'static) {
-        let matches = move |key: &BoxedKey, _: &BoxedValue| matches(unbox(&*key.0));
         // Fails only in a cache that was built without support for closures.
-        let _ = self.entries.invalidate_entries_if(matches);
-    }
-
-    /// The cached value, or else the result of `fetch`. Concurrent callers with the same key share one `fetch`, and
-    /// its error. Errors are not cached.
-    pub(crate) async fn try_get_with<E: Send + Sync + 'static>(
-        &self,
-        key: K,
-        fetch: impl Future<Output = Result<V, E>>,
-    ) -> Result<V, Arc<E>> {
-        let fetch = async { Ok(Arc::new(fetch.await?) as BoxedValue) };
-        let key = BoxedKey(Box::new(key));
-        let value = self.entries.try_get_with(key, fetch).await?;
-        Ok(unbox::<V>(&*value).clone())
+        let _ = self.invalidate_entries_if(move |key, _| matches(key));
     }
 
     pub(crate) async fn get_or_default(&self, key: K) -> V
     where
         V: Default,
     {
-        let value = self.try_get_with::<Infallible>(key, async { Ok(V::default()) });
-        value.await.unwrap_or_default()
+        self.entry(key).or_default().await.into_value()
+    }
+}
+
+impl<K, V> Deref for LazyCache<K, V> {
+    type Target = Cache<K, V>;
+
+    fn deref(&self) -> &Cache<K, V> {
+        &self.0
     }
 }
 
@@ -132,73 +87,10 @@ impl<K, V> std::fmt::Debug for LazyCache<K, V> {
     }
 }
 
-fn unbox<T: 'static>(boxed: &dyn Any) -> &T {
-    let unboxed = boxed.downcast_ref();
-    unboxed.expect("a LazyCache holds only its own key and value types")
-}
+struct ExpiryByValue<V>(fn(&V) -> Duration);
 
-/// `Hash` and `Eq` for a trait object.
-trait CacheKey: Any + Send + Sync {
-    fn hash_into(&self, hasher: &mut dyn Hasher);
-    fn equals(&self, other: &dyn Any) -> bool;
-}
-
-impl<K: Hash + Eq + Send + Sync + 'static> CacheKey for K {
-    fn hash_into(&self, mut hasher: &mut dyn Hasher) {
-        self.hash(&mut hasher);
-    }
-
-    fn equals(&self, other: &dyn Any) -> bool {
-        other.downcast_ref() == Some(self)
-    }
-}
-
-impl Hash for dyn CacheKey {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.hash_into(hasher);
-    }
-}
-
-impl PartialEq for dyn CacheKey {
-    fn eq(&self, other: &Self) -> bool {
-        self.equals(other)
-    }
-}
-
-impl Eq for dyn CacheKey {}
-
-struct BoxedKey(Box<dyn CacheKey>);
-
-impl Hash for BoxedKey {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (*self.0).hash_into(hasher);
-    }
-}
-
-impl PartialEq for BoxedKey {
-    fn eq(&self, other: &Self) -> bool {
-        (*self.0).equals(&*other.0)
-    }
-}
-
-impl Eq for BoxedKey {}
-
-/// Lets a look-up borrow its key instead of boxing it.
-impl Borrow<dyn CacheKey> for BoxedKey {
-    fn borrow(&self) -> &dyn CacheKey {
-        &*self.0
-    }
-}
-
-struct ExpiryByValue(Box<dyn Fn(&BoxedValue) -> Duration + Send + Sync>);
-
-impl moka::Expiry<BoxedKey, BoxedValue> for ExpiryByValue {
-    fn expire_after_create(
-        &self,
-        _: &BoxedKey,
-        value: &BoxedValue,
-        _: Instant,
-    ) -> Option<Duration> {
+impl<K, V> moka::Expiry<K, V> for ExpiryByValue<V> {
+    fn expire_after_create(&self, _: &K, value: &V, _: Instant) -> Option<Duration> {
         Some(self.0(value))
     }
 }
@@ -241,7 +133,7 @@ mod tests {
         let cache = LazyCache::<u8, Vec<u8>>::sized(100, |_, bytes| bytes.len(), None);
         cache.insert(1, vec![0; 10]).await;
         cache.insert(2, vec![0; 101]).await;
-        cache.entries.run_pending_tasks().await;
+        cache.run_pending_tasks().await;
         assert!(cache.contains_key(&1) && !cache.contains_key(&2));
     }
 }

@@ -8,8 +8,8 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzure, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
 use object_store::path::Path;
-use object_store::signer::Signer as _;
-use object_store::{ListResult, ObjectStore as _};
+use object_store::signer::Signer;
+use object_store::{ListResult, ObjectStore};
 use reqwest::{Method, Url};
 
 use super::super::GetError;
@@ -23,49 +23,45 @@ const SIGNED_URL_LIFETIME: Duration = Duration::from_secs(6 * 3600);
 
 /// A bucket.
 pub(super) struct Storage {
-    client: StorageClient,
+    objects: Arc<dyn ObjectStore>,
+    signer: Arc<dyn Signer>,
     recorder: StorageResponseRecorder,
-}
-
-/// Not a `dyn ObjectStore`, which would link the library's code for uploads, copies and checksums into the program.
-enum StorageClient {
-    S3(AmazonS3),
-    Google(GoogleCloudStorage),
-    Azure(MicrosoftAzure),
 }
 
 impl Storage {
     /// The bucket of `url`, with the credentials of the environment.
     pub(super) fn of(url: &Url, profile: &str) -> Result<Self, GetError> {
         let recorder = StorageResponseRecorder::default();
-        let client = match url.scheme() {
-            "s3" => s3(url, profile, &recorder).map(StorageClient::S3),
-            "gs" => google(url, &recorder).map(StorageClient::Google),
-            _ => azure(url, &recorder).map(StorageClient::Azure),
+        let bucket = match url.scheme() {
+            "s3" => s3(url, profile, &recorder).map(|bucket| Self::from(bucket, recorder)),
+            "gs" => google(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
+            _ => azure(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
         };
-        let client = client.map_err(|error| storage_error(&error))?;
-        Ok(Self { client, recorder })
+        bucket.map_err(|error| storage_error(&error))
+    }
+
+    fn from<S: ObjectStore + Signer>(storage: S, recorder: StorageResponseRecorder) -> Self {
+        let storage = Arc::new(storage);
+        Self {
+            objects: storage.clone(),
+            signer: storage,
+            recorder,
+        }
     }
 
     pub(super) async fn signed(&self, url: &Url) -> Result<Url, GetError> {
-        let (key, lifetime) = (key(url)?, SIGNED_URL_LIFETIME);
-        let signed = match &self.client {
-            StorageClient::S3(client) => client.signed_url(Method::GET, &key, lifetime),
-            StorageClient::Google(client) => client.signed_url(Method::GET, &key, lifetime),
-            StorageClient::Azure(client) => client.signed_url(Method::GET, &key, lifetime),
-        };
-        signed.await.map_err(|error| self.failed(&error))
+        let signed = self
+            .signer
+            .signed_url(Method::GET, &key(url)?, SIGNED_URL_LIFETIME)
+            .await;
+        signed.map_err(|error| self.failed(&error))
     }
 
     /// Lists one directory.
     pub(super) async fn list(&self, directory: &Url) -> Result<Vec<ListingEntry>, GetError> {
         let prefix = key(directory)?;
-        let listed = match &self.client {
-            StorageClient::S3(client) => client.list_with_delimiter(Some(&prefix)),
-            StorageClient::Google(client) => client.list_with_delimiter(Some(&prefix)),
-            StorageClient::Azure(client) => client.list_with_delimiter(Some(&prefix)),
-        };
-        let listed = listed.await.map_err(|error| self.failed(&error))?;
+        let listed = self.objects.list_with_delimiter(Some(&prefix)).await;
+        let listed = listed.map_err(|error| self.failed(&error))?;
         let all = entries(directory, &prefix, &listed).into_iter();
         let rejected = self.recorder.take_rejected().into_iter();
         let rejected = rejected.map(|name| ListingEntry::InvalidName(below(&prefix, &name)));
