@@ -167,6 +167,8 @@ def gitops(cluster):
     rolled_out()
     kubectl("delete", "--filename=-", "--wait", input=manifest())
     wait_for("nodes without host files", 30, lambda: not any(map(host_files, cluster.nodes)))
+    # kubectl deletes the mirrors' service account and Role before their DaemonSet.
+    wait_for("nodes without content", 60, lambda: not any(map(content, cluster.nodes)))
     run("kubectl", "delete", "namespace", "darner")
     make_volumes(cluster)
 
