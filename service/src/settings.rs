@@ -382,7 +382,7 @@ pub struct StoreSettings {
     /// Disk space for private content, in addition to `capacity`; `0` stores none. Default: `"10 GiB"`.
     pub private_capacity: u64,
     /// Percent of the disk to keep free for other programs. The stores evict everything for it, pinned content last.
-    /// Default: `20` on a disk of the kubelet or of `runtime_content`, and for a mirror in a pod; elsewhere about 5, and
+    /// Default: 20 on a disk of the kubelet or of `runtime_content`, and for a mirror in a pod; elsewhere about 5, and
     /// pinned content stays.
     pub keep_free: Option<u32>,
     /// How often all content is read again and compared with its digest. Corrupt content is quarantined and
