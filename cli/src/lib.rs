@@ -20,7 +20,6 @@ mod get;
 mod manager;
 mod manual;
 mod mirror;
-mod printable;
 mod pull;
 mod put;
 mod run;

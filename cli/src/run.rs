@@ -17,6 +17,7 @@ use darner_service::health::ProcessHealth;
 use darner_service::identity::{IdentityMetrics, warn_insecure};
 use darner_service::kubernetes::{self, NodeEvents};
 use darner_service::metrics::MetricsRegistry;
+use darner_service::printable::{printable, printable_lines};
 use darner_service::settings::{LogSettings, Settings};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::{self, TelemetryError};
@@ -25,7 +26,6 @@ use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::start_faults;
-use crate::printable::{printable, printable_lines};
 
 mod uninstall;
 

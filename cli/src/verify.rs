@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use bytesize::ByteSize;
 use darner_proto::digest::Digest;
 use darner_proto::oci::{ImageName, Platform};
+use darner_service::printable::printable;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-use crate::printable::printable;
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
 use crate::pull::{self, PlatformChoice, Pulled, client};
 use crate::run::{OutputFormat, result, say, temporary_directory};

@@ -16,6 +16,7 @@ pub mod listener;
 pub mod metrics;
 pub mod pem;
 pub mod postgres_url;
+pub mod printable;
 pub mod rate;
 mod replace;
 pub mod secret;

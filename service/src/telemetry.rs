@@ -11,12 +11,15 @@ use std::panic::PanicHookInfo;
 use std::time::SystemTime;
 
 use rustls::CertificateError;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, ParseError, filter_fn};
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{Layer, Registry};
 
+use crate::printable::printable;
 use crate::settings::{LogFormat, LogSettings};
 
 #[derive(Debug, thiserror::Error)]
@@ -122,14 +125,29 @@ where
     };
     match (human, terminal) {
         // In colour, unless NO_COLOR is set.
-        (true, true) => layer.boxed(),
-        (true, false) => layer.with_ansi(false).boxed(),
+        (true, true) => layer.fmt_fields(PrintableFields).boxed(),
+        (true, false) => layer.fmt_fields(PrintableFields).with_ansi(false).boxed(),
         (false, _) => layer
             .json()
             .flatten_event(true)
             .with_current_span(true)
             .with_span_list(false)
             .boxed(),
+    }
+}
+
+/// The fields of a line for people. Their values may come from other machines.
+struct PrintableFields;
+
+impl<'writer> FormatFields<'writer> for PrintableFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
     }
 }
 
@@ -226,6 +244,17 @@ mod tests {
         assert_eq!(line["address"], "127.0.0.1:1");
         assert!(line["timestamp"].as_str().unwrap().ends_with('Z'));
         assert!(line["target"].as_str().unwrap().contains("telemetry"));
+    }
+
+    #[test]
+    fn a_field_cannot_begin_a_line_or_control_the_terminal() {
+        let log = || tracing::warn!(error = %"a\u{1b}[2J\nforged", "failed");
+        let text = logged(LogFormat::Human, true, log);
+        assert!(
+            text.contains("forged") && text.lines().count() == 1,
+            "{text:?}"
+        );
+        assert!(!text.contains("\u{1b}[2J"), "{text:?}");
     }
 
     #[test]

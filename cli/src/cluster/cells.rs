@@ -7,7 +7,7 @@ use darner_proto::hub::Revision;
 use darner_proto::oci::ImageName;
 use serde_json::Value;
 
-pub(super) use crate::printable::printable;
+pub(super) use darner_service::printable::printable;
 
 /// Digits of a short digest, as in Docker.
 const SHORT_DIGEST: usize = 12;

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 use std::io::{self, Write as _};
 
 use clap::{Args, ValueEnum};
+use darner_service::printable::printable_lines;
 use serde_json::Value;
 
 use super::cells::{elements, printable, text};
 use super::table::CliTable;
-use crate::printable::printable_lines;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ClusterOutputFormat {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source};
+use darner_proto::oci::MAX_MANIFEST;
 use oci_distribution::errors::OciEnvelope;
 use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, RANGE};
 use reqwest::{Response, StatusCode, Url, redirect};
@@ -15,8 +16,6 @@ use super::error::{Detail, PullError};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mirror answers within ten seconds, and then bytes keep moving.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The largest manifest or index, as registries have it.
-pub(super) const MAX_MANIFEST: usize = 4 << 20;
 /// How much of an error response's body is read.
 const MAX_ERROR_BODY: usize = 16 << 10;
 /// How much of an error response's message is shown.

@@ -52,8 +52,8 @@ use crate::content::store::ContentStore;
 use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::{Upstreams, declared_media_type};
 
-/// No registry takes larger manifests (OCI distribution specification: at least 4 MiB).
-pub(crate) const MAX_MANIFEST: u64 = 4 << 20;
+/// As a size in the store.
+pub(crate) const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
 /// After this time without an answer from upstream, a stale answer is used if there is one.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time a node that has just started has found a scheduler and other nodes.

@@ -71,6 +71,7 @@ use url::Url;
 use crate::sources::bandwidth::Bandwidth;
 use account::PublicBlobs;
 pub use body::ByteStream;
+pub use darner_proto::oci::MAX_MANIFEST;
 use endpoint::Endpoint;
 use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
@@ -85,9 +86,6 @@ use timeouts::UpstreamRetryPolicy;
 pub use validate::content_range;
 pub(crate) use validate::declared_media_type;
 pub use version::{settled_date, validator};
-
-/// The largest manifest or index. The specification lets registries refuse larger ones.
-pub const MAX_MANIFEST: usize = 4 << 20;
 
 /// The configured registries, which may change while the process runs. Clones share them.
 #[derive(Debug, Clone)]

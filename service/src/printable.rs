@@ -2,12 +2,12 @@
 //! and line breaks that would make the rest look like a message of this program.
 
 /// `text` on one line, without control characters.
-pub(crate) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     text.replace(is_unsafe, "\u{fffd}")
 }
 
 /// As [`printable`], for text that this program has laid out: line breaks and tabs stay.
-pub(crate) fn printable_lines(text: &str) -> String {
+pub fn printable_lines(text: &str) -> String {
     let is_replaced = |letter| is_unsafe(letter) && !matches!(letter, '\n' | '\t');
     text.replace(is_replaced, "\u{fffd}")
 }
