@@ -33,6 +33,10 @@ pub(super) enum PreheatError {
     Unavailable(String),
     #[error("a [[route]] of this node prevents sharing it")]
     Route,
+    #[error(
+        "its host is a registry, whose files this node does not share: name an image without https://"
+    )]
+    RegistryUrl,
     #[error("its host answers {0}, and only public files can be preheated")]
     Refused(StatusCode),
     #[error("its host forbids sharing it (Cache-Control)")]
@@ -63,6 +67,7 @@ impl PreheatError {
                 | Self::Platform { .. }
                 | Self::Manifest(_)
                 | Self::Route
+                | Self::RegistryUrl
                 | Self::NotShared
                 | Self::NoSize
                 | Self::NoVersion

@@ -101,7 +101,11 @@ impl Preheater {
     pub(super) async fn file(&self, url: &FileUrl) -> Result<PreheatContent, PreheatError> {
         let (hosts, url) = (self.upstreams.files(), url.url());
         if !matches!(hosts.route(url), None | Some(RouteTo::Swarm)) {
-            return Err(PreheatError::Route);
+            let host = url.authority().parse();
+            return Err(match host.is_ok_and(|host| self.upstreams.has(&host)) {
+                true => PreheatError::RegistryUrl,
+                false => PreheatError::Route,
+            });
         }
         let head = hosts.head(url, true).await?;
         if head.status != StatusCode::OK {
