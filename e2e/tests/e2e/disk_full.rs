@@ -375,7 +375,7 @@ fn a_mistyped_or_replaced_runtime_folder_is_reported_until_it_is_mended() {
 }
 
 #[test]
-fn a_mirror_starts_with_every_file_of_its_stores_damaged() {
+fn a_mirror_starts_with_every_small_file_damaged() {
     scene::run("disk_damaged_files", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let folder = scene.make_directory("io.containerd.content.v1.content")?;
@@ -403,9 +403,8 @@ fn a_mirror_starts_with_every_file_of_its_stores_damaged() {
                 std::fs::write(data_dir.join(name), Digest::sha256(b"").to_string())?;
             }
             for name in files_below(&data_dir)?.into_keys() {
-                // Keys cannot be made again without notice, and blobs are checked when they are read.
-                let is_blob = name.iter().any(|part| part == "blobs");
-                if !is_blob && name.extension().is_none_or(|kind| kind != "key") {
+                // Blobs are checked when they are read.
+                if !name.iter().any(|part| part == "blobs") {
                     let path = data_dir.join(name);
                     std::fs::write(&path, damage(&std::fs::read(&path)?))?;
                 }

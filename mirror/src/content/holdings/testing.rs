@@ -10,17 +10,14 @@ use crate::content::store::{ContentStore, StoreOptions};
 
 pub(crate) struct Fixture {
     pub(crate) store: ContentStore,
-    _directory: tempfile::TempDir,
+    pub(crate) directory: tempfile::TempDir,
 }
 
 pub(crate) fn fixture() -> Fixture {
     let directory = tempfile::tempdir().unwrap();
     let options = StoreOptions::new(directory.path().join("store"), Some(1 << 24));
     let store = ContentStore::open(options, &MetricsRegistry::default()).unwrap();
-    Fixture {
-        store,
-        _directory: directory,
-    }
+    Fixture { store, directory }
 }
 
 impl Fixture {

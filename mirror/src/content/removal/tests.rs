@@ -112,3 +112,22 @@ async fn newer_content_stays_and_a_single_blob_can_be_removed() {
     assert!(fixture.store.link(&source("a"), &digest("layer")).is_none());
     assert_eq!(fixture.remove("nothing"), 0);
 }
+
+#[tokio::test]
+async fn a_removal_waits_for_an_unreadable_manifest() {
+    let fixture = fixture();
+    let (one, other) = (image(&["own", "shared"]), image(&["shared"]));
+    fixture.keep("a", "1", &one, &["own", "shared"]).await;
+    fixture.keep("b", "2", &other, &["shared"]).await;
+    let blobs = fixture.directory.path().join("store/blobs/sha256");
+    let path = blobs.join(digest(&other).hex());
+    std::fs::remove_file(&path).unwrap();
+    // The store refuses to open a link.
+    std::os::unix::fs::symlink("elsewhere", &path).unwrap();
+    for _ in 0..2 {
+        assert!(remove(&fixture.store, &digest(&one), SystemTime::now()).is_err());
+    }
+    fixture.put(&other).await;
+    fixture.remove(&one);
+    assert!(fixture.holds("shared") && !fixture.holds("own"));
+}

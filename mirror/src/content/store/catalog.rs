@@ -43,7 +43,8 @@ impl ContentStore {
         self.try_peek(digest, max_bytes).ok()?
     }
 
-    /// Like `peek`, but fails for a file that may be intact and cannot be read.
+    /// Like `peek`, but fails for a file that may be intact and cannot be read. That one is withdrawn, so that
+    /// it is repaired.
     pub fn try_peek(&self, digest: &Digest, max_bytes: u64) -> Result<Option<Bytes>, StoreError> {
         let size = self.inner.ledger.lock().size_on_disk(digest);
         let Some(size) = size.filter(|size| *size <= max_bytes) else {
@@ -53,7 +54,11 @@ impl ContentStore {
         match file.and_then(|file| disk::read(&file, 0..size)) {
             Ok(bytes) => Ok(digest.matches(&bytes).then(|| bytes.into())),
             Err(error) if matches!(error.kind(), NotFound | UnexpectedEof) => Ok(None),
-            Err(error) => Err(StoreError::io("read", &self.inner.blob_path(digest), error)),
+            Err(error) => {
+                let path = self.inner.blob_path(digest);
+                self.inner.read_failed(digest, &error);
+                Err(StoreError::io("read", &path, error))
+            }
         }
     }
 }

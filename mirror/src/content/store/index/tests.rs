@@ -77,3 +77,21 @@ fn failed_index_writes_are_queued_and_retried() {
         assert_eq!(index.get(IndexTable::PieceMaps, key), Some(value.to_vec()));
     }
 }
+
+#[test]
+fn an_index_that_cannot_be_written_is_read_and_stays_in_place() {
+    let directory = tempfile::tempdir().unwrap();
+    let (locking, _) = open(directory.path());
+    let blob = IndexChange::set(IndexTable::Blobs, vec![1], vec![2]);
+    locking.commit(vec![blob]).unwrap();
+    let (index, loaded) = open(directory.path());
+    assert_eq!(loaded.blobs, [(vec![1], vec![2])]);
+    assert!(index.commit(vec![set(b"a", b"1")]).is_err());
+    assert!(!directory.path().join("aside").exists());
+    drop(locking);
+    index.commit(Vec::new()).unwrap();
+    drop(index);
+    let (index, loaded) = open(directory.path());
+    assert_eq!(loaded.blobs.len(), 1);
+    assert_eq!(index.get(IndexTable::PieceMaps, b"a"), Some(b"1".to_vec()));
+}
