@@ -12,11 +12,12 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::id::{HostId, Role};
 use darner_proto::trust::Trust;
+use darner_service::clock::now_seconds;
 use darner_service::identity::issued::IssuedChain;
 use darner_service::identity::peer::PeerRole;
 use darner_service::identity::token::{JoinToken, TokenFileError, TokenHash};
@@ -139,7 +140,7 @@ impl Authority {
         time: Duration,
         by: &str,
     ) -> Result<JoinToken, ClusterAuthorityError> {
-        let expires = unix_now().saturating_add(time.as_secs());
+        let expires = now_seconds().saturating_add(time.as_secs());
         self.create_token_until(role, uses, expires, by).await
     }
 
@@ -158,7 +159,7 @@ impl Authority {
             return Err(AuthorityRefusal::NotIssuing.into());
         }
         let token = JoinToken::generate(role).map_err(|_| ClusterAuthorityError::Busy)?;
-        let now = unix_now();
+        let now = now_seconds();
         let uses_text = uses.map_or("any number of".to_owned(), |uses| uses.to_string());
         let entry = AuditEntry {
             actor: by,
@@ -178,7 +179,7 @@ impl Authority {
     /// The database is unavailable.
     pub async fn tokens(&self) -> Result<Vec<JoinTokenSummary>, ClusterAuthorityError> {
         let mut state = self.state().await?;
-        state.prune(unix_now());
+        state.prune(now_seconds());
         Ok(state.tokens())
     }
 
@@ -234,7 +235,7 @@ impl Authority {
             if rotation == Rotation::IfUnsigned && state.signing().is_some() {
                 return Ok(None);
             }
-            let now = unix_now();
+            let now = now_seconds();
             let mut new = issue::authority(state.authorities.len() + 1, now)?;
             if let Some(old) = state.signing() {
                 new.cross = Some(issue::cross(&new, old)?);
@@ -255,7 +256,7 @@ impl Authority {
     /// The database is unavailable.
     pub async fn trust(&self) -> Result<Trust, ClusterAuthorityError> {
         let mut state = self.state().await?;
-        state.prune(unix_now());
+        state.prune(now_seconds());
         Ok(state.trust())
     }
 
@@ -309,7 +310,7 @@ impl Authority {
             None => {
                 let hash = darner_proto::digest::Digest::sha256(&key).hex();
                 let redeem = |state: &mut AuthorityState| {
-                    Ok(state.redeem(unix_now(), token, id, role, &hash)?)
+                    Ok(state.redeem(now_seconds(), token, id, role, &hash)?)
                 };
                 self.change(None, redeem).await?;
             }
@@ -342,7 +343,7 @@ impl Authority {
     ) -> Result<IssuedChain, ClusterAuthorityError> {
         let state = self.state().await?;
         let authority = state.signing().ok_or(AuthorityRefusal::NotIssuing)?;
-        let (now, lifetime) = (unix_now(), self.shared.lifetime);
+        let (now, lifetime) = (now_seconds(), self.shared.lifetime);
         let revoked = state.revoked.get(id.as_str()).copied();
         let order = CertificateOrder {
             role,
@@ -405,7 +406,7 @@ impl Authority {
         for _ in 0..MAX_TRIES {
             let (revision, mut state) = self.read().await?;
             // Pruning alone writes nothing: a manager that starts with a wrong clock would drop valid entries for good.
-            state.prune(unix_now());
+            state.prune(now_seconds());
             let mut wanted = state.clone();
             let changed = change(&mut wanted)?;
             if wanted == state || self.replace(revision, &wanted, entry).await? {
@@ -435,9 +436,4 @@ enum Rotation<'a> {
     IfUnsigned,
     /// Requested by this actor.
     Requested(&'a str),
-}
-
-fn unix_now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
 }

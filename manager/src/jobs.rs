@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use darner_proto::id::{Host, Role};
 use darner_proto::invalid::Invalid;
 use darner_proto::preheat::{Order, OrderReport};
+use darner_service::clock::now_ms;
 use parking_lot::Mutex;
 
 use crate::database::{DatabaseError, ManagerDatabase};
@@ -201,7 +201,7 @@ impl Jobs {
             return Err(JobError::NoTargets);
         }
         check_limit("images and files on nodes", nodes.len() * count, MAX_ITEMS)?;
-        let created_ms = now();
+        let created_ms = now_ms();
         let of_image = |image| {
             let nodes = nodes.iter();
             nodes.map(move |(node, seed)| JobItem::new(image, node.clone(), *seed))
@@ -311,7 +311,7 @@ impl Jobs {
 
     /// Applies an event; returns the orders for the node whose keep-alive it was.
     fn apply(&self, event: BoardEvent) -> Vec<Order> {
-        let actions = self.shared.board.lock().apply(now(), event);
+        let actions = self.shared.board.lock().apply(now_ms(), event);
         let mut orders = Vec::new();
         for action in actions {
             match action {
@@ -337,10 +337,4 @@ fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(), JobEr
         true => Ok(()),
         false => Err(JobError::TooMany { what, count, max }),
     }
-}
-
-/// Unix time in ms.
-fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use darner_proto::id::Host;
 use darner_proto::manager::Configuration;
 use darner_proto::trust::Trust;
+use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -227,10 +228,8 @@ fn refusal(actions: &[MembershipAction]) -> Result<(), MembershipRefusal> {
 }
 
 fn time(started_at: Instant) -> EventTime {
-    let unix = SystemTime::now().duration_since(UNIX_EPOCH);
-    let unix_ms = unix.map_or(0, |since| since.as_millis());
     EventTime {
         up: started_at.elapsed(),
-        unix_ms: u64::try_from(unix_ms).unwrap_or(u64::MAX),
+        unix_ms: now_ms(),
     }
 }

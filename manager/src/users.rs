@@ -8,9 +8,10 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use darner_proto::invalid::Invalid;
+use darner_service::clock::unix_time;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -113,10 +114,9 @@ pub fn hash_of(secret: &str) -> Vec<u8> {
     Sha256::digest(secret.as_bytes()).to_vec()
 }
 
-/// The current Unix time in ms.
+/// The current Unix time in ms, signed as the database stores it.
 pub fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    milliseconds(since.unwrap_or_default())
+    milliseconds(unix_time())
 }
 
 /// The time of day (UTC) of a unix time in ms, such as `14:05`.

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use darner_proto::figures::Figures;
 use darner_proto::id::{Host, Role, parse_address};
 use darner_proto::invalid::Invalid;
 use darner_proto::wire::scheduler_server::SchedulerServer;
 use darner_proto::wire::swarms_server::SwarmsServer;
+use darner_service::clock::now_ms;
 use darner_service::directory::{Directory, DirectoryError};
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::{AcceptedCallers, PeerRole, ProcessIdentity};
@@ -106,7 +107,9 @@ impl BoundScheduler {
         let options = SchedulerOptions {
             scheduler: settings.node.id.clone(),
             settle: settings.scheduler.settle,
-            first_lease: unix_ms(),
+            // Above all numbers given out before the last restart. If the clock was set back, nodes
+            // that still hold an old lease get a new number when they claim it.
+            first_lease: now_ms().max(1),
         };
         let metrics = SchedulerMetrics::new(metrics);
         let service = SchedulerService::start(
@@ -199,15 +202,6 @@ fn directory(
         })
     });
     Ok(Some(directory))
-}
-
-/// A first lease number above all that this scheduler gave out before its last restart. If the
-/// clock was set back, nodes that still hold an old lease get a new number when they claim it.
-fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(1, |since| {
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX / 2)
-    })
 }
 
 #[cfg(test)]

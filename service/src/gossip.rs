@@ -6,7 +6,7 @@
 //! The owner of the pieces listener passes the packets that it receives to [`GossipHandle::receive`].
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use darner_proto::gossip::{Member, MemberDetails};
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
+use crate::clock::now_ms;
 use crate::identity::{PeerCaller, ProcessIdentity};
 use crate::shutdown::ProcessShutdown;
 
@@ -84,7 +85,7 @@ impl GossipHandle {
         shutdown: &ProcessShutdown,
     ) -> Self {
         let (inputs, incoming) = mpsc::channel(MAX_INPUTS);
-        let epoch = unix_ms();
+        let epoch = now_ms();
         let me = Member {
             id: options.id,
             generation: epoch,
@@ -198,7 +199,7 @@ impl GossipDriver {
             tokio::select! {
                 () = self.shutdown.draining() => break,
                 Some(input) = incoming.recv() => self.handle(input),
-                () = until(due) => self.apply(GossipEvent::Tick { unix_ms: unix_ms() }, None),
+                () = until(due) => self.apply(GossipEvent::Tick { unix_ms: now_ms() }, None),
             }
         }
         self.leave().await;
@@ -309,17 +310,12 @@ async fn until(due: Option<Instant>) {
     }
 }
 
-fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
-}
-
 /// Makes members choose differently. No secret depends on it.
 fn random() -> u64 {
     let mut bytes = [0; 8];
     match aws_lc_rs::rand::fill(&mut bytes) {
         Ok(()) => u64::from_be_bytes(bytes),
-        Err(_) => unix_ms(),
+        Err(_) => now_ms(),
     }
 }
 

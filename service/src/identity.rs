@@ -25,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use crate::clock::now_seconds;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 
@@ -225,7 +226,7 @@ impl ProcessIdentity {
     /// Whether the certificate is within its validity period.
     fn is_within_validity(&self) -> bool {
         let held = self.inner.as_ref().map(|inner| inner.current());
-        held.is_none_or(|held| held.material.peer.is_within_validity(peer::unix_now()))
+        held.is_none_or(|held| held.material.peer.is_within_validity(now_seconds()))
     }
 
     /// The scheme of URLs between processes: `https` or `http`.
@@ -353,7 +354,7 @@ impl TlsIdentity {
     fn sweep(&self) -> usize {
         let current = self.current();
         self.connections
-            .close_untrusted(&current.trust, peer::unix_now())
+            .close_untrusted(&current.trust, now_seconds())
     }
 
     async fn accept(
@@ -412,7 +413,7 @@ impl TlsIdentity {
         let entry = self.connections.add(&peer);
         // Checked after adding it: a revocation that arrives in between is seen either here or by
         // `close_untrusted`.
-        match connections::is_trusted(&peer, &self.current().trust, peer::unix_now()) {
+        match connections::is_trusted(&peer, &self.current().trust, now_seconds()) {
             true => Ok((peer, entry)),
             false => Err(PeerRefusal::Revoked),
         }

@@ -1,9 +1,10 @@
 //! Revokes the certificates of a node.
 
 use darner_proto::id::HostId;
+use darner_service::clock::now_seconds;
 
 use super::state::{AuthorityRefusal, AuthorityState};
-use super::{Authority, ClusterAuthorityError, unix_now};
+use super::{Authority, ClusterAuthorityError};
 use crate::database::members::is_member;
 use crate::users::audit::AuditEntry;
 
@@ -61,7 +62,7 @@ impl Authority {
             if !known && !anyway && self.lists_all(state) {
                 return Err(AuthorityRefusal::NeverJoined(id.clone()).into());
             }
-            state.revoke(unix_now(), id)?;
+            state.revoke(now_seconds(), id)?;
             Ok(match known {
                 true => RevokeOutcome::Known,
                 false => RevokeOutcome::Unlisted,

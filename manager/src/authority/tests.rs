@@ -205,7 +205,7 @@ async fn only_the_key_of_a_request_is_used() {
         (peer.id.as_str(), peer.role),
         ("node-1", Role::Mirror.into())
     );
-    let lifetime = peer.not_after - unix_now();
+    let lifetime = peer.not_after - now_seconds();
     let week = 7 * 24 * 3600;
     assert!((week - 60..=week).contains(&lifetime), "{lifetime}");
     // A request signed with another key, and one that is not a request.
@@ -313,9 +313,9 @@ async fn after_rotation_the_old_authority_is_trusted_until_its_certificates_expi
         let keys: Vec<_> = keys.map(|authority| authority.key.is_some()).collect();
         assert_eq!(keys, [false, true]);
         let week = 7 * 24 * 3600;
-        state.prune(unix_now() + week - 60);
+        state.prune(now_seconds() + week - 60);
         assert_eq!(state.trust().authorities.len(), 2);
-        state.prune(unix_now() + week + 60);
+        state.prune(now_seconds() + week + 60);
         assert_eq!(state.trust().authorities, [both[1].clone()]);
     }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darner_proto::preheat::OrderReport;
+use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
 
 use super::board::BoardEvent;
-use super::{Jobs, TargetNodes, now, rows};
+use super::{Jobs, TargetNodes, rows};
 use crate::database::DatabaseError;
 use crate::database::poll::poll_every;
 
@@ -55,7 +56,7 @@ impl Jobs {
     /// own changes.
     pub(super) async fn step(&self) -> Result<(), DatabaseError> {
         let database = &self.shared.database;
-        let synced_ms = now();
+        let synced_ms = now_ms();
         if !self.shared.board.lock().has_synced() || database.is_shared() {
             let mut jobs = rows::running(database).await?;
             let found: BTreeSet<_> = jobs.iter().map(|job| job.id.clone()).collect();

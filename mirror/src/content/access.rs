@@ -20,13 +20,14 @@ mod possession_check;
 mod shared_layers;
 pub mod tickets;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_proto::name::Source;
+use darner_service::clock::unix_time;
 use http::HeaderValue;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
@@ -189,8 +190,7 @@ pub fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
         let token = authorization?.to_str().ok()?.split_once(' ')?.1;
         let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-        Some(Duration::from_secs(claims.exp).saturating_sub(now))
+        Some(Duration::from_secs(claims.exp).saturating_sub(unix_time()))
     };
     time_to_expiry().map_or(GRANT_LIFETIME, |left| left.min(GRANT_LIFETIME))
 }
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn token_that_expires_sooner_shortens_the_grant() {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let now = unix_time();
         let token = |exp: u64| {
             let claims = URL_SAFE_NO_PAD.encode(format!(r#"{{"exp":{exp},"sub":"me"}}"#));
             HeaderValue::try_from(format!("Bearer e30.{claims}.sig")).unwrap()

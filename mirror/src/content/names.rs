@@ -42,8 +42,8 @@ use tokio::time::{Instant, timeout};
 pub use answer::{LookupAnswer, PublicContent};
 pub(crate) use children::links;
 use flights::{Flight, Flights};
+pub(crate) use freshness::MAX_STALE_AGE;
 use freshness::PUBLIC_FOR;
-pub(crate) use freshness::{MAX_STALE_AGE, now_ms};
 use plan::{LookupPlan, LookupStep};
 use records::{RecordLifetimes, Records, StalenessLimit};
 

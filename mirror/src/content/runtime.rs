@@ -24,13 +24,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
+use darner_service::clock::now_ms;
 use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
-use crate::content::names::{MAX_STALE_AGE, now_ms};
+use crate::content::names::MAX_STALE_AGE;
 use crate::content::store::{ContentStore, RuntimeFileOutcome};
 use folder::{RuntimeFolder, RuntimeFolderError};
 use origins::RuntimeBlobOrigins;

@@ -48,13 +48,13 @@ mod wrong_bytes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::name::{Source, Tag};
 use darner_proto::piece_map::PieceRun;
+use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::broadcast;
 
@@ -335,12 +335,6 @@ fn done<T>(ended: Result<T, tokio::task::JoinError>) -> Result<T, StoreError> {
             Err(_) => Err(StoreError::Stopping),
         },
     }
-}
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let ms = since.unwrap_or_default().as_millis();
-    u64::try_from(ms).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

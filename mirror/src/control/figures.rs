@@ -1,8 +1,7 @@
 //! Reports this node's counters to the manager.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use darner_proto::figures::Figures;
+use darner_service::clock::now_ms;
 use darner_service::directory::orders::Orders;
 use darner_service::metrics::MetricsRegistry;
 
@@ -10,8 +9,7 @@ use darner_service::metrics::MetricsRegistry;
 pub(crate) fn report(orders: &Orders, metrics: &MetricsRegistry) {
     let metrics = metrics.clone();
     // Two processes of one node never start in the same millisecond.
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let run = now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(0));
+    let run = now_ms();
     orders.count(move || {
         Some(Figures {
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -18,7 +18,8 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 
 use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
-use super::peer::{PeerRole, unix_now, uri};
+use super::peer::{PeerRole, uri};
+use crate::clock::now_seconds;
 use crate::secret::Secret;
 
 /// Validity of a certificate; it is renewed after a third of it.
@@ -56,7 +57,7 @@ impl ClusterKey {
         let shared = written.to_ascii_lowercase();
         let authority = authority_of(&shared)?;
         let certificate = self
-            .node_certificate(&public, unix_now())?
+            .node_certificate(&public, now_seconds())?
             .signed_by(&public, &authority)?;
         let mut issued = IssuedChain {
             chain: vec![Bytes::copy_from_slice(certificate.der())],
@@ -187,7 +188,7 @@ mod tests {
                 let public = request.certification_request_info.subject_pki.raw;
                 let public = SubjectPublicKeyInfo::from_der(public).unwrap();
                 let authority = authority_of(self.0.key.reveal()).unwrap();
-                let node_certificate = self.0.node_certificate(&public, unix_now()).unwrap();
+                let node_certificate = self.0.node_certificate(&public, now_seconds()).unwrap();
                 let node_certificate = node_certificate.signed_by(&public, &authority).unwrap();
                 Ok(IssuedChain {
                     chain: vec![Bytes::copy_from_slice(node_certificate.der())],

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::material::{KeyMaterial, MaterialError};
 use super::peer::{self, Peer};
 use super::{IdentityError, IdentityMetrics, ProcessIdentity, renewal, tls};
+use crate::clock::now_seconds;
 use crate::replace::replace;
 use crate::shutdown::ProcessShutdown;
 
@@ -112,7 +113,7 @@ impl ProcessIdentity {
         loop {
             let held = inner.current().material.peer.clone();
             let is_refused = tokio::select! {
-                () = renewal::due(&held, peer::unix_now) => false,
+                () = renewal::due(&held, now_seconds) => false,
                 () = inner.certificate_refused.notified() => true,
             };
             if is_refused && renewed.is_some_and(|at: Instant| at.elapsed() < OLD_CONNECTIONS) {
@@ -140,7 +141,7 @@ impl ProcessIdentity {
                         tracing::warn!(role = %held.role, error, %until, "the certificate could not be renewed; retrying");
                         last_error = error;
                     }
-                    renewal::pause_after_failure(&held, is_refused, peer::unix_now).await;
+                    renewal::pause_after_failure(&held, is_refused, now_seconds).await;
                 }
             }
         }

@@ -33,13 +33,14 @@ use super::issued::{
     IdentityPaths, IssueError, IssueFuture, IssuedChain, Issuer, finish, pem_of, write,
 };
 use super::material::{self, KeyMaterial, MaterialError};
-use super::peer::{Peer, PeerRole, unix_now};
+use super::peer::{Peer, PeerRole};
 use super::stored::StoredCertificate;
 use super::token::{self, JoinToken, TokenFileError};
 use super::{
     ConnectError, HANDSHAKE_TIMEOUT, IdentityError, IdentityMetrics, ProcessIdentity, Protocol,
     files, session_name, tls,
 };
+use crate::clock::now_seconds;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 use crate::telemetry::with_causes;
@@ -110,7 +111,7 @@ pub(super) fn check(settings: &Settings, role: PeerRole) -> Result<(), IdentityE
     let stored = StoredCertificate::read(&files, role, &settings.node.id)?;
     match (stored, ClusterJoin::new(settings, member, manager)) {
         (StoredCertificate::Usable(..), _) | (_, Ok(_)) => Ok(()),
-        (StoredCertificate::OutsideValidity(held), _) if held.not_before > unix_now() => Ok(()),
+        (StoredCertificate::OutsideValidity(held), _) if held.not_before > now_seconds() => Ok(()),
         (StoredCertificate::Damaged { error, .. }, _) => Err(unusable(&files, error)),
         (_, Err(error)) => Err(error),
     }

@@ -151,12 +151,6 @@ fn parse_uri(uri: &str) -> Option<(PeerRole, HostId)> {
     Some((PeerRole::parse(role)?, id.parse().ok()?))
 }
 
-/// The time in seconds since 1970.
-pub(super) fn unix_now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

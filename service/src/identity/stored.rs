@@ -5,8 +5,9 @@ use darner_proto::trust::Trust;
 
 use super::issued::IdentityPaths;
 use super::material::{self, KeyMaterial, MaterialError};
-use super::peer::{Peer, PeerRole, unix_now};
+use super::peer::{Peer, PeerRole};
 use super::{IdentityError, check_owner, files, tls};
+use crate::clock::now_seconds;
 
 #[derive(Debug)]
 pub(super) enum StoredCertificate {
@@ -38,7 +39,7 @@ impl StoredCertificate {
             Err(error) => return Ok(Self::Damaged { error, own: None }),
         };
         check_owner(&paths.own, &own.peer, role, me)?;
-        if !own.peer.is_within_validity(unix_now()) {
+        if !own.peer.is_within_validity(now_seconds()) {
             return Ok(Self::OutsideValidity(own.peer));
         }
         let trust = material::read(&paths.authorities).and_then(|pem| files::authorities(&pem));

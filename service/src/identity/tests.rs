@@ -237,16 +237,14 @@ async fn a_revocation_closes_open_connections_and_refuses_new_ones() {
     let mut open = reach(&gone, &at, PeerRole::NODES).await.unwrap();
     let mut other = reach(&stays, &at, PeerRole::NODES).await.unwrap();
     let mut trust = ca.trust();
-    trust
-        .revoked
-        .insert("gone".parse().unwrap(), peer::unix_now());
+    trust.revoked.insert("gone".parse().unwrap(), now_seconds());
     server.update_trust(&trust);
     assert!(!echo(&mut open).await);
     assert!(echo(&mut other).await);
     reach(&gone, &at, PeerRole::NODES).await.unwrap_err();
     reach(&stays, &at, PeerRole::NODES).await.unwrap();
     // A client refuses a revoked server as well.
-    trust.revoked = [("seed-1".parse().unwrap(), peer::unix_now())].into();
+    trust.revoked = [("seed-1".parse().unwrap(), now_seconds())].into();
     stays.update_trust(&trust);
     assert!(!echo(&mut other).await);
     let refused = reach(&stays, &at, PeerRole::NODES).await.unwrap_err();

@@ -5,7 +5,7 @@
 //! accepted only by the same seed, for the same content and node. A node that needs more time must
 //! get a new one with its client's credentials.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
@@ -14,6 +14,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 use darner_proto::name::Source;
+use darner_service::clock::unix_time;
 
 use super::RandomKeyError;
 
@@ -54,7 +55,7 @@ impl Tickets {
     /// A ticket for `digest` as part of `source`. It expires after `life`, or after [`TICKET_LIFETIME`]
     /// if that is less.
     pub fn issue(&self, node: &HostId, digest: &Digest, source: &Source, life: Duration) -> String {
-        self.issue_at(now(), node, digest, source, life)
+        self.issue_at(unix_time(), node, digest, source, life)
     }
 
     /// [`Tickets::issue`] at a given time.
@@ -91,7 +92,7 @@ impl Tickets {
         node: &HostId,
         digest: &Digest,
     ) -> Result<Source, TicketError> {
-        self.check_at(now(), ticket, node, digest)
+        self.check_at(unix_time(), ticket, node, digest)
     }
 
     /// [`Tickets::check`] at a given time.
@@ -136,11 +137,6 @@ fn signed_message(node: &HostId, digest: &Digest, body: &[u8]) -> Vec<u8> {
     signed_message
 }
 
-fn now() -> Duration {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -180,13 +176,13 @@ mod tests {
     fn ticket_expires() {
         let tickets = Tickets::new().unwrap();
         let (a, digest) = (node("a"), Digest::sha256(b"1"));
-        let expired = tickets.issue_until(&a, &digest, &source(), now());
+        let expired = tickets.issue_until(&a, &digest, &source(), unix_time());
         let refused = tickets.check(expired.as_bytes(), &a, &digest);
         assert_eq!(refused, Err(TicketError::Expired));
         let long = tickets.issue(&a, &digest, &source(), Duration::from_secs(1 << 30));
         let text = URL_SAFE_NO_PAD.decode(long).unwrap();
         let expires_at = u64::from_be_bytes(*text.first_chunk().unwrap());
-        assert!(Duration::from_millis(expires_at) <= now() + TICKET_LIFETIME);
+        assert!(Duration::from_millis(expires_at) <= unix_time() + TICKET_LIFETIME);
     }
 
     proptest! {

@@ -1,6 +1,6 @@
 //! When upstream's answers become stale and expire: pure arithmetic over unix milliseconds.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// A repository counts as public for this long after an anonymous request to it was answered.
 pub(super) const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
@@ -67,14 +67,6 @@ pub(super) fn public_since(requested_ms: u64, left_ms: u64, stale: bool) -> u64 
 
 fn verdict_life(stale: bool) -> u64 {
     millis(if stale { MAX_STALE_AGE } else { PUBLIC_FOR })
-}
-
-/// Unix time in milliseconds.
-pub(crate) fn now_ms() -> u64 {
-    // With a clock before 1970 every record is from the future and thus expired, which is safe.
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, millis)
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -6,6 +6,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::peer::{ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -154,7 +155,7 @@ impl Resolver {
         time_limit: Duration,
     ) -> Option<LookupAnswer> {
         let ResolveRequest { source, target, .. } = request;
-        let requested_ms = freshness::now_ms();
+        let requested_ms = now_ms();
         let reply = self.exchange(host, request, time_limit).await?;
         let Some(answer) = accept(reply, target, host) else {
             tracing::warn!(host = %host.id, %source, "a node's answer does not match the request");
@@ -238,7 +239,7 @@ impl Resolver {
     /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
     /// differing record is just marked stale, and the next look-up asks them.
     pub fn mark_tag_stale(&self, source: &Source, tag: &Tag, digest: &Digest) {
-        let latest = freshness::now_ms().saturating_sub(self.fresh_for_ms(source));
+        let latest = now_ms().saturating_sub(self.fresh_for_ms(source));
         self.inner.records.age_tag(source, tag, digest, latest);
     }
 

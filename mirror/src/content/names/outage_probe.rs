@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use darner_proto::name::{RegistryName, Source};
 use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
 use super::Resolver;
@@ -63,7 +64,7 @@ impl Resolver {
         };
         let lasts = MAX_STALE_AGE.max(upstream.keep_removed());
         let mut known = self.inner.records.public(registry);
-        let now = freshness::now_ms();
+        let now = now_ms();
         known.retain(|(_, since)| {
             freshness::classify(*since, now, (PUBLIC_FOR, lasts)).state != RecordFreshness::Expired
         });

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Source, Tag};
 use darner_proto::peer::ResolveTarget;
+use darner_service::clock::now_ms;
 
 use super::answer::PublicContent;
 use super::freshness::{self, RecordAge, RecordFreshness};
@@ -64,7 +65,7 @@ impl Records {
         limit: StalenessLimit,
         lifetimes: RecordLifetimes,
     ) -> Option<PublicContent> {
-        let now = freshness::now_ms();
+        let now = now_ms();
         let public = freshness::classify(self.store.public_since(source)?, now, lifetimes.public);
         if !limit.admits(public.state) {
             return None;
@@ -171,8 +172,7 @@ impl Records {
             let Some(known) = self.store.link(source, digest) else {
                 // Clients ask for a blob before they push it.
                 let blob = ResolveTarget::Blob(*digest);
-                self.store
-                    .reinstate(source, Some(&blob), freshness::now_ms());
+                self.store.reinstate(source, Some(&blob), now_ms());
                 return true;
             };
             let differ = known.size != link.size && self.store.size_of(digest).is_none();
@@ -200,7 +200,7 @@ impl Records {
 
     /// Records what a tag means, unless a newer record exists.
     pub(super) fn keep_tag(&self, source: &Source, tag: &Tag, digest: Digest, checked_ms: u64) {
-        let (known, now) = (self.store.tag(source, tag), freshness::now_ms());
+        let (known, now) = (self.store.tag(source, tag), now_ms());
         if known.is_none_or(|known| freshness::replaces(checked_ms, known.checked_ms, now)) {
             let record = TagRecord { digest, checked_ms };
             log_failure(source, self.store.set_tag(source, tag, &record));
@@ -221,7 +221,7 @@ impl Records {
 
     /// Records that the repository was public at `since_ms`. Returns whether that is the first such record.
     pub(super) fn keep_public(&self, source: &Source, since_ms: u64) -> bool {
-        let (known, now) = (self.store.public_since(source), freshness::now_ms());
+        let (known, now) = (self.store.public_since(source), now_ms());
         if known.is_none_or(|known| freshness::replaces(since_ms, known, now)) {
             log_failure(source, self.store.set_public(source, since_ms));
         }
@@ -231,7 +231,7 @@ impl Records {
     /// For how many more milliseconds the verdict that the repository is public stays fresh.
     pub(super) fn public_left(&self, source: &Source) -> u64 {
         let since = self.store.public_since(source).unwrap_or(0);
-        let age = freshness::now_ms().saturating_sub(since);
+        let age = now_ms().saturating_sub(since);
         freshness::public_left(age, false)
     }
 

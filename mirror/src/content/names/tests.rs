@@ -22,6 +22,7 @@ use darner_proto::peer::{
     PATH_PREFIX, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
 };
 use darner_proto::wire;
+use darner_service::clock::now_ms;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
@@ -350,7 +351,7 @@ async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
-    let eleven_minutes_ago = freshness::now_ms() - 11 * 60_000;
+    let eleven_minutes_ago = now_ms() - 11 * 60_000;
     node.store
         .set_public(&source("a"), eleven_minutes_ago)
         .unwrap();
@@ -372,7 +373,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     found(older.tag("a", "v1").await);
     let old_record = crate::content::store::TagRecord {
         digest: image.manifest,
-        checked_ms: freshness::now_ms() - 7_200_000,
+        checked_ms: now_ms() - 7_200_000,
     };
     let v1_tag = "v1".parse().unwrap();
     older
@@ -461,7 +462,7 @@ async fn records_from_the_future_are_replaced() {
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
-    let ahead = freshness::now_ms() + 3 * 3_600_000;
+    let ahead = now_ms() + 3 * 3_600_000;
     node.store.set_public(&source("a"), ahead).unwrap();
     let record = crate::content::store::TagRecord {
         digest: image.manifest,

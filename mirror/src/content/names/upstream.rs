@@ -5,6 +5,7 @@
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use tokio::time::Instant;
 
@@ -30,7 +31,7 @@ pub(super) async fn ask(
     if lookup.is_missing(target).await {
         return LookupAnswer::NotFound;
     }
-    let requested_ms = freshness::now_ms();
+    let requested_ms = now_ms();
     match lookup.ask(target).await {
         Ok(LookupAnswer::Found(found)) => {
             resolver.reinstate(source, target, &found.digest, requested_ms);
@@ -115,7 +116,7 @@ impl<'a> UpstreamLookup<'a> {
 
     /// One `HEAD` for all nodes; the manifest itself is read only if it is not held.
     async fn tag(&self, tag: &Tag) -> Result<LookupAnswer, UpstreamError> {
-        let requested_ms = freshness::now_ms();
+        let requested_ms = now_ms();
         let reference = Reference::Tag(tag.clone());
         let repository = &self.source.repository;
         let head = self
@@ -148,7 +149,7 @@ impl<'a> UpstreamLookup<'a> {
         records.keep_tag(self.source, tag, found.digest, requested_ms);
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         self.resolver.replicate_to_next_seed(self.source, &target);
-        let age_ms = freshness::now_ms().saturating_sub(requested_ms);
+        let age_ms = now_ms().saturating_sub(requested_ms);
         Ok(LookupAnswer::Found(PublicContent { age_ms, ..found }))
     }
 
@@ -171,7 +172,7 @@ impl<'a> UpstreamLookup<'a> {
     }
 
     async fn manifest(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
-        let requested_ms = freshness::now_ms();
+        let requested_ms = now_ms();
         let reference = Reference::Digest(*digest);
         let repository = &self.source.repository;
         // The bytes are held; upstream only has to confirm that they belong to this repository.
@@ -193,7 +194,7 @@ impl<'a> UpstreamLookup<'a> {
     }
 
     async fn blob(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
-        let requested_ms = freshness::now_ms();
+        let requested_ms = now_ms();
         let size = self
             .upstream
             .head_blob(&self.source.repository, digest, Access::Anonymous)
@@ -212,11 +213,8 @@ impl<'a> UpstreamLookup<'a> {
             size,
             content: bytes::Bytes::new(),
             from: ServedFrom::Upstream,
-            age_ms: freshness::now_ms().saturating_sub(requested_ms),
-            public_ms: freshness::public_left(
-                freshness::now_ms().saturating_sub(requested_ms),
-                false,
-            ),
+            age_ms: now_ms().saturating_sub(requested_ms),
+            public_ms: freshness::public_left(now_ms().saturating_sub(requested_ms), false),
             stale: false,
         })
     }
@@ -253,7 +251,7 @@ impl<'a> UpstreamLookup<'a> {
                 &manifest.bytes,
             )
             .await;
-        let age_ms = freshness::now_ms().saturating_sub(requested_ms);
+        let age_ms = now_ms().saturating_sub(requested_ms);
         PublicContent {
             digest: manifest.digest,
             media_type: manifest.media_type,

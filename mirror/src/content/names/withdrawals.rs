@@ -12,6 +12,7 @@ use darner_proto::hub::Revision;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Source};
 use darner_proto::peer::{RESOLVE_TIMEOUT, ResolveMode, ResolveTarget, Withdrawal};
+use darner_service::clock::now_ms;
 use futures_util::future::join_all;
 
 use super::nodes::HOLDER_TIMEOUT;
@@ -97,7 +98,7 @@ impl Resolver {
         [None, Some(target)].into_iter().find_map(|target| {
             Some(Withdrawal {
                 whole_repository: target.is_none(),
-                age_ms: freshness::now_ms().saturating_sub(store.withdrawn_at(source, target)?),
+                age_ms: now_ms().saturating_sub(store.withdrawn_at(source, target)?),
             })
         })
     }
@@ -109,7 +110,7 @@ impl Resolver {
         target: &ResolveTarget,
         withdrawal: Withdrawal,
     ) {
-        let at_ms = freshness::now_ms().saturating_sub(withdrawal.age_ms);
+        let at_ms = now_ms().saturating_sub(withdrawal.age_ms);
         match withdrawal.whole_repository {
             true => self.withdraw_repository(source, at_ms).await,
             false => self.withdraw(source, target, at_ms).await,
@@ -142,7 +143,7 @@ impl Resolver {
 }
 
 fn is_latest(at_ms: u64, confirmed_ms: Option<u64>) -> bool {
-    confirmed_ms.is_none_or(|known| freshness::replaces(at_ms, known, freshness::now_ms()))
+    confirmed_ms.is_none_or(|known| freshness::replaces(at_ms, known, now_ms()))
 }
 
 /// The hub grants access to a model with all its revisions, and ignores the case of its name. It describes the branches

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use darner_proto::figures::{FailedRead, Figures, UpstreamFigures};
 use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
+use darner_service::clock::unix_time;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::telemetry::with_causes;
 use http::{Method, StatusCode};
@@ -335,11 +336,6 @@ impl UpstreamRequestKind {
             Self::File => "file",
         }
     }
-}
-
-fn unix_time() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default()
 }
 
 fn class(status: Option<StatusCode>) -> &'static str {

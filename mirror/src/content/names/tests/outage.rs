@@ -48,7 +48,7 @@ async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    let hours_ago = |hours: u64| freshness::now_ms() - hours * 3_600_000;
+    let hours_ago = |hours: u64| now_ms() - hours * 3_600_000;
     node.store.set_public(&source("a"), hours_ago(23)).unwrap();
     let layer = found(node.resolver.blob(&source("a"), &image.layer).await);
     assert!(layer.stale && layer.public_ms <= 3_600_000);

@@ -15,7 +15,7 @@ async fn keeping(name: &str, fake: &Fake, keep_removed: Duration) -> ResolverTes
 
 /// Backdates the node's records of `a` by `days`.
 fn age(node: &ResolverTestNode, image: &fake::Image, days: u32) {
-    let then = freshness::now_ms() - u64::from(days) * 24 * 3_600_000;
+    let then = now_ms() - u64::from(days) * 24 * 3_600_000;
     node.store.set_public(&source("a"), then).unwrap();
     let record = TagRecord {
         digest: image.manifest,
@@ -85,7 +85,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
     let node = ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await;
     found(node.tag("a", "v1").await);
     fake.remove("a");
-    let hour_ago = freshness::now_ms() - 3_600_000;
+    let hour_ago = now_ms() - 3_600_000;
     node.store.set_public(&source("a"), hour_ago).unwrap();
     let before = fake.asked("HEAD ");
     for _ in 0..3 {

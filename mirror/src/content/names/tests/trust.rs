@@ -6,7 +6,7 @@ use super::*;
 fn mislead(node: &ResolverTestNode, repository: &str, digest: Digest) {
     let record = crate::content::store::TagRecord {
         digest,
-        checked_ms: freshness::now_ms(),
+        checked_ms: now_ms(),
     };
     let tag = "v1".parse().unwrap();
     node.store

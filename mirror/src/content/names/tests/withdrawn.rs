@@ -22,7 +22,7 @@ async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
 
 /// Makes the node ask upstream about digests again.
 fn age(node: &ResolverTestNode) {
-    let hour_ago = freshness::now_ms() - 3_600_000;
+    let hour_ago = now_ms() - 3_600_000;
     node.store.set_public(&source("a"), hour_ago).unwrap();
 }
 

@@ -1,0 +1,16 @@
+//! The wall clock, as Unix time. A clock that is set to before 1970 reads zero.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+pub fn unix_time() -> Duration {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default()
+}
+
+pub fn now_ms() -> u64 {
+    u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX)
+}
+
+pub fn now_seconds() -> u64 {
+    unix_time().as_secs()
+}
