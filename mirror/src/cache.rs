@@ -97,6 +97,8 @@ impl<K, V> moka::Expiry<K, V> for ExpiryByValue<V> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
 
     const LONG: Duration = Duration::from_secs(3600);
