@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-/// On drop, removes the files (unless [`MadePaths::keep_files`] was called), then the empty directories.
+/// On drop, removes the files (unless [`CreatedPaths::keep_files`] was called), then the empty directories.
 #[derive(Debug, Default)]
 pub(crate) struct CreatedPaths {
     /// In the order in which they were made.
