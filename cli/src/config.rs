@@ -33,6 +33,7 @@ enum ConfigSubcommand {
 /// its start: certificates, keys, tokens, and the data directory. Run it on the command's host, as the user that the
 /// command runs as. It starts and changes nothing, and reports all faults at once, with exit status 2.
 /// A full disk or a wrong [store] runtime_content does not stop a mirror: these are warnings, with exit status 0.
+#[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
 #[derive(Debug, clap::Args)]
 struct Check {
     /// The command

@@ -4,6 +4,8 @@
 //! Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, 4 not
 //! reachable, 5 denied, 6 something would change, 130 interrupted (a role: a second time).
 
+#![allow(rustdoc::bare_urls, reason = "comments on arguments are help text")]
+
 use std::pin::Pin;
 use std::process::ExitCode;
 

@@ -77,6 +77,7 @@ pub(crate) struct ClusterRegistryArgs {
     /// Name of the registry, as in the names of images
     registry: String,
     /// Its address: https://host[:port][/prefix]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
     #[arg(long)]
     url: Option<String>,
     /// A registry with the same content, which is asked first; several are asked in this order

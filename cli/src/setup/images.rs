@@ -23,6 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Reads containerd's metadata and writes a list of digests and repositories; an empty one where there is
 /// no containerd. A mirror with [store] runtime_content that finds the list as runtime-images in its data
 /// directory offers those images to other nodes, if they are public.
+#[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
 #[derive(Debug, Args)]
 pub(crate) struct RuntimeImagesArgs {
     /// containerd's metadata
