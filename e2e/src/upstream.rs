@@ -4,7 +4,6 @@
 //! It has two listeners: the registry, and the other host to which [`InjectedFault::Redirect`] redirects.
 
 mod body;
-mod fault;
 mod guard;
 mod request_log;
 
@@ -15,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::Body;
+use darner_mock::{InjectionRules, MockResponse};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-pub use fault::{InjectedFault, InjectionRule};
+pub use darner_mock::{InjectedFault, InjectionRule};
 pub use guard::{TOKEN, TestUpstreamAuth};
 pub use request_log::{ProxiedRequest, RequestLog};
 
@@ -60,7 +60,7 @@ struct ProxyState {
     http: reqwest::Client,
     registry: SocketAddr,
     request_log: RequestLog,
-    rules: Mutex<Vec<InjectionRule>>,
+    rules: Mutex<InjectionRules>,
     guard: Mutex<TestUpstreamAuth>,
     link: Arc<ProxyLink>,
     /// The addresses of the proxy's two hosts: the registry and the other one.
@@ -223,17 +223,23 @@ async fn front(
     request: &Request<Incoming>,
     logged: usize,
 ) -> Result<Response<Body>> {
-    let early = fault::take(&mut state.rules.lock(), request, true);
+    let take = |early| {
+        state
+            .rules
+            .lock()
+            .take(request.method(), request.uri().path(), early)
+    };
+    let early = take(true);
     let guard = state.guard.lock().clone();
     if early.is_none()
         && let Some(refusal) = guard.answer(request, state.front)
     {
         return Ok(refusal);
     }
-    let fault = early.or_else(|| fault::take(&mut state.rules.lock(), request, false));
+    let fault = early.or_else(|| take(false));
     match fault {
         Some(InjectedFault::Status(status)) => {
-            let mut response = Response::new(Body::from(fault::error_body(status)));
+            let mut response = Response::new(Body::from(MockResponse::refusal(status).body));
             *response.status_mut() = StatusCode::from_u16(status)?;
             let json = HeaderValue::from_static("application/json");
             response.headers_mut().insert(header::CONTENT_TYPE, json);

@@ -384,7 +384,7 @@ async fn failures_have_their_exit_status_and_say_what_to_do() {
             "{message}"
         );
     }
-    registry.mock.stop().await;
+    registry.mock.server.stop().await;
     let failed = registry
         .pull(":1", dir.path(), PlatformChoice::Host)
         .await

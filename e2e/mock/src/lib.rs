@@ -11,7 +11,7 @@ mod response;
 mod server;
 
 pub use fault::{InjectedFault, InjectionRule, InjectionRules};
-pub use registry::{INDEX, MANIFEST, MockImage, MockRegistry};
+pub use registry::{BLOB, INDEX, MANIFEST, MockImage, MockRegistry, RegistryContent};
 pub use request::MockRequest;
-pub use response::MockResponse;
+pub use response::{BodyEnd, MockResponse};
 pub use server::MockServer;

@@ -15,14 +15,21 @@ use crate::{InjectedFault, InjectionRule, InjectionRules, MockRequest, MockRespo
 
 pub const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-const BLOB: &str = "application/octet-stream";
+/// The media type of content that is no manifest.
+pub const BLOB: &str = "application/octet-stream";
 /// The path of the token service.
 const TOKEN_PATH: &str = "/token";
 
-/// A running registry. Clones share it, and it ends with the last of them.
+/// A running registry. Clones share it.
 #[derive(Debug, Clone)]
 pub struct MockRegistry {
-    server: MockServer,
+    pub server: MockServer,
+    content: RegistryContent,
+}
+
+/// What a registry has, and how it responds. Clones share it, so that several hosts can serve it.
+#[derive(Debug, Clone, Default)]
+pub struct RegistryContent {
     state: Arc<Mutex<RegistryState>>,
 }
 
@@ -54,10 +61,10 @@ pub struct MockImage {
 }
 
 impl Deref for MockRegistry {
-    type Target = MockServer;
+    type Target = RegistryContent;
 
-    fn deref(&self) -> &MockServer {
-        &self.server
+    fn deref(&self) -> &RegistryContent {
+        &self.content
     }
 }
 
@@ -71,21 +78,35 @@ impl MockRegistry {
     pub fn with_quirk(
         quirk: impl Fn(&MockRequest, MockResponse) -> MockResponse + Send + Sync + 'static,
     ) -> Self {
-        let state = Arc::<Mutex<RegistryState>>::default();
-        let served = state.clone();
-        let server = MockServer::start(move |request| {
-            let normal = served.lock().respond(request);
-            quirk(request, normal)
-        });
-        Self { server, state }
+        let content = RegistryContent::default();
+        let served = content.clone();
+        let server = MockServer::start(move |request| quirk(request, served.respond(request)));
+        Self { server, content }
     }
 
+    /// The number of requests to the registry that contain `part`, such as `HEAD /v2/a/manifests/`.
+    pub fn asked(&self, part: &str) -> usize {
+        let seen = self.server.seen().into_iter();
+        let lines = seen.filter(|request| request.path != TOKEN_PATH);
+        let lines = lines.map(|request| format!("{} {}", request.method, request.path));
+        lines.filter(|line| line.contains(part)).count()
+    }
+}
+
+impl RegistryContent {
     /// Adds a blob or a manifest.
     pub fn put(&self, repository: &str, media_type: &str, bytes: &[u8]) -> Digest {
         let digest = Digest::sha256(bytes);
         let content = (media_type.to_owned(), Bytes::copy_from_slice(bytes));
         self.change(repository, |known| known.content.insert(digest, content));
         digest
+    }
+
+    /// The bytes of a blob or a manifest.
+    pub fn get(&self, repository: &str, digest: &Digest) -> Option<Bytes> {
+        self.change(repository, |known| {
+            Some(known.content.get(digest)?.1.clone())
+        })
     }
 
     pub fn tag(&self, repository: &str, tag: &str, digest: Digest) {
@@ -162,22 +183,13 @@ impl MockRegistry {
         self.state.lock().refuses_tokens = true;
     }
 
-    /// The number of requests to the registry that contain `part`, such as `HEAD /v2/a/manifests/`.
-    pub fn asked(&self, part: &str) -> usize {
-        let seen = self.seen().into_iter();
-        let lines = seen.filter(|request| request.path != TOKEN_PATH);
-        let lines = lines.map(|request| format!("{} {}", request.method, request.path));
-        lines.filter(|line| line.contains(part)).count()
-    }
-
-    /// The normal response, for another host that has the same content.
     pub fn respond(&self, request: &MockRequest) -> MockResponse {
         self.state.lock().respond(request)
     }
 
-    fn change<T>(&self, repository: &str, change: impl FnOnce(&mut Repository) -> T) {
+    fn change<T>(&self, repository: &str, change: impl FnOnce(&mut Repository) -> T) -> T {
         let mut state = self.state.lock();
-        change(state.repositories.entry(repository.into()).or_default());
+        change(state.repositories.entry(repository.into()).or_default())
     }
 }
 
@@ -200,9 +212,7 @@ impl RegistryState {
             return refusal;
         }
         let fault = early.or_else(|| self.rules.take(method, path, false));
-        let whole = self
-            .find(path)
-            .unwrap_or_else(|| MockResponse::refusal(404));
+        let whole = self.find(path).unwrap_or_else(|| unknown(request));
         let has_ranges = request.is_blob() && fault != Some(InjectedFault::IgnoreRange);
         let mut normal = match has_ranges && whole.status == 200 {
             true => whole.ranged(request),
@@ -232,7 +242,7 @@ impl RegistryState {
             return None;
         }
         if self.hides_private {
-            return Some(MockResponse::refusal(404));
+            return Some(unknown(request));
         }
         let challenge = match accepted.iter().any(|text| text.starts_with("Basic ")) {
             true => r#"Basic realm="reg.test""#.to_owned(),
@@ -261,10 +271,23 @@ impl RegistryState {
         let tagged = manifest.and(repository.tags.get(reference).copied());
         let digest = tagged.or_else(|| reference.parse().ok())?;
         let (media_type, bytes) = repository.content.get(&digest)?;
+        if manifest.is_some() && media_type == BLOB {
+            return None;
+        }
         let found = MockResponse::typed(200, manifest.map_or(BLOB, |_| media_type), bytes.clone());
         Some(match self.hides_digests {
             true => found,
             false => found.with("docker-content-digest", digest.to_string()),
         })
     }
+}
+
+/// The 404 of Distribution, whose code names the kind of content even if the repository is missing.
+fn unknown(request: &MockRequest) -> MockResponse {
+    let code = match (request.is_manifest(), request.is_blob()) {
+        (true, _) => "MANIFEST_UNKNOWN",
+        (_, true) => "BLOB_UNKNOWN",
+        _ => "NAME_UNKNOWN",
+    };
+    MockResponse::error(404, code)
 }

@@ -18,11 +18,12 @@ pub struct MockResponse {
     pub after: Duration,
     /// The time without data in the middle of the body.
     pub pause: Duration,
-    pub(crate) end: BodyEnd,
+    pub end: BodyEnd,
 }
 
+/// How a body ends, and after how many bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum BodyEnd {
+pub enum BodyEnd {
     Complete,
     Cut(usize),
     Stall(usize),
@@ -54,6 +55,10 @@ impl MockResponse {
             429 => "TOOMANYREQUESTS",
             _ => "UNKNOWN",
         };
+        Self::error(status, code)
+    }
+
+    pub(crate) fn error(status: u16, code: &str) -> Self {
         let body =
             format!(r#"{{"errors":[{{"code":"{code}","message":"as the test wants it"}}]}}"#);
         Self::typed(status, "application/json", body)

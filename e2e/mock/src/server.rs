@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::response::BodyEnd;
@@ -29,12 +29,12 @@ use crate::{MockRequest, MockResponse};
 type Script = dyn Fn(&MockRequest) -> MockResponse + Send + Sync;
 type MockBody = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
-/// A running server. Clones share it, and it ends with the last of them.
+/// A running server. Clones share it. It ends with the test's runtime, so a helper need not keep it alive.
 #[derive(Debug, Clone)]
 pub struct MockServer {
     address: SocketAddr,
     seen: Arc<Mutex<Vec<MockRequest>>>,
-    listener: Arc<Mutex<JoinSet<()>>>,
+    listener: Arc<Mutex<Option<JoinHandle<()>>>>,
 }
 
 impl MockServer {
@@ -42,12 +42,12 @@ impl MockServer {
     pub fn start(script: impl Fn(&MockRequest) -> MockResponse + Send + Sync + 'static) -> Self {
         let (listener, address) = bind().expect("a loopback port is free");
         let seen = Arc::default();
-        let mut task = JoinSet::new();
-        task.spawn(accept(listener, Arc::new(script), Arc::clone(&seen)));
+        #[allow(clippy::disallowed_methods, reason = "the runtime of the test owns it")]
+        let task = tokio::spawn(accept(listener, Arc::new(script), Arc::clone(&seen)));
         Self {
             address,
             seen,
-            listener: Arc::new(Mutex::new(task)),
+            listener: Arc::new(Mutex::new(Some(task))),
         }
     }
 
@@ -71,8 +71,11 @@ impl MockServer {
 
     /// Closes the port and all connections.
     pub async fn stop(&self) {
-        let mut listener = std::mem::take(&mut *self.listener.lock());
-        listener.shutdown().await;
+        let listener = self.listener.lock().take();
+        if let Some(listener) = listener {
+            listener.abort();
+            let _ = listener.await;
+        }
     }
 }
 

@@ -3,13 +3,14 @@
 use std::io::Write as _;
 use std::time::Duration;
 
+use darner_mock::MockResponse;
 use darner_proto::digest::Digest;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use super::Quirk;
-use super::answer::{QuirkAnswer, QuirkRequest};
 use super::gates;
+use super::request::QuirkRequest;
 
 /// For layers that are read with one request.
 pub(super) const SMALL: usize = 100_000;
@@ -91,7 +92,7 @@ pub const LIST: &[Quirk] = &[
 
 pub(super) const fn quirk(
     name: &'static str,
-    change: fn(&QuirkRequest, QuirkAnswer) -> QuirkAnswer,
+    change: fn(&QuirkRequest, MockResponse) -> MockResponse,
 ) -> Quirk {
     Quirk {
         name,
@@ -117,22 +118,22 @@ const fn slow(quirk: Quirk) -> Quirk {
 }
 
 /// Refuses `HEAD` for manifests: Nexus (404), registry.centos.org (403), others (405).
-fn no_head(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
+fn no_head(request: &QuirkRequest, normal: MockResponse, status: u16) -> MockResponse {
     match request.is_head() && request.is_manifest() {
-        true => QuirkAnswer::refusal(status),
+        true => MockResponse::refusal(status),
         false => normal,
     }
 }
 
 /// Answers `HEAD` for a manifest with `application/json` (Katello).
-fn head_json(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn head_json(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_head() && request.is_manifest() {
         true => normal.with("content-type", "application/json"),
         false => normal,
     }
 }
 
-fn head_typeless(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn head_typeless(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_head() && request.is_manifest() {
         true => normal.without("content-type"),
         false => normal,
@@ -140,19 +141,19 @@ fn head_typeless(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
 }
 
 /// A file server derives the media type from the end of the tag.
-fn type_of_files(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn type_of_files(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_manifest() {
         true => normal.with("content-type", "text/plain; charset=utf-8"),
         false => normal,
     }
 }
 
-fn no_digest(_: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn no_digest(_: &QuirkRequest, normal: MockResponse) -> MockResponse {
     normal.without("docker-content-digest")
 }
 
 /// Answers `HEAD` with the digest of another form of the manifest, which cannot be requested.
-fn head_other_digest(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn head_other_digest(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_head() && request.is_manifest() {
         true => normal.with("docker-content-digest", Digest::sha256(b"").to_string()),
         false => normal,
@@ -160,7 +161,7 @@ fn head_other_digest(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer
 }
 
 /// Names the digest that the manifest had before the registry converted it.
-fn other_digest(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn other_digest(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_manifest() {
         true => normal.with("docker-content-digest", Digest::sha256(b"").to_string()),
         false => normal,
@@ -168,30 +169,30 @@ fn other_digest(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
 }
 
 /// Refuses `Range` (Artifactory).
-fn no_ranges(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
+fn no_ranges(request: &QuirkRequest, normal: MockResponse, status: u16) -> MockResponse {
     match request.has_range() {
-        true => QuirkAnswer::refusal(status),
+        true => MockResponse::refusal(status),
         false => normal,
     }
 }
 
 /// Some of the servers behind one name refuse range requests with 416.
-fn ranges_some(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn ranges_some(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     if normal.status == 206 && request.before.is_multiple_of(2) {
-        return QuirkAnswer::refusal(416);
+        return MockResponse::refusal(416);
     }
     normal
 }
 
-fn no_length(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
-    QuirkAnswer {
+fn no_length(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
+    MockResponse {
         is_chunked: request.is_blob(),
         ..normal
     }
 }
 
 /// More headers than many libraries accept by default.
-fn many_headers(_: &QuirkRequest, mut normal: QuirkAnswer) -> QuirkAnswer {
+fn many_headers(_: &QuirkRequest, mut normal: MockResponse) -> MockResponse {
     for number in 0..150 {
         let name = format!("x-policy-{number}").parse();
         let value = "p".repeat(200).parse();
@@ -203,7 +204,7 @@ fn many_headers(_: &QuirkRequest, mut normal: QuirkAnswer) -> QuirkAnswer {
 }
 
 /// An object store returns the encoding with which a blob was uploaded.
-fn odd_encoding(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn odd_encoding(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_blob() {
         true => normal.with("content-encoding", "aws-chunked"),
         false => normal,
@@ -211,7 +212,7 @@ fn odd_encoding(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
 }
 
 /// A cache sends the answer that it stored for another client.
-fn always_gzip(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn always_gzip(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     if !request.is_manifest() || request.is_head() {
         return normal;
     }
@@ -220,96 +221,96 @@ fn always_gzip(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
         .write_all(&normal.body)
         .and_then(|()| encoder.finish())
     {
-        Ok(compressed) => QuirkAnswer {
+        Ok(compressed) => MockResponse {
             body: compressed.into(),
             ..normal.with("content-encoding", "gzip")
         },
-        Err(_) => QuirkAnswer::refusal(500),
+        Err(_) => MockResponse::refusal(500),
     }
 }
 
-fn relative_redirect(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn relative_redirect(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.path.strip_prefix("/v2/team/") {
         Some(rest) if request.before.is_multiple_of(2) => {
-            QuirkAnswer::new(307, "text/html", "").with("location", format!("/v2/team/{rest}"))
+            MockResponse::typed(307, "text/html", "").with("location", format!("/v2/team/{rest}"))
         }
         _ => normal,
     }
 }
 
 /// Eight redirects to a blob. Go's clients follow ten.
-fn many_redirects(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn many_redirects(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let steps = request.path.split('/').filter(|part| *part == "on").count();
     match request.path.strip_prefix("/v2/team/app/") {
         Some(rest) if request.is_blob() && steps < 8 => {
             let next = format!("/v2/team/app/on/{rest}");
-            QuirkAnswer::new(307, "text/html", "").with("location", next)
+            MockResponse::typed(307, "text/html", "").with("location", next)
         }
         _ => normal,
     }
 }
 
 /// The URL of a redirect has characters outside ASCII.
-fn non_ascii_redirect(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn non_ascii_redirect(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.path.strip_prefix("/v2/team/app/blobs/") {
         Some(rest) => {
             let next = format!("/v2/team/app/caf\u{e9}/blobs/{rest}");
-            QuirkAnswer::new(307, "text/html", "").with("location", next)
+            MockResponse::typed(307, "text/html", "").with("location", next)
         }
         None => normal,
     }
 }
 
 /// The first request of every client gets 429 with `Retry-After`.
-fn limited_once(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn limited_once(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_blob() && !request.is_head() && !request.is_repeated {
-        true => QuirkAnswer::refusal(429).with("retry-after", "1"),
+        true => MockResponse::refusal(429).with("retry-after", "1"),
         false => normal,
     }
 }
 
 /// Blobs are in a storage that accepts signed `GET` requests without credentials, and nothing else.
-fn storage(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn storage(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     if !request.is_blob() || normal.status == 401 {
         return normal;
     }
     match (request.is_other, request.is_head(), request.authorization()) {
         (false, ..) => redirect_to_other_host(request, &format!("?{}", gates::SIGNATURE)),
         (true, false, None) => normal,
-        _ => QuirkAnswer::new(403, "application/xml", "<Error/>"),
+        _ => MockResponse::typed(403, "application/xml", "<Error/>"),
     }
 }
 
 /// A company's own host name, which redirects to a registry with anonymous tokens.
-fn other_registry(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn other_registry(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match request.is_other {
         false => redirect_to_other_host(request, ""),
         true => tokens(request, normal, r#"Bearer realm="{}/token",service="r""#),
     }
 }
 
-fn redirect_to_other_host(request: &QuirkRequest, query: &str) -> QuirkAnswer {
+fn redirect_to_other_host(request: &QuirkRequest, query: &str) -> MockResponse {
     let location = format!("{}{}{query}", request.hosts[1], request.path);
-    QuirkAnswer::new(307, "text/html", "").with("location", location)
+    MockResponse::typed(307, "text/html", "").with("location", location)
 }
 
 /// The token server is another host, as for GitLab.
-fn other_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn other_tokens(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let challenge = format!(r#"Bearer realm="{}/token",service="r""#, request.hosts[1]);
     tokens(request, normal, &challenge)
 }
 
 /// The token server has moved, and redirects.
-fn moved_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn moved_tokens(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     match &*request.path {
-        "/token" => QuirkAnswer::new(302, "text/html", "").with("location", "/tokens/new"),
-        "/tokens/new" => QuirkAnswer::new(200, "application/json", r#"{"token":"t"}"#),
+        "/token" => MockResponse::typed(302, "text/html", "").with("location", "/tokens/new"),
+        "/tokens/new" => MockResponse::typed(200, "application/json", r#"{"token":"t"}"#),
         _ => tokens(request, normal, r#"Bearer realm="{}/token",service="r""#),
     }
 }
 
 /// Only the answer for `/v2/` has a challenge.
-fn ping_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn ping_tokens(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let answer = tokens(request, normal, r#"Bearer realm="{}/token",service="r""#);
     match request.path == "/v2/" {
         true => answer,
@@ -318,11 +319,11 @@ fn ping_tokens(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
 }
 
 /// Anonymous tokens. In the challenge, `{}` stands for the host.
-fn tokens(request: &QuirkRequest, normal: QuirkAnswer, challenge: &str) -> QuirkAnswer {
+fn tokens(request: &QuirkRequest, normal: MockResponse, challenge: &str) -> MockResponse {
     require_token(request, normal, challenge, r#"{"token":"t"}"#)
 }
 
-fn short_lived(request: &QuirkRequest, normal: QuirkAnswer, reply: &'static str) -> QuirkAnswer {
+fn short_lived(request: &QuirkRequest, normal: MockResponse, reply: &'static str) -> MockResponse {
     require_token(
         request,
         normal,
@@ -333,24 +334,24 @@ fn short_lived(request: &QuirkRequest, normal: QuirkAnswer, reply: &'static str)
 
 fn require_token(
     request: &QuirkRequest,
-    normal: QuirkAnswer,
+    normal: MockResponse,
     challenge: &str,
     reply: &'static str,
-) -> QuirkAnswer {
+) -> MockResponse {
     if request.path == "/token" {
-        return QuirkAnswer::new(200, "application/json", reply);
+        return MockResponse::typed(200, "application/json", reply);
     }
     match request.authorization() {
         Some("Bearer t") => normal,
         _ => {
             let challenge = challenge.replace("{}", request.host());
-            QuirkAnswer::refusal(401).with("www-authenticate", challenge)
+            MockResponse::refusal(401).with("www-authenticate", challenge)
         }
     }
 }
 
 /// Refuses expired tokens in an unusual way: ECR Public (400), dhi.io (401 without a challenge).
-fn expired(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAnswer {
+fn expired(request: &QuirkRequest, normal: MockResponse, status: u16) -> MockResponse {
     let valid_token = if request.tokens_expired {
         "second"
     } else {
@@ -358,41 +359,41 @@ fn expired(request: &QuirkRequest, normal: QuirkAnswer, status: u16) -> QuirkAns
     };
     if request.path == "/token" {
         let reply = format!(r#"{{"token":"{valid_token}","expires_in":3600}}"#);
-        return QuirkAnswer::new(200, "application/json", reply);
+        return MockResponse::typed(200, "application/json", reply);
     }
     match request
         .authorization()
         .and_then(|token| token.strip_prefix("Bearer "))
     {
         Some(token) if token == valid_token => normal,
-        Some(_) => QuirkAnswer::refusal(status),
+        Some(_) => MockResponse::refusal(status),
         None => {
             let challenge = format!(r#"Bearer realm="{}/token",service="r""#, request.host());
-            QuirkAnswer::refusal(401).with("www-authenticate", challenge)
+            MockResponse::refusal(401).with("www-authenticate", challenge)
         }
     }
 }
 
 /// A cache that downloads a whole layer before it sends any of it (Nexus, Quay).
-fn late_layers(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn late_layers(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let is_late = request.is_blob() && !request.is_head() && normal.body.len() >= SMALL / 2;
-    QuirkAnswer {
+    MockResponse {
         after: Duration::from_secs(if is_late { 12 } else { 0 }),
         ..normal
     }
 }
 
 /// A balancer changes to another server during the download of a layer.
-fn paused_layers(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn paused_layers(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let is_paused = request.is_blob() && !request.is_head() && normal.body.len() >= SMALL / 2;
-    QuirkAnswer {
+    MockResponse {
         pause: Duration::from_secs(if is_paused { 12 } else { 0 }),
         ..normal
     }
 }
 
-fn late_manifests(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
-    QuirkAnswer {
+fn late_manifests(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
+    MockResponse {
         after: Duration::from_secs(if request.is_manifest() { 7 } else { 0 }),
         ..normal
     }

@@ -10,7 +10,7 @@ use futures_util::{Stream, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::fault::InjectedFault;
+use super::InjectedFault;
 
 /// The maximum size of a chunk.
 const STEP: usize = 64 << 10;

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use axum::body::Body;
+use darner_mock::MockResponse;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 
 /// The credentials that a request needs.
@@ -66,7 +67,7 @@ fn scope(path: &str) -> String {
 }
 
 fn challenge(challenge: String) -> Response<Body> {
-    let mut response = Response::new(Body::from(super::fault::error_body(401)));
+    let mut response = Response::new(Body::from(MockResponse::refusal(401).body));
     *response.status_mut() = StatusCode::UNAUTHORIZED;
     if let Ok(value) = HeaderValue::try_from(challenge) {
         response
@@ -80,7 +81,7 @@ fn challenge(challenge: String) -> Response<Body> {
 
 fn token(granted: bool) -> Response<Body> {
     if !granted {
-        let mut response = Response::new(Body::from(super::fault::error_body(401)));
+        let mut response = Response::new(Body::from(MockResponse::refusal(401).body));
         *response.status_mut() = StatusCode::UNAUTHORIZED;
         return response;
     }

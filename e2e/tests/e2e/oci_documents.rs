@@ -10,10 +10,11 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::operator::{self, run_darner, run_json};
-use darner_e2e::quirks::{Quirk, QuirkAnswer, QuirkRequest, QuirkyRegistry};
+use darner_e2e::quirks::{Quirk, QuirkRequest, QuirkyRegistry};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::NAME;
 use darner_e2e::{file_commands, process, wait};
+use darner_mock::MockResponse;
 use darner_proto::digest::Digest;
 use darner_proto::oci::media_type::{OCI_INDEX, OCI_MANIFEST, SCHEMA1_SIGNED};
 use serde_json::{Value, json};
@@ -108,12 +109,12 @@ impl Documents {
     }
 }
 
-fn answer(request: &QuirkRequest, normal: QuirkAnswer) -> QuirkAnswer {
+fn answer(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let last = request.path.rsplit('/').next().filter(|it| !it.is_empty());
     let Some(found) = last.and_then(|last| DOCUMENTS.0.get(last)) else {
         return normal;
     };
-    QuirkAnswer::new(200, found.media_type, found.text.clone())
+    MockResponse::typed(200, found.media_type, found.text.clone())
         .with("docker-content-digest", found.digest.clone())
 }
 
@@ -124,7 +125,7 @@ async fn start(scene: &Scene) -> Result<(QuirkyRegistry, Darner)> {
         layer: 2000,
         ..darner_e2e::quirks::LIST[0]
     };
-    let registry = QuirkyRegistry::start(quirk).await?;
+    let registry = QuirkyRegistry::start(quirk)?;
     let settings = up_settings_at(scene, &registry.url())?;
     Ok((registry, Darner::start(scene, "up", "up", &settings).await?))
 }

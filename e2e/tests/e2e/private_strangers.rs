@@ -113,7 +113,9 @@ fn a_stranger_gets_nothing_of_a_private_image() {
             layer: 20_000,
             ..*quirk
         });
-        let registries = try_join_all(small.map(QuirkyRegistry::start)).await?;
+        let registries = small
+            .map(QuirkyRegistry::start)
+            .collect::<Result<Vec<_>>>()?;
         let mut settings = settings(scene, &registries[0].url())?;
         for registry in &registries {
             settings = with_account(

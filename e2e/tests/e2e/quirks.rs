@@ -273,7 +273,8 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
         let list = quirks::LIST
             .iter()
             .filter(|quirk| full_run || !quirk.is_slow);
-        let registries = try_join_all(list.map(|quirk| QuirkyRegistry::start(*quirk))).await?;
+        let registries = list.map(|quirk| QuirkyRegistry::start(*quirk));
+        let registries = registries.collect::<Result<Vec<_>>>()?;
         let settings = with_upstreams(up_settings_at(scene, &registries[0].url())?, &registries);
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let mut fixture = QuirksFixture {

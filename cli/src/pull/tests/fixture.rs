@@ -87,7 +87,7 @@ impl PullFixture {
     /// `?<query> <range>` of the requests for `descriptor` since the last call.
     pub(super) fn requests(&self, descriptor: &Value) -> Vec<String> {
         let digest = descriptor["digest"].as_str().unwrap();
-        let mut seen = self.mock.seen();
+        let mut seen = self.mock.server.seen();
         seen.retain(|request| request.path.ends_with(digest));
         let before = self.reported.lock().insert(digest.to_owned(), seen.len());
         let new = seen.iter().skip(before.unwrap_or(0));
@@ -104,7 +104,7 @@ impl PullFixture {
         let image = format!("registry.example:5000/{REPOSITORY}{image}");
         let request = ImagePullRequest {
             image: &image.parse().unwrap(),
-            via: &self.mock.url().parse().unwrap(),
+            via: &self.mock.server.url().parse().unwrap(),
             ca: None,
             output,
             choice,
@@ -122,7 +122,7 @@ impl PullFixture {
         let image = format!("registry.example:5000/{REPOSITORY}:{tag}");
         let request = ImagePullRequest {
             image: &image.parse().unwrap(),
-            via: &self.mock.url().parse().unwrap(),
+            via: &self.mock.server.url().parse().unwrap(),
             ca: None,
             output,
             choice: PlatformChoice::Only("linux/amd64".parse().unwrap()),

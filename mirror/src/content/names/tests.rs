@@ -1,6 +1,5 @@
 //! Look-ups with a real store, real upstream requests, and other nodes.
 
-pub(crate) mod fake;
 mod lists;
 mod now;
 mod outage;
@@ -16,6 +15,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
+use darner_mock::{MANIFEST, MockRegistry};
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Source};
 use darner_proto::peer::{
@@ -35,7 +35,6 @@ use tokio::sync::watch;
 use super::*;
 use crate::content::store::StoreOptions;
 use crate::sources::swarm::{InventoryCallbacks, Schedulers};
-use fake::{Fake, IMAGE};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -50,12 +49,17 @@ struct ResolverTestNode {
 }
 
 impl ResolverTestNode {
-    async fn start(name: &str, fake: &Fake, tag_ttl: Duration, seeds: &[Host]) -> Self {
+    async fn start(name: &str, fake: &MockRegistry, tag_ttl: Duration, seeds: &[Host]) -> Self {
         Self::start_as((name, Role::Seed), fake, tag_ttl, seeds).await
     }
 
-    async fn start_as(who: (&str, Role), fake: &Fake, tag_ttl: Duration, seeds: &[Host]) -> Self {
-        Self::start_with(who, fake.settings(tag_ttl), seeds).await
+    async fn start_as(
+        who: (&str, Role),
+        fake: &MockRegistry,
+        tag_ttl: Duration,
+        seeds: &[Host],
+    ) -> Self {
+        Self::start_with(who, settings_for(fake, tag_ttl), seeds).await
     }
 
     async fn start_with(
@@ -179,16 +183,28 @@ fn v1() -> ResolveTarget {
     ResolveTarget::Manifest("v1".parse().unwrap())
 }
 
+/// A mirror's settings for this registry.
+pub(crate) fn settings_for(
+    registry: &MockRegistry,
+    tag_ttl: Duration,
+) -> settings::UpstreamSettings {
+    let url = registry.server.url();
+    settings::UpstreamSettings {
+        tag_ttl,
+        ..settings::UpstreamSettings::new("reg.test".parse().unwrap(), url, 16)
+    }
+}
+
 #[tokio::test]
 async fn a_pull_costs_one_head_and_one_get_and_the_next_nothing() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a/b", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     for _ in 0..2 {
         let tag = found(node.tag("a/b", "v1").await);
         assert_eq!(
             (tag.digest, tag.media_type.as_str()),
-            (image.manifest, IMAGE)
+            (image.manifest, MANIFEST)
         );
         assert!(image.manifest.matches(&tag.content) && !tag.stale);
         assert!(tag.age_ms < 5000 && tag.public_ms > 590_000);
@@ -204,7 +220,7 @@ async fn a_pull_costs_one_head_and_one_get_and_the_next_nothing() {
 
 #[tokio::test]
 async fn concurrent_look_ups_are_coalesced() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     let asks = (0..100).map(|_| node.tag("a", "v1"));
@@ -216,7 +232,7 @@ async fn concurrent_look_ups_are_coalesced() {
 
 #[tokio::test]
 async fn private_content_is_neither_resolved_nor_recorded() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     fake.make_private("a");
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
@@ -231,7 +247,7 @@ async fn private_content_is_neither_resolved_nor_recorded() {
 
 #[tokio::test]
 async fn repository_that_turns_private_is_refused_at_the_next_look_up() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
@@ -243,7 +259,7 @@ async fn repository_that_turns_private_is_refused_at_the_next_look_up() {
 
 #[tokio::test]
 async fn content_of_one_repository_is_not_answered_for_another() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     fake.image("other", 10);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
@@ -258,7 +274,7 @@ async fn content_of_one_repository_is_not_answered_for_another() {
 
 #[tokio::test]
 async fn old_registries_and_old_manifests_are_understood() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.hide_digests();
     let layer = fake.put("a", "application/octet-stream", b"layer");
     let schema1 = format!(r#"{{"schemaVersion":1,"fsLayers":[{{"blobSum":"{layer}"}}]}}"#);
@@ -277,7 +293,7 @@ async fn old_registries_and_old_manifests_are_understood() {
 
 #[tokio::test]
 async fn only_the_owner_asks_upstream_and_all_nodes_cache_the_answer() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = [owner.host.clone()];
@@ -304,7 +320,7 @@ async fn only_the_owner_asks_upstream_and_all_nodes_cache_the_answer() {
 
 #[tokio::test]
 async fn a_node_whose_owner_is_gone_asks_upstream_itself() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let mut gone = ResolverTestNode::start("gone", &fake, MINUTE, &[])
         .await
@@ -318,9 +334,9 @@ async fn a_node_whose_owner_is_gone_asks_upstream_itself() {
 
 #[tokio::test]
 async fn an_owner_without_upstream_does_not_keep_others_from_it() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
-    let cut_off = Fake::start().await;
+    let cut_off = MockRegistry::start();
     cut_off.fail(Some(StatusCode::BAD_GATEWAY));
     let owner = ResolverTestNode::start("owner", &cut_off, MINUTE, &[]).await;
     let node =
@@ -330,7 +346,7 @@ async fn an_owner_without_upstream_does_not_keep_others_from_it() {
 
 #[tokio::test]
 async fn forwarded_tag_keeps_its_age() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     found(owner.tag("a", "v1").await);
@@ -347,7 +363,7 @@ async fn forwarded_tag_keeps_its_age() {
 
 #[tokio::test]
 async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
@@ -367,7 +383,7 @@ async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
 
 #[tokio::test]
 async fn newest_answer_of_several_holders_is_used_and_cached() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let older = ResolverTestNode::start("older", &fake, MINUTE, &[]).await;
     found(older.tag("a", "v1").await);
@@ -380,7 +396,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
         .store
         .set_tag(&source("a"), &v1_tag, &old_record)
         .unwrap();
-    let moved = fake.put("a", IMAGE, br#"{"schemaVersion":2}"#);
+    let moved = fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#);
     fake.tag("a", "v1", moved);
     let younger = ResolverTestNode::start("younger", &fake, MINUTE, &[]).await;
     found(younger.tag("a", "v1").await);
@@ -406,7 +422,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
 
 #[tokio::test]
 async fn a_rate_limit_on_one_node_applies_to_all() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
@@ -439,7 +455,7 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
 
 #[tokio::test]
 async fn owner_learns_of_another_nodes_rate_limit() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let request = ResolveRequest {
@@ -458,7 +474,7 @@ async fn owner_learns_of_another_nodes_rate_limit() {
 
 #[tokio::test]
 async fn records_from_the_future_are_replaced() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);

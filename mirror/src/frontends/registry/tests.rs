@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use darner_mock::{MANIFEST, MockImage, MockRegistry};
 use darner_service::config::{self, Flag, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
 use darner_service::metrics::MetricsRegistry;
@@ -12,7 +13,7 @@ use darner_service::shutdown::ProcessShutdown;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::content::names::tests::fake::{Fake, IMAGE};
+use crate::content::names::tests::settings_for;
 use crate::server::MirrorServer;
 
 mod conditional;
@@ -36,11 +37,11 @@ struct RegistryFront {
 }
 
 impl RegistryFront {
-    async fn start(fake: &Fake) -> Self {
+    async fn start(fake: &MockRegistry) -> Self {
         Self::with(fake, |_| ()).await
     }
 
-    async fn with(fake: &Fake, change: impl FnOnce(&mut Settings)) -> Self {
+    async fn with(fake: &MockRegistry, change: impl FnOnce(&mut Settings)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut settings = settings(directory.path(), fake);
         settings.store.capacity = Some(1 << 30);
@@ -133,7 +134,7 @@ impl RegistryFront {
     }
 }
 
-fn settings(directory: &std::path::Path, fake: &Fake) -> Settings {
+fn settings(directory: &std::path::Path, fake: &MockRegistry) -> Settings {
     let set = [
         format!("data_dir={}", directory.display()),
         "node.id=me".to_owned(),
@@ -147,7 +148,7 @@ fn settings(directory: &std::path::Path, fake: &Fake) -> Settings {
         ..Sources::default()
     };
     let mut settings = config::load(ProcessCommand::Mirror, &sources).unwrap();
-    settings.upstreams = vec![fake.settings(Duration::from_secs(60))];
+    settings.upstreams = vec![settings_for(fake, Duration::from_secs(60))];
     settings.registry.default_upstream = "reg.test".parse().unwrap();
     settings
 }

@@ -1,4 +1,4 @@
-//! Tests of the client against a scripted registry.
+//! Tests of the client against scripted servers.
 
 mod auth;
 mod blobs;
@@ -11,14 +11,13 @@ mod manifests;
 mod mirrors;
 mod relays;
 mod replaced;
-mod scripted;
 mod wildcards;
 
 use std::sync::LazyLock;
 
+use darner_mock::{MockRequest, MockResponse, MockServer};
 use darner_service::settings::Credentials;
 use http::{HeaderMap, Method};
-use scripted::ScriptedRegistry;
 
 use super::*;
 
@@ -70,12 +69,12 @@ fn client(settings: settings::UpstreamSettings) -> Client {
 }
 
 /// A client of `registry` without credentials.
-fn plain(registry: &ScriptedRegistry) -> Upstream {
+fn plain(registry: &MockServer) -> Upstream {
     client(settings(registry.url())).upstream
 }
 
 /// A client of `registry` with the operator's credentials.
-fn configured(registry: &ScriptedRegistry) -> Upstream {
+fn configured(registry: &MockServer) -> Upstream {
     let settings = settings::UpstreamSettings {
         credentials: credentials(),
         ..settings(registry.url())
@@ -110,4 +109,13 @@ impl Client {
             .unwrap();
         text
     }
+}
+
+fn answer(status: u16, headers: &[(&str, &str)], body: impl Into<Bytes>) -> MockResponse {
+    let mut response = MockResponse::new(status, body);
+    for (name, value) in headers {
+        let name: http::HeaderName = name.parse().unwrap();
+        response.headers.append(name, value.parse().unwrap());
+    }
+    response
 }

@@ -4,9 +4,9 @@ use super::*;
 
 #[tokio::test]
 async fn an_index_does_not_decide_a_manifests_media_type() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
-    let plain = fake.put("a", IMAGE, br#"{"schemaVersion":2,"layers":[]}"#);
+    let plain = fake.put("a", MANIFEST, br#"{"schemaVersion":2,"layers":[]}"#);
     fake.tag("a", "plain", plain);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
@@ -26,18 +26,18 @@ async fn an_index_does_not_decide_a_manifests_media_type() {
     for digest in [image.manifest, plain] {
         let reference = Reference::Digest(digest);
         let resolved = found(node.resolver.manifest(&source("b"), &reference).await);
-        assert_eq!(resolved.media_type, IMAGE);
+        assert_eq!(resolved.media_type, MANIFEST);
     }
 }
 
 #[tokio::test]
 async fn where_manifests_differ_about_a_size_upstream_is_asked() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 5000);
     let wrong = serde_json::json!({
         "schemaVersion": 2, "layers": [{"digest": image.layer.to_string(), "size": 4999}],
     });
-    let wrong = fake.put("a", IMAGE, wrong.to_string().as_bytes());
+    let wrong = fake.put("a", MANIFEST, wrong.to_string().as_bytes());
     fake.tag("a", "wrong", wrong);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     for tags in [["v1", "wrong"], ["wrong", "v1"]] {

@@ -15,7 +15,7 @@ async fn ordered(node: &ResolverTestNode) -> ResolveReply {
 
 #[tokio::test]
 async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_pushed() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
     let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, seeds).await;
@@ -33,7 +33,7 @@ async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_push
 
 #[tokio::test]
 async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let before = fake.image("a", 10);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
@@ -41,7 +41,7 @@ async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
     let held = async |node: &ResolverTestNode| found(node.tag("a", "v1").await).digest;
     assert_eq!(held(&mirror).await, before.manifest);
 
-    let after = fake.put("a", IMAGE, br#"{"schemaVersion":2}"#);
+    let after = fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#);
     fake.tag("a", "v1", after);
     assert_eq!(
         held(&mirror).await,
@@ -62,7 +62,7 @@ async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
 
 #[tokio::test]
 async fn an_order_by_tag_fails_while_upstream_is_down() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(ordered(&node).await);

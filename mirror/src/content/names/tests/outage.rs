@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn stale_answers_are_served_while_upstream_is_down() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
@@ -21,7 +21,7 @@ async fn stale_answers_are_served_while_upstream_is_down() {
 
 #[tokio::test]
 async fn cached_answers_do_not_wait_for_an_unreachable_registry() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, Duration::ZERO, &[]).await;
     found(node.tag("a", "v1").await);
@@ -43,7 +43,7 @@ async fn cached_answers_do_not_wait_for_an_unreachable_registry() {
 
 #[tokio::test]
 async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
@@ -61,17 +61,17 @@ async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
 }
 
 /// A node with `public_registry` set and a `tag_ttl` of zero.
-async fn beside_public(fake: &Fake) -> ResolverTestNode {
+async fn beside_public(fake: &MockRegistry) -> ResolverTestNode {
     let settings = settings::UpstreamSettings {
         public_registry: true,
-        ..fake.settings(Duration::ZERO)
+        ..settings_for(fake, Duration::ZERO)
     };
     ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await
 }
 
 #[tokio::test]
 async fn refusing_all_requests_is_an_outage() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a/b", 1000);
     fake.image("c/d", 10);
     let node = beside_public(&fake).await;
@@ -94,7 +94,7 @@ async fn refusing_all_requests_is_an_outage() {
 
 #[tokio::test]
 async fn a_repository_is_private_where_another_is_still_public() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     for repository in ["a/b", "a/c", "d/e"] {
         fake.image(repository, 1000);
     }
@@ -114,7 +114,7 @@ async fn a_repository_is_private_where_another_is_still_public() {
 
 #[tokio::test]
 async fn cached_token_does_not_hide_a_token_service_outage() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     for repository in ["a", "b"] {
         fake.image(repository, 1000);
         fake.allow(repository, &["Bearer anonymous"]);
@@ -132,7 +132,7 @@ async fn cached_token_does_not_hide_a_token_service_outage() {
 
 #[tokio::test]
 async fn a_refusal_from_a_seed_without_records_keeps_ours() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 1000);
     fake.image("b", 1000);
     let (node, seed) = (beside_public(&fake).await, beside_public(&fake).await);
@@ -158,7 +158,7 @@ async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
         (429, FailureCause::RateLimited),
         (500, FailureCause::Status(500)),
     ] {
-        let fake = Fake::start().await;
+        let fake = MockRegistry::start();
         fake.fail(StatusCode::from_u16(status).ok());
         let seed = ResolverTestNode::start("seed", &fake, MINUTE, &[]).await;
         let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, &[]).await;

@@ -5,16 +5,16 @@ use crate::content::store::TagRecord;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-async fn keeping(name: &str, fake: &Fake, keep_removed: Duration) -> ResolverTestNode {
+async fn keeping(name: &str, fake: &MockRegistry, keep_removed: Duration) -> ResolverTestNode {
     let settings = settings::UpstreamSettings {
         keep_removed,
-        ..fake.settings(Duration::ZERO)
+        ..settings_for(fake, Duration::ZERO)
     };
     ResolverTestNode::start_with((name, Role::Seed), settings, &[]).await
 }
 
 /// Backdates the node's records of `a` by `days`.
-fn age(node: &ResolverTestNode, image: &fake::Image, days: u32) {
+fn age(node: &ResolverTestNode, image: &darner_mock::MockImage, days: u32) {
     let then = now_ms() - u64::from(days) * 24 * 3_600_000;
     node.store.set_public(&source("a"), then).unwrap();
     let record = TagRecord {
@@ -25,14 +25,14 @@ fn age(node: &ResolverTestNode, image: &fake::Image, days: u32) {
     node.store.set_tag(&source("a"), &tag, &record).unwrap();
 }
 
-fn all_of(image: &fake::Image) -> [ResolveTarget; 3] {
+fn all_of(image: &darner_mock::MockImage) -> [ResolveTarget; 3] {
     let manifest = ResolveTarget::Manifest(Reference::Digest(image.manifest));
     [v1(), manifest, ResolveTarget::Blob(image.layer)]
 }
 
 #[tokio::test]
 async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let node = keeping("me", &fake, 30 * DAY).await;
     found(node.tag("a", "v1").await);
@@ -56,7 +56,7 @@ async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
 
 #[tokio::test]
 async fn it_is_not_served_without_keep_removed_or_if_private() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let plain = keeping("plain", &fake, Duration::ZERO).await;
     let keeping = keeping("keeping", &fake, 30 * DAY).await;
@@ -76,11 +76,11 @@ async fn it_is_not_served_without_keep_removed_or_if_private() {
 /// Each pull looks up the tag, the manifest and the blobs.
 #[tokio::test]
 async fn upstream_is_not_asked_for_it_at_every_pull() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let settings = settings::UpstreamSettings {
         keep_removed: DAY,
-        ..fake.settings(MINUTE)
+        ..settings_for(&fake, MINUTE)
     };
     let node = ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await;
     found(node.tag("a", "v1").await);
@@ -99,7 +99,7 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
 
 #[tokio::test]
 async fn passing_it_on_does_not_extend_its_lifetime() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let holder = keeping("holder", &fake, 30 * DAY).await;
     found(holder.tag("a", "v1").await);

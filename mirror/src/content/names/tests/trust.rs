@@ -16,12 +16,12 @@ fn mislead(node: &ResolverTestNode, repository: &str, digest: Digest) {
 
 #[tokio::test]
 async fn without_seeds_each_asks_what_a_tag_means_and_one_reads_the_manifest() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let mirror = |name| (name, Role::Mirror);
     let owner = ResolverTestNode::start_as(mirror("owner"), &fake, MINUTE, &[]).await;
     found(owner.tag("a", "v1").await);
-    let other = fake.put("a", IMAGE, br#"{"schemaVersion":2}"#);
+    let other = fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#);
     mislead(&owner, "a", other);
     let owners = std::slice::from_ref(&owner.host);
     for name in ["one", "two", "three"] {
@@ -34,7 +34,7 @@ async fn without_seeds_each_asks_what_a_tag_means_and_one_reads_the_manifest() {
 
 #[tokio::test]
 async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let mirror = |name| (name, Role::Mirror);
     let holder = ResolverTestNode::start_as(mirror("holder"), &fake, MINUTE, &[]).await;
@@ -56,7 +56,7 @@ async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
 
 #[tokio::test]
 async fn a_mirrors_not_found_is_checked_upstream() {
-    let (fake, empty) = (Fake::start().await, Fake::start().await);
+    let (fake, empty) = (MockRegistry::start(), MockRegistry::start());
     let image = fake.image("a", 1000);
     let owner = ResolverTestNode::start_as(("owner", Role::Mirror), &empty, MINUTE, &[]).await;
     let owners = std::slice::from_ref(&owner.host);
@@ -68,7 +68,7 @@ async fn a_mirrors_not_found_is_checked_upstream() {
 
 #[tokio::test]
 async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     let one = ResolverTestNode::start("one", &fake, MINUTE, &[]).await;
     let two = ResolverTestNode::start("two", &fake, MINUTE, std::slice::from_ref(&one.host)).await;

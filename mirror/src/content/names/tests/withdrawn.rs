@@ -5,7 +5,7 @@ use super::*;
 const DOWN: Option<StatusCode> = Some(StatusCode::TOO_MANY_REQUESTS);
 
 /// Nodes whose tags are never fresh.
-async fn node(name: &str, role: Role, fake: &Fake, owners: &[Host]) -> ResolverTestNode {
+async fn node(name: &str, role: Role, fake: &MockRegistry, owners: &[Host]) -> ResolverTestNode {
     ResolverTestNode::start_as((name, role), fake, Duration::ZERO, owners).await
 }
 
@@ -29,7 +29,7 @@ fn age(node: &ResolverTestNode) {
 #[tokio::test]
 async fn a_deleted_name_stays_deleted_and_others_are_still_served() {
     for deleted in 0..3 {
-        let fake = Fake::start().await;
+        let fake = MockRegistry::start();
         let image = fake.image("a", 10);
         let node = node("me", Role::Seed, &fake, &[]).await;
         let by_digest = ResolveTarget::Manifest(Reference::Digest(image.manifest));
@@ -57,7 +57,7 @@ async fn a_deleted_name_stays_deleted_and_others_are_still_served() {
 
 #[tokio::test]
 async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let seed = node("seed", Role::Seed, &fake, &[]).await;
     let mirror = node("me", Role::Mirror, &fake, std::slice::from_ref(&seed.host)).await;
     let layer = ResolveTarget::Blob(fake.image("a", 10).layer);
@@ -80,7 +80,7 @@ async fn a_mirror_that_missed_the_refusal_hears_of_it_from_the_owner() {
         .into_iter()
         .flat_map(|role| [(role, false), (role, true)])
     {
-        let fake = Fake::start().await;
+        let fake = MockRegistry::start();
         let image = fake.image("a", 10);
         let owner = node("owner", role, &fake, &[]).await;
         let owners = std::slice::from_ref(&owner.host);
@@ -115,7 +115,7 @@ async fn a_mirror_that_missed_the_refusal_hears_of_it_from_the_owner() {
 #[tokio::test]
 async fn an_older_answer_of_another_node_is_not_taken() {
     for turns_private in [false, true] {
-        let fake = Fake::start().await;
+        let fake = MockRegistry::start();
         let image = fake.image("a", 10);
         let holder = ResolverTestNode::start("holder", &fake, MINUTE, &[]).await;
         found(holder.tag("a", "v1").await);
@@ -138,7 +138,7 @@ async fn an_older_answer_of_another_node_is_not_taken() {
 
 #[tokio::test]
 async fn the_next_seed_drops_its_fresh_copy() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 10);
     let one = ResolverTestNode::start("one", &fake, MINUTE, &[]).await;
     let two = ResolverTestNode::start("two", &fake, MINUTE, &[]).await;
@@ -174,11 +174,11 @@ async fn the_next_seed_drops_its_fresh_copy() {
 
 #[tokio::test]
 async fn keep_removed_serves_a_deleted_tag_in_an_outage() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 10);
     let settings = settings::UpstreamSettings {
         keep_removed: 60 * MINUTE,
-        ..fake.settings(Duration::ZERO)
+        ..settings_for(&fake, Duration::ZERO)
     };
     let node = ResolverTestNode::start_with(("me", Role::Seed), settings, &[]).await;
     found(node.tag("a", "v1").await);

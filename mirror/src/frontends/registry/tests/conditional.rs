@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_request_gets_not_modified_without_a_download() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 5000);
     let front = RegistryFront::start(&fake).await;
     let by_digest = format!("/v2/a/manifests/{}", image.manifest);

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_ping_is_answered_without_the_network() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     for path in ["/v2/", "/v2"] {
         let ping = front.get(path).await;
@@ -22,7 +22,7 @@ async fn the_ping_is_answered_without_the_network() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_connections_are_answered_and_closed() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     let hello = [&[0x16, 3, 1, 2, 0, 1][..], &[0; 500]].concat();
     assert!(front.raw(&hello).await.starts_with("HTTP/1.0 400 "));
@@ -63,7 +63,7 @@ async fn malformed_connections_are_answered_and_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_front_end_finishes_and_takes_nothing_new() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     let mut idle = TcpStream::connect(front.address).await.unwrap();
     idle.write_all(b"GET /v2/ HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -88,7 +88,7 @@ async fn a_stopping_front_end_finishes_and_takes_nothing_new() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_kept_between_requests() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     let request = "GET /v2/ HTTP/1.1\r\nHost: x\r\n\r\n";
     let last = "GET /v2/ HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";

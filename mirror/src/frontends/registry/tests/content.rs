@@ -1,11 +1,10 @@
 //! Manifests and blobs, complete and by range. Wrong content must never be complete.
 
 use super::*;
-use crate::content::names::tests::fake::Image;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_manifest_comes_as_it_is_with_what_clients_check() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a/b", 10);
     let front = RegistryFront::start(&fake).await;
     for (method, by) in [
@@ -17,7 +16,7 @@ async fn a_manifest_comes_as_it_is_with_what_clients_check() {
         let range = [("range", "bytes=0-")];
         let answer = front.send(method.clone(), &path, &range).await;
         assert_eq!(answer.status(), 200);
-        assert_eq!(text(&answer, "content-type"), IMAGE);
+        assert_eq!(text(&answer, "content-type"), MANIFEST);
         assert_eq!(
             text(&answer, "docker-content-digest"),
             image.manifest.to_string()
@@ -38,7 +37,7 @@ async fn a_manifest_comes_as_it_is_with_what_clients_check() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cold_blob_is_served_by_range_and_a_warm_one_from_the_store() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 300_000);
     let front = RegistryFront::start(&fake).await;
     let path = format!("/v2/a/blobs/{}", image.layer);
@@ -91,7 +90,7 @@ async fn a_cold_blob_is_served_by_range_and_a_warm_one_from_the_store() {
 }
 
 /// The answer to `bytes=-10,5-9,100000-199999`.
-fn several(image: &Image) -> Vec<u8> {
+fn several(image: &MockImage) -> Vec<u8> {
     let boundary = image.layer.hex();
     let mut body = Vec::new();
     for part in [299_990..300_000, 5..10, 100_000..200_000] {
@@ -110,7 +109,7 @@ fn several(image: &Image) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn several_ranges_come_in_one_answer() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 300_000);
     let front = RegistryFront::start(&fake).await;
     let small =
@@ -142,7 +141,7 @@ async fn several_ranges_come_in_one_answer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_blob_is_served() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let digest = fake.put("a", "application/octet-stream", b"");
     let front = RegistryFront::start(&fake).await;
     let path = format!("/v2/a/blobs/{digest}");
@@ -156,7 +155,7 @@ async fn an_empty_blob_is_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blob_that_the_store_cannot_take_passes_through() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 3 << 20);
     let front =
         RegistryFront::with(&fake, |settings| settings.store.capacity = Some(1 << 20)).await;
@@ -179,7 +178,7 @@ async fn a_blob_that_the_store_cannot_take_passes_through() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_bytes_never_make_a_complete_response() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 300_000);
     fake.corrupt("a", &image.layer);
     let front = RegistryFront::start(&fake).await;
@@ -191,13 +190,13 @@ async fn corrupt_bytes_never_make_a_complete_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn layer_is_served_despite_a_wrong_size_in_the_manifest() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 5000);
     let wrong = format!(
         r#"{{"schemaVersion":2,"layers":[{{"digest":"{}","size":4999}}]}}"#,
         image.layer
     );
-    let wrong = fake.put("a", IMAGE, wrong.as_bytes());
+    let wrong = fake.put("a", MANIFEST, wrong.as_bytes());
     fake.tag("a", "wrong", wrong);
     let front = RegistryFront::start(&fake).await;
     assert_eq!(front.get("/v2/a/manifests/wrong").await.status(), 200);

@@ -28,16 +28,16 @@ async fn all_are_answered(front: &RegistryFront, path: &str) {
     }
 }
 
-fn long_manifest(fake: &Fake) -> String {
+fn long_manifest(fake: &MockRegistry) -> String {
     let note = "x".repeat(LONG);
     let manifest = format!(r#"{{"schemaVersion":2,"layers":[],"annotations":{{"a":"{note}"}}}}"#);
-    let digest = fake.put("a", IMAGE, manifest.as_bytes());
+    let digest = fake.put("a", MANIFEST, manifest.as_bytes());
     format!("/v2/a/manifests/{digest}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_clients_do_not_block_other_clients() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", LARGE);
     let front = RegistryFront::with(&fake, |settings| settings.registry.max_requests = 1).await;
     let path = format!("/v2/a/blobs/{}", image.layer);
@@ -49,7 +49,7 @@ async fn slow_clients_do_not_block_other_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_manifests_are_sent_from_their_files() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let path = long_manifest(&fake);
     let front = RegistryFront::with(&fake, |settings| settings.registry.max_requests = 1).await;
     front.until_stored(&path, &[]).await;
@@ -58,7 +58,7 @@ async fn long_manifests_are_sent_from_their_files() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_manifests_in_memory_count_until_they_were_sent() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let path = long_manifest(&fake);
     let change = |settings: &mut Settings| {
         settings.registry.max_requests = 1;

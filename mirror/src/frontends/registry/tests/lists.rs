@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tag_lists_are_upstreams_and_page_on_this_mirror() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     let list = front.get("/v2/a/tags/list?n=1&ns=reg.test").await;
     assert_eq!(list.status(), 200);
@@ -17,7 +17,7 @@ async fn tag_lists_are_upstreams_and_page_on_this_mirror() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn public_lists_are_served_while_the_registry_is_down() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     fake.image("b", 10);
     // Anonymous tokens are issued for `a` only.
@@ -64,7 +64,7 @@ async fn public_lists_are_served_while_the_registry_is_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registry_without_referrers_has_an_empty_list() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     let front = RegistryFront::start(&fake).await;
     let list = front
@@ -80,7 +80,7 @@ async fn a_registry_without_referrers_has_an_empty_list() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn referrers_kept_under_a_tag_are_found_and_filtered() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     let index = r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[{"artifactType":"sig/x","digest":"d1"},{"artifactType":"sbom/y","digest":"d2"}]}"#;
     let kind = "application/vnd.oci.image.index.v1+json";
@@ -105,7 +105,7 @@ async fn referrers_kept_under_a_tag_are_found_and_filtered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_with_a_deleted_tag_is_not_served_while_the_registry_is_down() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     // Both list `v1`. A request for a missing signature says nothing about the list.
     for (repository, missing) in [("a", "v1"), ("b", "sha256-0.sig")] {

@@ -8,16 +8,19 @@ use super::*;
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
 /// A mirror whose client has fetched the manifest of an image with layers of these sizes.
-async fn after_manifest(media_type: &str, sizes: &[usize]) -> (Fake, RegistryFront, Vec<Digest>) {
-    let fake = Fake::start().await;
+async fn after_manifest(
+    media_type: &str,
+    sizes: &[usize],
+) -> (MockRegistry, RegistryFront, Vec<Digest>) {
+    let fake = MockRegistry::start();
     let put = |(size, byte): (&usize, u8)| fake.put("a", media_type, &vec![byte; *size]);
     let layers: Vec<_> = sizes.iter().zip(0..).map(put).collect();
     let listed = layers.iter().zip(sizes).map(
         |(digest, size)| json!({"mediaType": media_type, "digest": digest.to_string(), "size": size}),
     );
     let manifest =
-        json!({"schemaVersion": 2, "mediaType": IMAGE, "layers": listed.collect::<Vec<_>>()});
-    let manifest = fake.put("a", IMAGE, manifest.to_string().as_bytes());
+        json!({"schemaVersion": 2, "mediaType": MANIFEST, "layers": listed.collect::<Vec<_>>()});
+    let manifest = fake.put("a", MANIFEST, manifest.to_string().as_bytes());
     fake.tag("a", "v1", manifest);
     let front = RegistryFront::start(&fake).await;
     assert_eq!(front.get("/v2/a/manifests/v1").await.status(), 200);
@@ -29,7 +32,7 @@ fn path(layer: &Digest) -> String {
 }
 
 /// How often each layer was requested upstream.
-fn reads(fake: &Fake, layers: &[Digest]) -> Vec<usize> {
+fn reads(fake: &MockRegistry, layers: &[Digest]) -> Vec<usize> {
     layers.iter().map(|one| fake.asked(&path(one))).collect()
 }
 

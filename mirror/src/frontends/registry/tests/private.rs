@@ -14,12 +14,8 @@ pub(super) const ALICE: (&str, &str) = ("authorization", "Bearer alice-canary-5e
 pub(super) const BOB: (&str, &str) = ("authorization", "Bearer bob-canary-5ecre7");
 
 /// Two tenants whose repositories share a layer.
-async fn tenants() -> (
-    Fake,
-    RegistryFront,
-    [crate::content::names::tests::fake::Image; 2],
-) {
-    let fake = Fake::start().await;
+async fn tenants() -> (MockRegistry, RegistryFront, [MockImage; 2]) {
+    let fake = MockRegistry::start();
     let images = [fake.image("alice/app", 5000), fake.image("bob/app", 5000)];
     fake.allow("alice/app", &[ALICE.1]);
     fake.allow("bob/app", &[BOB.1]);
@@ -158,7 +154,7 @@ async fn during_an_outage_grants_continue_and_new_clients_fall_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn password_challenge_is_repeated_while_the_registry_is_down() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("alice/app", 5000);
     let alice = ("authorization", "Basic YWxpY2U6Y2FuYXJ5");
     fake.allow("alice/app", &[alice.1]);
@@ -333,7 +329,7 @@ async fn wrong_private_bytes_are_cut_off_and_not_kept() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_content_is_served_on_the_callers_own_credentials() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     fake.make_private("a");
     let front = RegistryFront::start(&fake).await;
@@ -345,7 +341,7 @@ async fn private_content_is_served_on_the_callers_own_credentials() {
     for path in &paths {
         let refused = front.get(path).await;
         assert_eq!(refused.status(), 401);
-        assert!(text(&refused, "www-authenticate").contains(&fake.address.to_string()));
+        assert!(text(&refused, "www-authenticate").contains(&fake.server.address().to_string()));
         assert!(!refused.headers().contains_key("x-darner-source"));
         let served = front.send(reqwest::Method::GET, path, &good).await;
         assert_eq!(served.status(), 200);
@@ -364,17 +360,13 @@ async fn private_content_is_served_on_the_callers_own_credentials() {
 pub(super) const MALLORY: (&str, &str) = ("authorization", "Bearer mallory");
 
 /// Alice's image, which the mirror has stored, and Mallory's registry with the repository `x`.
-pub(super) async fn with_hostile_registry() -> (
-    RegistryFront,
-    crate::content::names::tests::fake::Image,
-    Fake,
-) {
-    let (fake, others) = (Fake::start().await, Fake::start().await);
+pub(super) async fn with_hostile_registry() -> (RegistryFront, MockImage, MockRegistry) {
+    let (fake, others) = (MockRegistry::start(), MockRegistry::start());
     let image = fake.image("alice/app", 5000);
     fake.allow("alice/app", &[ALICE.1]);
     others.allow("x", &[MALLORY.1]);
     let front = RegistryFront::with(&fake, |settings| {
-        let mut other = others.settings(Duration::from_secs(60));
+        let mut other = settings_for(&others, Duration::from_secs(60));
         other.name = "c.test".parse().unwrap();
         settings.upstreams.push(other);
     })
@@ -392,7 +384,7 @@ async fn listing_a_digest_in_a_manifest_gives_no_access() {
     let text = format!(
         r#"{{"schemaVersion":2,"blobs":[{{"digest":"{layer}","size":5000}}],"manifests":[{{"digest":"{manifest}","size":9}}]}}"#
     );
-    let digest = others.put("x", IMAGE, text.as_bytes());
+    let digest = others.put("x", MANIFEST, text.as_bytes());
     others.tag("x", "v1", digest);
     let listed = front.send(Method::GET, "/v2/x/manifests/v1?ns=c.test", &[MALLORY]);
     assert_eq!(listed.await.status(), 200);

@@ -2,7 +2,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn upstream_refusals_use_the_specifications_format() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 1000);
     fake.make_private("a");
     let front = RegistryFront::start(&fake).await;
@@ -29,7 +29,7 @@ async fn upstream_refusals_use_the_specifications_format() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_send_clients_to_the_registry_itself() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     let front = RegistryFront::start(&fake).await;
     let missing = front.get("/v2/a/manifests/none").await;
@@ -53,7 +53,7 @@ async fn failures_send_clients_to_the_registry_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_are_refused_without_contacting_upstream() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     for (path, status, expected) in [
         ("/v2/a/manifests/v1?ns=evil.test", 404, "NAME_UNKNOWN"),
@@ -84,7 +84,7 @@ async fn a_client_is_told_how_the_registry_failed() {
         (429, "rate limiting"),
         (500, "status 500"),
     ] {
-        let fake = Fake::start().await;
+        let fake = MockRegistry::start();
         let layer = format!("/v2/a/blobs/{}", fake.image("a", 10).layer);
         let front = RegistryFront::start(&fake).await;
         assert_eq!(front.get("/v2/a/manifests/v1").await.status(), 200);

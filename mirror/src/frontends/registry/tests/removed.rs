@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_content_is_served_to_clients_that_upstream_no_longer_serves() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     let old = fake.image("a", 1000).manifest.to_string();
     let front = RegistryFront::with(&fake, |settings| {
         let upstream = &mut settings.upstreams[0];
@@ -14,7 +14,7 @@ async fn removed_content_is_served_to_clients_that_upstream_no_longer_serves() {
     let front = front.await;
     let path = "/v2/a/manifests/v1";
     assert_eq!(text(&front.get(path).await, "docker-content-digest"), old);
-    let new = fake.put("a", IMAGE, br#"{"schemaVersion":2,"layers":[]}"#);
+    let new = fake.put("a", MANIFEST, br#"{"schemaVersion":2,"layers":[]}"#);
     fake.tag("a", "v1", new);
     fake.make_private("a");
     fake.hide_private();
@@ -42,7 +42,7 @@ async fn removed_content_is_served_to_clients_that_upstream_no_longer_serves() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_private_tag_is_served_to_no_client_while_the_registry_is_down() {
-    let fake = Fake::start().await;
+    let fake = MockRegistry::start();
     fake.image("a", 10);
     fake.allow("a", &["Bearer one", "Bearer two"]);
     let front = RegistryFront::start(&fake).await;

@@ -4,17 +4,16 @@ use reqwest::Method;
 
 use super::private::{ALICE, BOB, MALLORY, pull, with_hostile_registry};
 use super::*;
-use crate::content::names::tests::fake::Image;
 
 /// An image in `repository` with its own manifest, which lists these blobs.
-fn image_of(fake: &Fake, repository: &str, blobs: &[&dyn std::fmt::Display]) {
+fn image_of(fake: &MockRegistry, repository: &str, blobs: &[&dyn std::fmt::Display]) {
     let blobs = blobs.iter().map(|digest| {
         let digest = digest.to_string();
         serde_json::json!({"mediaType": "a/b", "digest": digest, "size": 5000})
     });
     let blobs: Vec<_> = blobs.collect();
     let text = serde_json::json!({"schemaVersion": 2, "layers": blobs}).to_string();
-    let manifest = fake.put(repository, IMAGE, text.as_bytes());
+    let manifest = fake.put(repository, MANIFEST, text.as_bytes());
     fake.tag(repository, "v1", manifest);
 }
 
@@ -31,8 +30,8 @@ async fn until_asked(front: &RegistryFront, answer: &str, count: usize) {
 }
 
 /// Alice's image `base`, which the mirror has stored, and another repository of hers.
-async fn base() -> (Fake, RegistryFront, Image) {
-    let fake = Fake::start().await;
+async fn base() -> (MockRegistry, RegistryFront, MockImage) {
+    let fake = MockRegistry::start();
     let base = fake.image("alice/base", 5000);
     for repository in ["alice/base", "alice/app"] {
         fake.allow(repository, &[ALICE.1]);

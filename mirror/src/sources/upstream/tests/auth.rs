@@ -1,11 +1,10 @@
-use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 
 /// A registry that requires `token`, and its token service, in one server.
-async fn token_registry(token: &'static str) -> ScriptedRegistry {
-    ScriptedRegistry::start(move |seen, _| {
+fn token_registry(token: &'static str) -> MockServer {
+    MockServer::start(move |seen| {
         if seen.path == "/token" {
             let reply = format!(r#"{{"token":"{token}","expires_in":300}}"#);
             return answer(200, &[], reply);
@@ -15,21 +14,20 @@ async fn token_registry(token: &'static str) -> ScriptedRegistry {
         }
         challenge(&format!("http://{}/token", seen.header("host")))
     })
-    .await
 }
 
-fn challenge(realm: &str) -> axum::response::Response {
+fn challenge(realm: &str) -> MockResponse {
     let text = format!(r#"Bearer realm="{realm}",service="reg",scope="repository:team/app:pull""#);
     answer(401, &[("www-authenticate", &text)], "{}")
 }
 
-fn at<'a>(seen: &'a [ScriptedRequest], path: &str) -> Vec<&'a ScriptedRequest> {
+fn at<'a>(seen: &'a [MockRequest], path: &str) -> Vec<&'a MockRequest> {
     seen.iter().filter(|seen| seen.path == path).collect()
 }
 
 #[tokio::test]
 async fn a_token_is_fetched_once_and_used_again() {
-    let registry = token_registry("t1").await;
+    let registry = token_registry("t1");
     let upstream = plain(&registry);
     for _ in 0..3 {
         let manifest = upstream
@@ -50,16 +48,15 @@ async fn a_token_is_fetched_once_and_used_again() {
 
 #[tokio::test]
 async fn a_token_service_that_has_moved_is_followed_without_credentials() {
-    let moved = ScriptedRegistry::start(|_, _| answer(200, &[], r#"{"token":"t"}"#)).await;
+    let moved = MockServer::start(|_| answer(200, &[], r#"{"token":"t"}"#));
     let there = format!("{}/new?service=reg", moved.url_as_localhost());
-    let registry = ScriptedRegistry::start(move |seen, _| match &*seen.path {
+    let registry = MockServer::start(move |seen| match &*seen.path {
         "/token" => answer(302, &[("location", &there)], ""),
         _ if seen.header("authorization") == "Bearer t" => {
             answer(200, &[("content-type", "application/x")], MANIFEST)
         }
         _ => challenge(&format!("http://{}/token", seen.header("host"))),
-    })
-    .await;
+    });
     let upstream = configured(&registry);
     let (repository, tag) = (repository(), tag());
     let manifest = upstream.manifest(&repository, &tag, Access::Configured);
@@ -71,7 +68,7 @@ async fn a_token_service_that_has_moved_is_followed_without_credentials() {
 
 #[tokio::test]
 async fn token_scope_includes_the_project_prefix() {
-    let registry = ScriptedRegistry::start(move |seen, _| match &*seen.path {
+    let registry = MockServer::start(move |seen| match &*seen.path {
         "/token" => answer(200, &[], r#"{"token":"t"}"#),
         _ if !seen.header("authorization").is_empty() => {
             answer(200, &[("content-type", "application/x")], MANIFEST)
@@ -80,8 +77,7 @@ async fn token_scope_includes_the_project_prefix() {
             let realm = format!(r#"Bearer realm="http://{}/token""#, seen.header("host"));
             answer(401, &[("www-authenticate", &realm)], "")
         }
-    })
-    .await;
+    });
     let upstream = client(settings(format!("{}/v2/hubproxy", registry.url()))).upstream;
     let (repository, tag) = (repository(), tag());
     let manifest = upstream.manifest(&repository, &tag, Access::Configured);
@@ -95,7 +91,7 @@ async fn token_scope_includes_the_project_prefix() {
 
 #[tokio::test]
 async fn many_at_once_share_one_token() {
-    let registry = token_registry("t1").await;
+    let registry = token_registry("t1");
     let upstream = plain(&registry);
     let (repository, tag) = (repository(), tag());
     let requests = (0..20).map(|_| upstream.manifest(&repository, &tag, Access::Anonymous));
@@ -107,7 +103,7 @@ async fn many_at_once_share_one_token() {
 
 #[tokio::test]
 async fn tokens_belong_to_repository_and_access() {
-    let registry = token_registry("t1").await;
+    let registry = token_registry("t1");
     let upstream = configured(&registry);
     let other = "other/app".parse().unwrap();
     for repository in [&repository(), &other] {
@@ -128,18 +124,21 @@ async fn tokens_belong_to_repository_and_access() {
 
 #[tokio::test]
 async fn a_refused_token_is_replaced_once() {
-    let registry = ScriptedRegistry::start(|seen, before| {
+    let registry = MockServer::start(|seen| {
         if seen.path == "/token" {
-            return answer(200, &[], format!(r#"{{"access_token":"t{before}"}}"#));
+            return answer(
+                200,
+                &[],
+                format!(r#"{{"access_token":"t{}"}}"#, seen.before),
+            );
         }
         // The first token is revoked after its first use.
         match seen.header("authorization") {
-            "Bearer t1" if before < 3 => answer(200, &[("content-type", "a/b")], MANIFEST),
+            "Bearer t1" if seen.before < 3 => answer(200, &[("content-type", "a/b")], MANIFEST),
             "Bearer t5" => answer(200, &[("content-type", "a/b")], MANIFEST),
             _ => challenge(&format!("http://{}/token", seen.header("host"))),
         }
-    })
-    .await;
+    });
     let upstream = plain(&registry);
     for _ in 0..2 {
         let manifest = upstream
@@ -157,11 +156,10 @@ async fn a_refused_token_is_replaced_once() {
 #[tokio::test]
 async fn a_password_is_shown_only_in_the_operators_name() {
     let basic = "Basic b3BlcmF0b3I6Y2FuYXJ5LTVlY3JlNw==";
-    let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
+    let registry = MockServer::start(move |seen| match seen.header("authorization") {
         credential if credential == basic => answer(200, &[("content-type", "a/b")], MANIFEST),
         _ => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}"),
-    })
-    .await;
+    });
     let upstream = configured(&registry);
     for _ in 0..2 {
         let manifest = upstream
@@ -179,10 +177,8 @@ async fn a_password_is_shown_only_in_the_operators_name() {
 
 #[tokio::test]
 async fn a_refused_password_is_not_shown_over_and_over() {
-    let registry = ScriptedRegistry::start(|_, _| {
-        answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}")
-    })
-    .await;
+    let registry =
+        MockServer::start(|_| answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "{}"));
     let upstream = configured(&registry);
     for requests in [2, 3] {
         let denied = upstream
@@ -197,9 +193,9 @@ async fn a_refused_password_is_not_shown_over_and_over() {
 
 #[tokio::test]
 async fn a_token_service_elsewhere_gets_no_credentials() {
-    let elsewhere = ScriptedRegistry::start(|_, _| answer(200, &[], r#"{"token":"x"}"#)).await;
+    let elsewhere = MockServer::start(|_| answer(200, &[], r#"{"token":"x"}"#));
     let realm = format!("{}/token", elsewhere.url_as_localhost());
-    let registry = ScriptedRegistry::start(move |_, _| challenge(&realm)).await;
+    let registry = MockServer::start(move |_| challenge(&realm));
     let refused = configured(&registry);
     let refused = refused
         .manifest(&repository(), &tag(), Access::Configured)
@@ -214,13 +210,12 @@ async fn a_token_service_elsewhere_gets_no_credentials() {
 
 #[tokio::test]
 async fn a_token_service_that_the_operator_names_may_be_elsewhere() {
-    let elsewhere = ScriptedRegistry::start(|_, _| answer(200, &[], r#"{"token":"x"}"#)).await;
+    let elsewhere = MockServer::start(|_| answer(200, &[], r#"{"token":"x"}"#));
     let realm = format!("{}/token", elsewhere.url_as_localhost());
-    let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
+    let registry = MockServer::start(move |seen| match seen.header("authorization") {
         "Bearer x" => answer(200, &[("content-type", "application/x")], MANIFEST),
         _ => challenge(&realm),
-    })
-    .await;
+    });
     let upstream = client(settings::UpstreamSettings {
         token_service: Some(elsewhere.url_as_localhost()),
         credentials: credentials(),
@@ -240,11 +235,10 @@ async fn a_token_service_that_the_operator_names_may_be_elsewhere() {
 
 #[tokio::test]
 async fn a_token_service_that_refuses_is_a_denial() {
-    let registry = ScriptedRegistry::start(|seen, _| match seen.path.as_str() {
+    let registry = MockServer::start(|seen| match seen.path.as_str() {
         "/token" => answer(401, &[], "{}"),
         _ => challenge(&format!("http://{}/token", seen.header("host"))),
-    })
-    .await;
+    });
     let denied = plain(&registry);
     let denied = denied
         .head_manifest(&repository(), &tag(), Access::Anonymous)
@@ -261,11 +255,10 @@ async fn invalid_token_responses_are_not_quoted() {
         format!("<html>{CANARY}</html>"),
         huge,
     ] {
-        let registry = ScriptedRegistry::start(move |seen, _| match seen.path.as_str() {
+        let registry = MockServer::start(move |seen| match seen.path.as_str() {
             "/token" => answer(200, &[], reply.clone()),
             _ => challenge(&format!("http://{}/token", seen.header("host"))),
-        })
-        .await;
+        });
         let refused = plain(&registry);
         let refused = refused
             .head_manifest(&repository(), &tag(), Access::Anonymous)
@@ -278,7 +271,7 @@ async fn invalid_token_responses_are_not_quoted() {
 
 #[tokio::test]
 async fn secrets_are_in_no_debug_text() {
-    let registry = token_registry(CANARY).await;
+    let registry = token_registry(CANARY);
     let client = client(settings::UpstreamSettings {
         credentials: credentials(),
         ..settings(registry.url())
@@ -297,15 +290,14 @@ async fn secrets_are_in_no_debug_text() {
 #[tokio::test]
 async fn rejected_credentials_do_not_block_public_content() {
     for refusal in [401, 403, 400] {
-        let registry = ScriptedRegistry::start(move |seen, _| match seen.path.as_str() {
+        let registry = MockServer::start(move |seen| match seen.path.as_str() {
             "/token" if seen.header("authorization").is_empty() => {
                 answer(200, &[], r#"{"token":"anybodys"}"#)
             }
             "/token" => answer(refusal, &[], "{}"),
             _ if seen.header("authorization") == "Bearer anybodys" => answer(200, &[], MANIFEST),
             _ => challenge(&format!("http://{}/token", seen.header("host"))),
-        })
-        .await;
+        });
         let upstream = configured(&registry);
         for _ in 0..3 {
             let (repository, tag) = (repository(), tag());
@@ -323,10 +315,8 @@ async fn rejected_credentials_do_not_block_public_content() {
 
 #[tokio::test]
 async fn a_changed_password_takes_effect_immediately() {
-    let registry = ScriptedRegistry::start(|_, _| {
-        answer(401, &[("www-authenticate", r#"Basic realm="x""#)], "")
-    })
-    .await;
+    let registry =
+        MockServer::start(|_| answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""));
     let path = file("one");
     let upstream = client(settings::UpstreamSettings {
         credentials: Some(Credentials {

@@ -1,6 +1,5 @@
 use futures_util::StreamExt as _;
 
-use super::scripted::{ScriptedRegistry, ScriptedRequest, answer, chunked, cut, hanging};
 use super::*;
 
 const BLOB: &[u8] = b"0123456789";
@@ -10,7 +9,7 @@ fn digest() -> Digest {
 }
 
 /// A storage host's answer, with ranges.
-fn stored(seen: &ScriptedRequest) -> axum::response::Response {
+fn stored(seen: &MockRequest) -> MockResponse {
     let range = seen.header("range").strip_prefix("bytes=");
     let Some((first, last)) = range.and_then(|range| range.split_once('-')) else {
         return answer(200, &[], BLOB);
@@ -45,7 +44,7 @@ async fn open(upstream: &Upstream, range: Range<u64>) -> Result<BlobBody, Upstre
 
 #[tokio::test]
 async fn ranges_are_asked_for_and_the_whole_is_not_one() {
-    let registry = ScriptedRegistry::start(|seen, _| stored(seen)).await;
+    let registry = MockServer::start(stored);
     let upstream = plain(&registry);
     let part = open(&upstream, 2..5).await.unwrap();
     assert_eq!((part.ranged, part.range.clone()), (true, 2..5));
@@ -61,7 +60,7 @@ async fn ranges_are_asked_for_and_the_whole_is_not_one() {
 
 #[tokio::test]
 async fn an_empty_blob_is_a_blob() {
-    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], "")).await;
+    let registry = MockServer::start(|_| answer(200, &[], ""));
     let upstream = plain(&registry);
     let empty = Digest::sha256(b"");
     let body = upstream.blob(&repository(), &empty, 0..0, 0).await.unwrap();
@@ -71,7 +70,7 @@ async fn an_empty_blob_is_a_blob() {
 
 #[tokio::test]
 async fn an_upstream_without_ranges_sends_everything() {
-    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], BLOB)).await;
+    let registry = MockServer::start(|_| answer(200, &[], BLOB));
     let body = open(&plain(&registry), 2..5).await.unwrap();
     assert_eq!((body.ranged, body.range.clone()), (false, 0..10));
     assert_eq!(read(body).await.0, BLOB);
@@ -79,7 +78,7 @@ async fn an_upstream_without_ranges_sends_everything() {
 
 #[tokio::test]
 async fn answers_to_something_else_are_invalid() {
-    type Script = fn() -> axum::response::Response;
+    type Script = fn() -> MockResponse;
     let scripts: [Script; 5] = [
         || answer(206, &[("content-range", "bytes 0-2/10")], "012"),
         || answer(206, &[("content-range", "bytes 2-4/11")], "234"),
@@ -88,7 +87,7 @@ async fn answers_to_something_else_are_invalid() {
         || answer(416, &[("content-range", "bytes */1")], ""),
     ];
     for script in scripts {
-        let registry = ScriptedRegistry::start(move |_, _| script()).await;
+        let registry = MockServer::start(move |_| script());
         let error = open(&plain(&registry), 2..5).await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Invalid, "{error}");
     }
@@ -97,11 +96,10 @@ async fn answers_to_something_else_are_invalid() {
 #[tokio::test]
 async fn a_refused_range_falls_back_to_the_whole_blob() {
     for status in [400, 403, 405, 416, 501] {
-        let registry = ScriptedRegistry::start(move |seen, _| match seen.header("range") {
+        let registry = MockServer::start(move |seen| match seen.header("range") {
             "" => answer(200, &[("content-encoding", "gzip")], BLOB),
             _ => answer(status, &[], ""),
-        })
-        .await;
+        });
         let body = open(&plain(&registry), 2..5).await.unwrap();
         assert_eq!(
             (body.ranged, body.range.clone()),
@@ -119,7 +117,7 @@ async fn a_refused_range_falls_back_to_the_whole_blob() {
 
 #[tokio::test]
 async fn ranges_outside_the_blob_are_not_asked_for() {
-    let registry = ScriptedRegistry::start(|seen, _| stored(seen)).await;
+    let registry = MockServer::start(stored);
     let upstream = plain(&registry);
     for range in [3..3, 5..11] {
         assert!(open(&upstream, range).await.is_err());
@@ -130,8 +128,7 @@ async fn ranges_outside_the_blob_are_not_asked_for() {
 #[tokio::test]
 async fn a_cut_body_ends_with_an_error() {
     let registry =
-        ScriptedRegistry::start(|_, _| answer(200, &[("content-length", "10")], cut(b"0123")))
-            .await;
+        MockServer::start(|_| answer(200, &[("content-length", "10")], BLOB).cut_after(4));
     let body = open(&plain(&registry), 0..10).await.unwrap();
     let (bytes, error) = read(body).await;
     assert_eq!(bytes, b"0123");
@@ -144,14 +141,13 @@ async fn a_body_of_another_length_ends_with_an_error() {
         (&b"0123"[..], UpstreamErrorKind::Unavailable),
         (&b"0123456789abc"[..], UpstreamErrorKind::Invalid),
     ] {
-        let registry =
-            ScriptedRegistry::start(move |_, _| answer(200, &[], chunked(sent.to_vec()))).await;
+        let registry = MockServer::start(move |_| answer(200, &[], sent.to_vec()).chunked());
         let body = open(&plain(&registry), 0..10).await.unwrap();
         assert_eq!(read(body).await.1.unwrap().kind(), kind);
     }
 }
 
-async fn open_as_client(registry: &ScriptedRegistry, range: Range<u64>) -> BlobBody {
+async fn open_as_client(registry: &MockServer, range: Range<u64>) -> BlobBody {
     let caller = plain(registry).as_caller(HeaderValue::from_static("Bearer t"));
     let opened = caller.blob(&repository(), &digest(), range, 10).await;
     opened.unwrap()
@@ -159,13 +155,12 @@ async fn open_as_client(registry: &ScriptedRegistry, range: Range<u64>) -> BlobB
 
 #[tokio::test]
 async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
-    let storage = ScriptedRegistry::start(|seen, _| stored(seen)).await;
+    let storage = MockServer::start(stored);
     let location = format!("{}/bucket/x?sig={CANARY}", storage.url_as_localhost());
-    let registry = ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
+    let registry = MockServer::start(move |seen| match seen.header("authorization") {
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(307, &[("location", &location)], ""),
-    })
-    .await;
+    });
     let body = open_as_client(&registry, 2..5).await;
     assert_eq!(read(body).await.0, b"234");
     let seen = storage.seen();
@@ -177,13 +172,12 @@ async fn a_redirect_to_another_host_takes_the_range_but_no_credentials() {
 
 #[tokio::test]
 async fn the_operators_credentials_read_only_public_blobs() {
-    let registry = ScriptedRegistry::start(|seen, _| match seen.header("authorization") {
+    let registry = MockServer::start(|seen| match seen.header("authorization") {
         // Metadata is not content.
         "" if seen.method == Method::HEAD => answer(200, &[], BLOB),
         "" => answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""),
         _ => answer(200, &[], BLOB),
-    })
-    .await;
+    });
     let upstream = configured(&registry);
     for _ in 0..2 {
         let refused = open(&upstream, 0..10).await.unwrap_err();
@@ -197,9 +191,9 @@ async fn the_operators_credentials_read_only_public_blobs() {
 }
 
 /// A registry with tokens that limits anonymous `GET`s. It answers anonymous `HEAD`s of the blob with `head`.
-async fn limiting(head: fn() -> axum::response::Response) -> ScriptedRegistry {
-    ScriptedRegistry::start(
-        move |seen, _| match (&*seen.path, seen.header("authorization")) {
+fn limiting(head: fn() -> MockResponse) -> MockServer {
+    MockServer::start(
+        move |seen| match (&*seen.path, seen.header("authorization")) {
             ("/token", "") => answer(200, &[], r#"{"token":"anonymous"}"#),
             ("/token", _) => answer(200, &[], r#"{"token":"account"}"#),
             (_, "Bearer account") => stored(seen),
@@ -211,12 +205,11 @@ async fn limiting(head: fn() -> axum::response::Response) -> ScriptedRegistry {
             }
         },
     )
-    .await
 }
 
 #[tokio::test]
 async fn under_a_rate_limit_the_account_reads_each_blob_that_is_offered_anonymously() {
-    let registry = limiting(|| answer(200, &[], BLOB)).await;
+    let registry = limiting(|| answer(200, &[], BLOB));
     let upstream = configured(&registry);
     assert_eq!(read(open(&upstream, 0..10).await.unwrap()).await.0, BLOB);
     let (repository, private) = (repository(), Digest::sha256(b"9876543210"));
@@ -231,7 +224,7 @@ async fn a_login_page_does_not_make_a_blob_public() {
         || answer(200, &[], "please log in"),
     ];
     for page in pages {
-        let upstream = configured(&limiting(page).await);
+        let upstream = configured(&limiting(page));
         assert_eq!(
             open(&upstream, 0..10).await.unwrap_err().status(),
             Some(429)
@@ -241,16 +234,15 @@ async fn a_login_page_does_not_make_a_blob_public() {
 
 #[tokio::test]
 async fn another_port_is_another_host() {
-    let storage = ScriptedRegistry::start(|seen, _| stored(seen)).await;
+    let storage = MockServer::start(stored);
     let location = storage.url();
-    let registry = ScriptedRegistry::start(move |seen, before| match before {
+    let registry = MockServer::start(move |seen| match seen.before {
         0 => answer(307, &[("location", "/elsewhere")], ""),
         1 if !seen.header("authorization").is_empty() => {
             answer(307, &[("location", &location)], "")
         }
         _ => answer(500, &[], ""),
-    })
-    .await;
+    });
     let body = open_as_client(&registry, 0..10).await;
     assert_eq!(read(body).await.0, BLOB);
     assert_eq!(storage.seen()[0].header("authorization"), "");
@@ -258,7 +250,7 @@ async fn another_port_is_another_host() {
 
 #[tokio::test]
 async fn a_blobs_size() {
-    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], BLOB)).await;
+    let registry = MockServer::start(|_| answer(200, &[], BLOB));
     let size = plain(&registry);
     let size = size
         .head_blob(&repository(), &digest(), Access::Anonymous)
@@ -269,14 +261,12 @@ async fn a_blobs_size() {
 
 #[tokio::test]
 async fn a_blobs_size_where_storage_knows_only_get() {
-    let storage = ScriptedRegistry::start(|seen, _| match seen.method {
+    let storage = MockServer::start(|seen| match seen.method {
         Method::HEAD => answer(403, &[], ""),
         _ => stored(seen),
-    })
-    .await;
+    });
     let location = storage.url_as_localhost();
-    let registry =
-        ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+    let registry = MockServer::start(move |_| answer(307, &[("location", &location)], ""));
     let size = plain(&registry);
     let size = size
         .head_blob(&repository(), &digest(), Access::Anonymous)
@@ -287,11 +277,10 @@ async fn a_blobs_size_where_storage_knows_only_get() {
 
 #[tokio::test]
 async fn a_body_holds_its_slot_until_it_ends() {
-    let registry = ScriptedRegistry::start(|_, before| match before {
-        0 => answer(200, &[], hanging(b"0123")),
+    let registry = MockServer::start(|seen| match seen.before {
+        0 => answer(200, &[], BLOB).chunked().stall_after(4),
         _ => answer(200, &[], BLOB),
-    })
-    .await;
+    });
     let client = client(settings::UpstreamSettings {
         max_connections: 1,
         ..settings(registry.url())
@@ -316,7 +305,7 @@ async fn a_body_holds_its_slot_until_it_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_do_not_queue_for_long() {
-    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], hanging(b"0123"))).await;
+    let registry = MockServer::start(|_| answer(200, &[], BLOB).chunked().stall_after(4));
     let client = client(settings::UpstreamSettings {
         max_connections: 1,
         ..settings(registry.url())

@@ -1,4 +1,3 @@
-use super::scripted::{ScriptedRegistry, answer};
 use super::*;
 
 async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
@@ -20,7 +19,7 @@ async fn statuses_map_to_error_kinds_and_head_falls_back_to_get() {
         (500, UpstreamErrorKind::Unavailable, 4),
         (503, UpstreamErrorKind::Unavailable, 4),
     ] {
-        let registry = ScriptedRegistry::start(move |_, _| answer(status, &[], CANARY)).await;
+        let registry = MockServer::start(move |_| answer(status, &[], CANARY));
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!((error.kind(), error.status()), (kind, Some(status)));
         assert_eq!(registry.seen().len(), requests, "{status}");
@@ -30,11 +29,10 @@ async fn statuses_map_to_error_kinds_and_head_falls_back_to_get() {
 
 #[tokio::test]
 async fn a_transient_error_is_retried() {
-    let registry = ScriptedRegistry::start(|_, before| match before {
+    let registry = MockServer::start(|seen| match seen.before {
         0 | 1 => answer(502, &[], ""),
         _ => answer(200, &[], r#"{"mediaType":"a/b"}"#),
-    })
-    .await;
+    });
     assert_eq!(head(&plain(&registry)).await.unwrap().media_type, "a/b");
 }
 
@@ -50,7 +48,7 @@ async fn an_upstream_that_is_not_there_is_unavailable() {
 
 #[tokio::test]
 async fn a_limited_registry_is_not_asked() {
-    let registry = ScriptedRegistry::start(|_, _| answer(429, &[("retry-after", "30")], "")).await;
+    let registry = MockServer::start(|_| answer(429, &[("retry-after", "30")], ""));
     let client = client(settings(registry.url()));
     for _ in 0..3 {
         let error = head(&client.upstream).await.unwrap_err();
@@ -80,7 +78,7 @@ async fn a_silent_upstream_times_out() {
 
 #[tokio::test]
 async fn redirects_end() {
-    let registry = ScriptedRegistry::start(|_, _| answer(302, &[("location", "/again")], "")).await;
+    let registry = MockServer::start(|_| answer(302, &[("location", "/again")], ""));
     let error = head(&plain(&registry)).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
     assert_eq!(registry.seen().len(), 11);
@@ -94,8 +92,7 @@ async fn redirects_that_are_refused_are_not_quoted() {
         format!("ftp://127.0.0.1/{CANARY}"),
         format!("http://[{CANARY}/"),
     ] {
-        let registry =
-            ScriptedRegistry::start(move |_, _| answer(302, &[("location", &location)], "")).await;
+        let registry = MockServer::start(move |_| answer(302, &[("location", &location)], ""));
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
         assert!(!everything(&error).contains(CANARY), "{error:?}");
@@ -107,8 +104,7 @@ async fn signed_urls_are_in_no_error() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let location = format!("http://{}/x?sig={CANARY}", listener.local_addr().unwrap());
     drop(listener);
-    let registry =
-        ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+    let registry = MockServer::start(move |_| answer(307, &[("location", &location)], ""));
     let error = head(&plain(&registry)).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
     assert!(
@@ -124,10 +120,9 @@ async fn storage_that_refuses_says_nothing_about_access() {
         (403, UpstreamErrorKind::Unavailable),
         (404, UpstreamErrorKind::NotFound),
     ] {
-        let storage = ScriptedRegistry::start(move |_, _| answer(status, &[], "")).await;
+        let storage = MockServer::start(move |_| answer(status, &[], ""));
         let location = storage.url();
-        let registry =
-            ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+        let registry = MockServer::start(move |_| answer(307, &[("location", &location)], ""));
         let error = head(&plain(&registry)).await.unwrap_err();
         assert_eq!(error.kind(), kind);
     }
@@ -135,12 +130,11 @@ async fn storage_that_refuses_says_nothing_about_access() {
 
 #[tokio::test]
 async fn requests_are_counted_in_metrics() {
-    let registry = ScriptedRegistry::start(|_, before| match before {
+    let registry = MockServer::start(|seen| match seen.before {
         0 => answer(500, &[], ""),
         1 => answer(200, &[("content-type", "a/b")], "12345"),
         _ => answer(404, &[], ""),
-    })
-    .await;
+    });
     let client = client(settings(registry.url()));
     for _ in 0..2 {
         let _ = client
@@ -163,7 +157,7 @@ async fn requests_are_counted_in_metrics() {
 
 #[tokio::test]
 async fn a_stopping_process_asks_nothing() {
-    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], "")).await;
+    let registry = MockServer::start(|_| answer(200, &[], ""));
     let shutdown = ProcessShutdown::default();
     let upstreams = Upstreams::new(
         &[settings(registry.url())],

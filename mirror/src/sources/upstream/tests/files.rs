@@ -4,7 +4,6 @@ use darner_proto::file::{FileLocation, Validator};
 use darner_service::settings::{RouteHost, RouteSettings, RouteTo};
 use url::Url;
 
-use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const FILE: &[u8] = b"0123456789";
@@ -33,14 +32,14 @@ fn files(routes: &[RouteSettings]) -> Files {
 }
 
 /// A client that may read at the server, under the name `localhost`.
-fn for_server(server: &ScriptedRegistry) -> (Files, Url) {
+fn for_server(server: &MockServer) -> (Files, Url) {
     let url = Url::parse(&server.url_as_localhost()).unwrap();
     let host = format!("localhost:{}", url.port().unwrap());
     (files(&[route(&host, true)]), url.join("/file").unwrap())
 }
 
 /// A web server's answer, with versions and ranges.
-fn served(seen: &ScriptedRequest) -> axum::response::Response {
+fn served(seen: &MockRequest) -> MockResponse {
     let wanted = seen.header("if-match");
     if !wanted.is_empty() && wanted != TAG {
         return answer(412, &[], "");
@@ -80,7 +79,7 @@ async fn read(
 
 #[tokio::test]
 async fn a_version_is_asked_for_and_read() {
-    let server = ScriptedRegistry::start(|seen, _| served(seen)).await;
+    let server = MockServer::start(served);
     let (files, url) = for_server(&server);
     let head = files.head(&url, true).await.unwrap();
     assert_eq!((head.size, head.shared), (Some(10), true));
@@ -97,11 +96,10 @@ async fn a_version_is_asked_for_and_read() {
 
 #[tokio::test]
 async fn another_version_is_an_error_whether_the_server_heeds_conditions_or_not() {
-    let heeds = ScriptedRegistry::start(|seen, _| served(seen)).await;
-    let ignores = ScriptedRegistry::start(|_, _| answer(200, &[("etag", "\"v2\"")], FILE)).await;
-    let no_validator = ScriptedRegistry::start(|_, _| answer(200, &[], FILE)).await;
-    let shorter =
-        ScriptedRegistry::start(|_, _| answer(416, &[("content-range", "bytes */3")], "")).await;
+    let heeds = MockServer::start(served);
+    let ignores = MockServer::start(|_| answer(200, &[("etag", "\"v2\"")], FILE));
+    let no_validator = MockServer::start(|_| answer(200, &[], FILE));
+    let shorter = MockServer::start(|_| answer(416, &[("content-range", "bytes */3")], ""));
     for server in [heeds, ignores, no_validator, shorter] {
         let (files, url) = for_server(&server);
         for range in [0..10, 2..5] {
@@ -115,11 +113,10 @@ async fn another_version_is_an_error_whether_the_server_heeds_conditions_or_not(
 
 #[tokio::test]
 async fn a_refused_head_falls_back_to_a_one_byte_get() {
-    let server = ScriptedRegistry::start(|seen, _| match seen.method {
+    let server = MockServer::start(|seen| match seen.method {
         Method::HEAD => answer(403, &[], ""),
         _ => served(seen),
     });
-    let server = server.await;
     let (files, url) = for_server(&server);
     let head = files.head(&url, true).await.unwrap();
     assert_eq!((head.status.as_u16(), head.size), (200, Some(10)));
@@ -128,7 +125,7 @@ async fn a_refused_head_falls_back_to_a_one_byte_get() {
 
 #[tokio::test]
 async fn no_host_leads_to_this_machine_unless_a_route_says_so() {
-    let server = ScriptedRegistry::start(|seen, _| served(seen)).await;
+    let server = MockServer::start(served);
     let url = Url::parse(&server.url_as_localhost()).unwrap();
     let port = url.port().unwrap();
     let by_name = format!("http://localhost:{port}/file");
@@ -160,13 +157,12 @@ async fn a_redirect_is_guarded_as_the_first_request_is() {
         "http://[::1]/x",
         "//0x7f.1/x",
     ] {
-        let server =
-            ScriptedRegistry::start(move |_, _| answer(302, &[("location", target)], "")).await;
+        let server = MockServer::start(move |_| answer(302, &[("location", target)], ""));
         let (files, url) = for_server(&server);
         assert!(files.head(&url, true).await.is_err(), "{target}");
         assert_eq!(server.seen().len(), 1);
     }
-    let round = ScriptedRegistry::start(|_, _| answer(302, &[("location", "/again")], "")).await;
+    let round = MockServer::start(|_| answer(302, &[("location", "/again")], ""));
     let (files, url) = for_server(&round);
     assert!(files.head(&url, true).await.is_err());
     assert_eq!(round.seen().len(), 21);

@@ -3,7 +3,6 @@
 use darner_proto::hub::REGISTRY;
 use serde_json::{Value, json};
 
-use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const COMMIT: &str = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41";
@@ -11,7 +10,7 @@ const COMMIT: &str = "1110a243fdf4706b3f48f1d95db1a4f5529b4d41";
 const CHALLENGE: &str = "Bearer realm=\"Authentication required\", charset=\"UTF-8\"";
 const WEIGHTS: &[u8] = b"weights";
 
-fn hub(registry: &ScriptedRegistry) -> Upstream {
+fn hub(registry: &MockServer) -> Upstream {
     let name = REGISTRY.parse().unwrap();
     client(settings::UpstreamSettings::new(name, registry.url(), 4)).upstream
 }
@@ -21,10 +20,8 @@ fn at(revision: &str) -> RepositoryName {
 }
 
 /// One model. If `token` is given, its files require it.
-fn script(
-    token: Option<&'static str>,
-) -> impl Fn(&ScriptedRequest, usize) -> axum::response::Response {
-    move |seen, _| {
+fn script(token: Option<&'static str>) -> impl Fn(&MockRequest) -> MockResponse {
+    move |seen| {
         let hash = Digest::sha256(WEIGHTS).hex();
         let json = |value: Value| answer(200, &[], value.to_string());
         let path = seen.path.as_str();
@@ -58,7 +55,7 @@ fn script(
 
 #[tokio::test]
 async fn a_commit_is_an_image_and_its_large_files_are_layers() {
-    let registry = ScriptedRegistry::start(script(None)).await;
+    let registry = MockServer::start(script(None));
     let hub = hub(&registry);
     let (commit, latest) = (at(COMMIT), tag());
     let head = hub.head_manifest(&commit, &latest, Access::Anonymous);
@@ -92,7 +89,7 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
 
 #[tokio::test]
 async fn a_public_licence_gives_no_access_to_a_gated_model() {
-    let registry = ScriptedRegistry::start(|seen: &ScriptedRequest, _| {
+    let registry = MockServer::start(|seen| {
         let path = seen.path.as_str();
         let file = |path| json!({"type": "file", "path": path, "size": 1, "oid": "1".repeat(40)});
         let may_read = seen.header("authorization") == "Bearer canary-5ecre7";
@@ -103,8 +100,7 @@ async fn a_public_licence_gives_no_access_to_a_gated_model() {
             _ => return answer(401, &[("www-authenticate", CHALLENGE)], ""),
         };
         answer(200, &[], body.to_string())
-    })
-    .await;
+    });
     let (commit, latest) = (at(COMMIT), tag());
     let settings = settings::UpstreamSettings {
         credentials: credentials(),
@@ -119,7 +115,7 @@ async fn a_public_licence_gives_no_access_to_a_gated_model() {
 
 #[tokio::test]
 async fn a_public_file_list_gives_no_access_to_a_gated_model() {
-    let registry = ScriptedRegistry::start(script(Some("Bearer canary-5ecre7"))).await;
+    let registry = MockServer::start(script(Some("Bearer canary-5ecre7")));
     let (commit, latest) = (at(COMMIT), tag());
     let anonymous_key = hub(&registry);
     let denied = anonymous_key.manifest(&commit, &latest, Access::Anonymous);
@@ -137,7 +133,7 @@ async fn a_public_file_list_gives_no_access_to_a_gated_model() {
 
 #[tokio::test]
 async fn the_redirect_of_an_old_name_gives_no_access_to_a_gated_model() {
-    let registry = ScriptedRegistry::start(script(Some("Bearer canary-5ecre7"))).await;
+    let registry = MockServer::start(script(Some("Bearer canary-5ecre7")));
     let settings = settings::UpstreamSettings {
         credentials: credentials(),
         ..settings::UpstreamSettings::new(REGISTRY.parse().unwrap(), registry.url(), 4)
@@ -154,15 +150,14 @@ async fn the_redirect_of_an_old_name_gives_no_access_to_a_gated_model() {
 
 #[tokio::test]
 async fn a_manifest_never_lacks_files_whose_hashes_the_hub_hides() {
-    let registry = ScriptedRegistry::start(|seen: &ScriptedRequest, _| {
+    let registry = MockServer::start(|seen| {
         let lfs = json!({"oid": "*".repeat(64), "size": 7});
         let body = match seen.path.contains("/tree/") {
             true => json!([{"type": "file", "path": "a", "size": 7, "oid": "1", "lfs": lfs}]),
             false => json!({"sha": COMMIT}),
         };
         answer(200, &[], body.to_string())
-    })
-    .await;
+    });
     let (hub, commit, latest) = (hub(&registry), at(COMMIT), tag());
     let denied = hub.manifest(&commit, &latest, Access::Anonymous).await;
     assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);

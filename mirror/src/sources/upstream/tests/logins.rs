@@ -3,27 +3,25 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::super::credentials::{RegistryCredential, ask_program};
-use super::scripted::{ScriptedRegistry, ScriptedRequest, answer};
 use super::*;
 
 const TYPE: (&str, &str) = ("content-type", "application/vnd.oci.image.manifest.v1+json");
 
 /// A registry that accepts the `wanted` passwords.
-async fn registry(wanted: &'static [&'static str]) -> ScriptedRegistry {
-    ScriptedRegistry::start(move |seen, _| {
+fn registry(wanted: &'static [&'static str]) -> MockServer {
+    MockServer::start(move |seen| {
         if wanted.contains(&seen.header("authorization")) {
             return answer(200, &[TYPE], r#"{"layers":[]}"#);
         }
         answer(401, &[("www-authenticate", "Basic realm=\"r\"")], "")
     })
-    .await
 }
 
-fn credential(registry: &ScriptedRegistry) -> Vec<String> {
+fn credential(registry: &MockServer) -> Vec<String> {
     let credential = registry.seen();
     let credential = credential
         .iter()
-        .map(|seen: &ScriptedRequest| seen.header("authorization"));
+        .map(|seen: &MockRequest| seen.header("authorization"));
     credential
         .filter(|text| !text.is_empty())
         .map(str::to_owned)
@@ -42,7 +40,7 @@ const TWO: &str = "Basic bWU6dHdv";
 
 #[tokio::test]
 async fn a_changed_file_counts_from_the_next_refusal_on() {
-    let registry = registry(&[TWO]).await;
+    let registry = registry(&[TWO]);
     let host = registry.url().replace("http://", "");
     let config = |auth: &str| format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
     let path = file(&config("bWU6b25l"));
@@ -61,12 +59,11 @@ async fn a_changed_file_counts_from_the_next_refusal_on() {
 
 #[tokio::test]
 async fn an_account_opens_a_hidden_repository() {
-    let registry = ScriptedRegistry::start(|seen, _| match &*seen.path {
+    let registry = MockServer::start(|seen| match &*seen.path {
         _ if seen.header("authorization") == ONE => answer(200, &[TYPE], ""),
         "/v2/" => answer(401, &[("www-authenticate", "Basic realm=\"r\"")], ""),
         _ => answer(404, &[], ""),
-    })
-    .await;
+    });
     let account = RegistryAccount::of_basic(&HeaderValue::from_static(ONE)).unwrap();
     let (upstream, repository) = (plain(&registry), repository());
     let signed_in = upstream.sign_in(Some(&repository), &account).await;
@@ -75,7 +72,7 @@ async fn an_account_opens_a_hidden_repository() {
 
 #[tokio::test]
 async fn a_file_of_other_registries_is_no_login() {
-    let registry = registry(&[ONE]).await;
+    let registry = registry(&[ONE]);
     let path = file(r#"{"auths":{"other.test":{"auth":"bWU6b25l"}}}"#);
     let upstream = client(settings::UpstreamSettings {
         credentials_file: Some(path.to_path_buf()),
@@ -89,7 +86,7 @@ async fn a_file_of_other_registries_is_no_login() {
 
 #[tokio::test]
 async fn a_file_that_is_gone_is_an_error_that_shows_no_secret() {
-    let registry = registry(&[ONE]).await;
+    let registry = registry(&[ONE]);
     let path = file(CANARY);
     let upstream = client(settings::UpstreamSettings {
         credentials_file: Some(path.to_path_buf()),
@@ -114,7 +111,7 @@ fn helper(script: &str) -> tempfile::TempDir {
 
 #[tokio::test]
 async fn an_identity_token_is_traded_for_tokens() {
-    let registry = ScriptedRegistry::start(|seen, _| {
+    let registry = MockServer::start(|seen| {
         let host = seen.header("host");
         if seen.path == "/token" {
             let good = seen.method == http::Method::POST && seen.query.is_empty();
@@ -128,8 +125,7 @@ async fn an_identity_token_is_traded_for_tokens() {
         }
         let challenge = format!(r#"Bearer realm="http://{host}/token",service="reg""#);
         answer(401, &[("www-authenticate", &challenge)], "")
-    })
-    .await;
+    });
     let host = registry.url().replace("http://", "");
     let path = file(&format!(
         r#"{{"auths":{{"{host}":{{"identitytoken":"{CANARY}"}}}}}}"#
@@ -145,7 +141,7 @@ async fn an_identity_token_is_traded_for_tokens() {
 
 #[tokio::test]
 async fn helpers_are_asked_with_the_servers_name() {
-    let registry = registry(&[ONE]).await;
+    let registry = registry(&[ONE]);
     let host = registry.url().replace("http://", "");
     let directory = helper(&format!(
         r#"read -r server; [ "$1 $server" = "get {host}" ] || exit 1; echo '{{"ServerURL":"x","Username":"me","Secret":"one"}}'"#

@@ -1,6 +1,5 @@
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::scripted::{ScriptedRegistry, answer, chunked, cut};
 use super::*;
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -10,10 +9,8 @@ fn digest_of(bytes: &str) -> String {
     Digest::sha256(bytes.as_bytes()).to_string()
 }
 
-async fn fails(
-    response: impl Fn() -> axum::response::Response + Send + Sync + 'static,
-) -> UpstreamError {
-    let registry = ScriptedRegistry::start(move |_, _| response()).await;
+async fn fails(response: impl Fn() -> MockResponse + Send + Sync + 'static) -> UpstreamError {
+    let registry = MockServer::start(move |_| response());
     let by_digest = digest_of(BODY).parse().unwrap();
     let upstream = plain(&registry);
     let manifest = upstream
@@ -24,7 +21,7 @@ async fn fails(
 
 #[tokio::test]
 async fn a_manifest_comes_as_it_is() {
-    let registry = ScriptedRegistry::start(|_, _| {
+    let registry = MockServer::start(|_| {
         let digest = digest_of(BODY);
         answer(
             200,
@@ -37,8 +34,7 @@ async fn a_manifest_comes_as_it_is() {
             ],
             BODY,
         )
-    })
-    .await;
+    });
     let upstream = plain(&registry);
     let expected = FetchedManifest {
         digest: Digest::sha256(BODY.as_bytes()),
@@ -69,8 +65,7 @@ async fn a_manifest_comes_as_it_is() {
 
 #[tokio::test]
 async fn docker_hubs_short_names_are_in_its_library() {
-    let registry =
-        ScriptedRegistry::start(|_, _| answer(200, &[("content-type", "a/b")], BODY)).await;
+    let registry = MockServer::start(|_| answer(200, &[("content-type", "a/b")], BODY));
     let settings = settings::UpstreamSettings {
         name: "docker.io".parse().unwrap(),
         ..settings(registry.url())
@@ -99,7 +94,7 @@ async fn manifests_are_verified_against_the_requested_digest() {
         ];
         answer(200, &headers, BODY)
     };
-    let registry = ScriptedRegistry::start(move |_, _| declared()).await;
+    let registry = MockServer::start(move |_| declared());
     let upstream = plain(&registry);
     let by_tag = upstream
         .manifest(&repository(), &tag(), Access::Anonymous)
@@ -129,7 +124,7 @@ async fn a_manifest_is_at_most_four_mebibytes() {
             let body = vec![b' '; MAX_MANIFEST + 1];
             match sent {
                 true => answer(200, &[("content-type", INDEX)], body),
-                false => answer(200, &[("content-type", INDEX)], chunked(body)),
+                false => answer(200, &[("content-type", INDEX)], body).chunked(),
             }
         })
         .await;
@@ -143,7 +138,7 @@ async fn a_manifest_with_the_right_digest_is_accepted_despite_its_headers() {
         ("content-encoding", "aws-chunked"),
         ("content-type", "text/html"),
     ];
-    let registry = ScriptedRegistry::start(move |_, _| answer(200, &unusual_headers, BODY)).await;
+    let registry = MockServer::start(move |_| answer(200, &unusual_headers, BODY));
     let by_digest = digest_of(BODY).parse().unwrap();
     let (upstream, repository) = (plain(&registry), repository());
     let manifest = upstream.manifest(&repository, &by_digest, Access::Anonymous);
@@ -152,11 +147,10 @@ async fn a_manifest_with_the_right_digest_is_accepted_despite_its_headers() {
 
 #[tokio::test]
 async fn a_manifest_fetched_in_place_of_head_is_reused() {
-    let registry = ScriptedRegistry::start(|seen, _| match seen.method {
+    let registry = MockServer::start(|seen| match seen.method {
         Method::HEAD => answer(404, &[], ""),
         _ => answer(200, &[], BODY),
-    })
-    .await;
+    });
     let (upstream, repository, tag) = (plain(&registry), repository(), tag());
     let head = upstream.head_manifest(&repository, &tag, Access::Anonymous);
     let head = head.await.unwrap();
@@ -192,14 +186,13 @@ async fn a_registry_that_hangs_up_on_head_is_asked_for_the_manifest() {
 #[tokio::test]
 async fn a_type_that_head_does_not_say_is_found_out_once() {
     let digest = digest_of(BODY);
-    let registry = ScriptedRegistry::start(move |seen, _| {
+    let registry = MockServer::start(move |seen| {
         let declared = ("docker-content-digest", digest.as_str());
         match seen.method {
             Method::HEAD => answer(200, &[declared, ("content-type", "application/json")], BODY),
             _ => answer(200, &[declared], BODY),
         }
-    })
-    .await;
+    });
     let (upstream, repository, tag) = (plain(&registry), repository(), tag());
     for requests in [2, 3, 4] {
         let head = upstream.head_manifest(&repository, &tag, Access::Anonymous);
@@ -210,7 +203,7 @@ async fn a_type_that_head_does_not_say_is_found_out_once() {
 
 #[tokio::test]
 async fn anonymous_rate_limits_fall_back_to_the_operators_account() {
-    let registry = ScriptedRegistry::start(|seen, _| match (&seen.method, seen.path.as_str()) {
+    let registry = MockServer::start(|seen| match (&seen.method, seen.path.as_str()) {
         (_, "/token") if seen.header("authorization").is_empty() => {
             answer(200, &[], r#"{"token":"anybodys"}"#)
         }
@@ -230,8 +223,7 @@ async fn anonymous_rate_limits_fall_back_to_the_operators_account() {
                 BODY,
             )
         }
-    })
-    .await;
+    });
     let (repository, tag) = (repository(), tag());
     let upstream = configured(&registry);
     let manifest = upstream.manifest(&repository, &tag, Access::Anonymous);
@@ -246,34 +238,33 @@ async fn anonymous_rate_limits_fall_back_to_the_operators_account() {
 
 #[tokio::test]
 async fn a_cut_manifest_is_asked_for_once_more() {
-    let registry = ScriptedRegistry::start(|_, before| match before {
+    let registry = MockServer::start(|seen| match seen.before {
         0 => answer(
             200,
             &[("content-type", INDEX), ("content-length", "16")],
-            cut(b"{\"mani"),
-        ),
+            BODY,
+        )
+        .cut_after(6),
         _ => answer(200, &[("content-type", INDEX)], BODY),
-    })
-    .await;
+    });
     let upstream = plain(&registry);
     let manifest = upstream
         .manifest(&repository(), &tag(), Access::Anonymous)
         .await;
     assert_eq!(manifest.unwrap().bytes, BODY);
-    let error = fails(|| answer(200, &[("content-length", "16")], cut(b"{\"mani"))).await;
+    let error = fails(|| answer(200, &[("content-length", "16")], BODY).cut_after(6)).await;
     assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
 }
 
 #[tokio::test]
 async fn warnings_of_the_registry_are_known_until_it_warns_no_more() {
-    let registry = ScriptedRegistry::start(|_, before| {
-        let warning = match before {
+    let registry = MockServer::start(|seen| {
+        let warning = match seen.before {
             0 => r#"299 - "this repository moves in June""#,
             _ => r#"110 - "stale""#,
         };
         answer(200, &[("content-type", INDEX), ("warning", warning)], BODY)
-    })
-    .await;
+    });
     let (upstream, repository, tag) = (plain(&registry), repository(), tag());
     for warns in [true, false] {
         let manifest = upstream.manifest(&repository, &tag, Access::Anonymous);

@@ -2,17 +2,16 @@
 
 use futures_util::StreamExt as _;
 
-use super::scripted::{ScriptedRegistry, answer, cut};
 use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 const TYPE: (&str, &str) = ("content-type", "application/vnd.oci.image.manifest.v1+json");
 
-async fn answering(status: u16) -> ScriptedRegistry {
-    ScriptedRegistry::start(move |_, _| answer(status, &[TYPE], MANIFEST)).await
+fn answering(status: u16) -> MockServer {
+    MockServer::start(move |_| answer(status, &[TYPE], MANIFEST))
 }
 
-fn with_mirrors(registry: &ScriptedRegistry, mirrors: &[&ScriptedRegistry]) -> Upstream {
+fn with_mirrors(registry: &MockServer, mirrors: &[&MockServer]) -> Upstream {
     client(settings::UpstreamSettings {
         mirrors: mirrors.iter().map(|mirror| mirror.url()).collect(),
         credentials: credentials(),
@@ -29,7 +28,7 @@ async fn ask(upstream: &Upstream) -> Result<FetchedManifest, UpstreamError> {
 
 #[tokio::test]
 async fn the_first_mirror_that_answers_is_enough() {
-    let (registry, first, second) = tokio::join!(answering(200), answering(200), answering(200));
+    let (registry, first, second) = (answering(200), answering(200), answering(200));
     let upstream = with_mirrors(&registry, &[&first, &second]);
     assert_eq!(ask(&upstream).await.unwrap().bytes, MANIFEST);
     let request_counts = [&first, &second, &registry].map(|server| server.seen().len());
@@ -38,7 +37,7 @@ async fn the_first_mirror_that_answers_is_enough() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_mirror_is_retried_after_backoff() {
-    let (registry, broken) = tokio::join!(answering(200), answering(500));
+    let (registry, broken) = (answering(200), answering(500));
     let upstream = with_mirrors(&registry, &[&broken]);
     for _ in 0..3 {
         ask(&upstream).await.unwrap();
@@ -51,14 +50,14 @@ async fn a_failed_mirror_is_retried_after_backoff() {
 
 #[tokio::test]
 async fn a_miss_at_a_mirror_falls_back_to_the_registry() {
-    let (registry, empty) = tokio::join!(answering(200), answering(404));
+    let (registry, empty) = (answering(200), answering(404));
     let upstream = with_mirrors(&registry, &[&empty]);
     for _ in 0..2 {
         ask(&upstream).await.unwrap();
     }
     // Not having something is no fault: it is asked each time.
     assert_eq!((empty.seen().len(), registry.seen().len()), (2, 2));
-    let (registry, limited) = tokio::join!(answering(404), answering(429));
+    let (registry, limited) = (answering(404), answering(429));
     let upstream = with_mirrors(&registry, &[&limited]);
     let error = ask(&upstream).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::NotFound);
@@ -67,7 +66,7 @@ async fn a_miss_at_a_mirror_falls_back_to_the_registry() {
 
 #[tokio::test]
 async fn a_mirror_in_backoff_is_the_last_resort() {
-    let mirror = answering(200).await;
+    let mirror = answering(200);
     let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", gone.local_addr().unwrap());
     drop(gone);
@@ -84,12 +83,12 @@ async fn a_mirror_in_backoff_is_the_last_resort() {
 #[tokio::test]
 async fn a_broken_mirror_download_fails_over_to_the_registry() {
     const BLOB: &[u8] = b"0123456789";
-    let broken = ScriptedRegistry::start(|_, _| {
+    let broken = MockServer::start(|_| {
         let headers = [("content-length", "10")];
-        answer(200, &headers, cut(&BLOB[..4]))
+        answer(200, &headers, BLOB).cut_after(4)
     });
-    let whole = ScriptedRegistry::start(|_, _| answer(200, &[], BLOB));
-    let (registry, broken) = tokio::join!(whole, broken);
+    let registry = MockServer::start(|_| answer(200, &[], BLOB));
+
     let upstream = client(settings::UpstreamSettings {
         mirrors: vec![broken.url()],
         ..settings(registry.url())
@@ -108,7 +107,7 @@ async fn a_broken_mirror_download_fails_over_to_the_registry() {
     assert_eq!(read().await.unwrap().concat(), BLOB);
     assert_eq!((broken.seen().len(), registry.seen().len()), (1, 1));
     // The same holds for a mirror that has sent wrong content.
-    let (registry, mirror) = tokio::join!(answering(200), answering(200));
+    let (registry, mirror) = (answering(200), answering(200));
     let upstream = with_mirrors(&registry, &[&mirror]);
     upstream.back_off_from_mirrors();
     ask(&upstream).await.unwrap();
@@ -119,11 +118,10 @@ async fn a_broken_mirror_download_fails_over_to_the_registry() {
 async fn the_registrys_credentials_are_not_shown_to_its_mirrors() {
     let basic = [("www-authenticate", "Basic realm=\"r\"")];
     let guarded = || async {
-        ScriptedRegistry::start(move |seen, _| match seen.header("authorization") {
+        MockServer::start(move |seen| match seen.header("authorization") {
             "" => answer(401, &basic, ""),
             _ => answer(200, &[TYPE], MANIFEST),
         })
-        .await
     };
     let (registry, mirror) = tokio::join!(guarded(), guarded());
     let upstream = with_mirrors(&registry, &[&mirror]);

@@ -1,6 +1,5 @@
 use futures_util::StreamExt as _;
 
-use super::scripted::{ScriptedRegistry, answer};
 use super::*;
 
 fn request(path: &str) -> Relay {
@@ -33,7 +32,7 @@ async fn text(relayed: Relayed) -> String {
 
 #[tokio::test]
 async fn a_client_is_passed_on_as_itself() {
-    let registry = ScriptedRegistry::start(|_, _| {
+    let registry = MockServer::start(|_| {
         let headers = [
             ("content-type", "application/json"),
             ("link", "</v2/team/app/tags/list?last=b>; rel=\"next\""),
@@ -41,8 +40,7 @@ async fn a_client_is_passed_on_as_itself() {
             ("server", "x"),
         ];
         answer(200, &headers, "{}")
-    })
-    .await;
+    });
     let upstream = configured(&registry);
     let relayed = upstream.relay(request("team/app/tags/list")).await.unwrap();
     assert_eq!(relayed.status, 200);
@@ -81,10 +79,9 @@ async fn refusals_are_passed_back_with_vetted_challenges_only() {
         ("Negotiate", false),
         ("\"", false),
     ] {
-        let registry = ScriptedRegistry::start(move |_, _| {
+        let registry = MockServer::start(move |_| {
             answer(401, &[("www-authenticate", challenge)], "{\"errors\":[]}")
-        })
-        .await;
+        });
         // The operator's credentials never stand in for the client's.
         let upstream = configured(&registry);
         let relayed = upstream
@@ -105,12 +102,9 @@ async fn refusals_are_passed_back_with_vetted_challenges_only() {
 
 #[tokio::test]
 async fn redirects_are_followed_without_the_clients_credentials() {
-    let storage =
-        ScriptedRegistry::start(|_, _| answer(206, &[("content-range", "bytes 0-1/9")], "01"))
-            .await;
+    let storage = MockServer::start(|_| answer(206, &[("content-range", "bytes 0-1/9")], "01"));
     let location = storage.url_as_localhost();
-    let registry =
-        ScriptedRegistry::start(move |_, _| answer(307, &[("location", &location)], "")).await;
+    let registry = MockServer::start(move |_| answer(307, &[("location", &location)], ""));
     let path = format!("team/app/blobs/{}", Digest::sha256(b"x"));
     let relayed = plain(&registry).relay(request(&path)).await.unwrap();
     assert_eq!(relayed.status, 206);
@@ -128,7 +122,7 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
     const MANIFEST: &str = r#"{"layers":[]}"#;
     const TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
     for declared in [TYPE, "application/json", ""] {
-        let registry = ScriptedRegistry::start(move |seen, _| {
+        let registry = MockServer::start(move |seen| {
             let digest = Digest::sha256(MANIFEST.as_bytes()).to_string();
             match (declared, &seen.method) {
                 ("", &Method::HEAD) => answer(404, &[], ""),
@@ -141,8 +135,7 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
                     MANIFEST,
                 ),
             }
-        })
-        .await;
+        });
         let mut request = request("team/app/manifests/latest");
         request.method = Method::HEAD;
         let relayed = plain(&registry).relay(request).await.unwrap();
@@ -155,9 +148,8 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
 
 #[tokio::test]
 async fn a_page_is_no_manifest_for_a_client_either() {
-    let registry =
-        ScriptedRegistry::start(|_, _| answer(200, &[("content-type", "text/html")], "<html>"));
-    let relayed = plain(&registry.await);
+    let registry = MockServer::start(|_| answer(200, &[("content-type", "text/html")], "<html>"));
+    let relayed = plain(&registry);
     for method in [Method::GET, Method::HEAD] {
         let mut request = request("team/app/manifests/latest");
         request.method = method;
@@ -169,7 +161,7 @@ async fn a_page_is_no_manifest_for_a_client_either() {
 #[tokio::test]
 async fn relayed_429_and_5xx_become_errors() {
     for status in [429, 500] {
-        let registry = ScriptedRegistry::start(move |_, _| answer(status, &[], "")).await;
+        let registry = MockServer::start(move |_| answer(status, &[], ""));
         let relayed = plain(&registry);
         let error = relayed
             .relay(request("team/app/manifests/latest"))
@@ -182,7 +174,7 @@ async fn relayed_429_and_5xx_become_errors() {
 
 #[tokio::test]
 async fn other_requests_are_not_passed_on() {
-    let registry = ScriptedRegistry::start(|_, _| answer(200, &[], "")).await;
+    let registry = MockServer::start(|_| answer(200, &[], ""));
     let upstream = plain(&registry);
     let mut write = request("team/app/manifests/latest");
     write.method = Method::PUT;

@@ -4,17 +4,15 @@ use darner_proto::rules::Login;
 
 use super::super::limit::RateLimitClass;
 use super::super::metrics::UpstreamRequestKind;
-use super::scripted::{ScriptedRegistry, answer};
 use super::*;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 
-async fn basic() -> ScriptedRegistry {
-    ScriptedRegistry::start(|seen, _| match seen.header("authorization") {
+fn basic() -> MockServer {
+    MockServer::start(|seen| match seen.header("authorization") {
         "" => answer(401, &[("www-authenticate", "Basic realm=\"r\"")], ""),
         _ => answer(200, &[("content-type", "application/x")], MANIFEST),
     })
-    .await
 }
 
 fn name() -> RegistryName {
@@ -30,7 +28,7 @@ async fn ask(upstreams: &Upstreams) -> Result<FetchedManifest, UpstreamError> {
 
 #[tokio::test]
 async fn clones_follow_and_a_login_is_shown_to_the_registry_alone() {
-    let (first, second, mirror) = tokio::join!(basic(), basic(), basic());
+    let (first, second, mirror) = (basic(), basic(), basic());
     let upstreams = client(settings(first.url())).upstreams;
     let clone = upstreams.clone();
     assert!(ask(&clone).await.is_err(), "it has nothing to show");
@@ -65,7 +63,7 @@ async fn clones_follow_and_a_login_is_shown_to_the_registry_alone() {
 
 #[tokio::test]
 async fn an_unchanged_registry_keeps_its_rate_limit_state() {
-    let registry = basic().await;
+    let registry = basic();
     let upstreams = client(settings(registry.url())).upstreams;
     let upstream = || upstreams.get(&name()).expect("configured");
     let declared = upstream();
@@ -88,7 +86,7 @@ async fn an_unchanged_registry_keeps_its_rate_limit_state() {
 
 #[tokio::test]
 async fn a_registry_that_cannot_be_set_up_is_left_out_and_the_others_are_not() {
-    let registry = basic().await;
+    let registry = basic();
     let upstreams = client(settings(registry.url())).upstreams;
     let bad = UpstreamSetup {
         settings: settings::UpstreamSettings::new(
