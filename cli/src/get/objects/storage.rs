@@ -228,8 +228,7 @@ mod tests {
             .with_access_key_id("key")
             .with_secret_access_key("secret")
             .with_http_connector(recorder.clone());
-        let client = StorageClient::S3(client.build().unwrap());
-        let storage = Storage { client, recorder };
+        let storage = Storage::from(client.build().unwrap(), recorder);
         storage.list(&"s3://bucket/d/".parse().unwrap()).await
     }
 
