@@ -200,8 +200,6 @@ fn a_stranger_gets_nothing_of_a_private_image() {
             pulled + 10 >= registries.len(),
             "{pulled} images were pulled"
         );
-        // A grant rests on `HEAD`, so a registry that answers it for any token cannot protect what a node holds.
-        held.retain(|wanted| wanted.source.registry.as_str() != "open-head.test");
         check_no_leaks(&stranger, "the node holds the image", &held).await?;
 
         registries.iter().for_each(QuirkyRegistry::limit);

@@ -16,6 +16,7 @@ pub mod credentials;
 pub mod grants;
 pub mod links;
 pub mod manifests;
+mod open_heads;
 mod possession_check;
 mod shared_layers;
 pub mod tickets;

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::grants::{self, AccessAttempt, AccessStep, GrantCaller, UpstreamVerdict};
 use super::links::LinkEvidence;
+use super::open_heads::OpenHeads;
 use super::possession_check::PossessionCheck;
 use super::shared_layers::SharedLayers;
 use super::tickets::TICKET_LIFETIME;
@@ -89,6 +90,7 @@ pub struct AccessChecker {
     seeds_authenticated: bool,
     possession: PossessionCheck,
     shared: SharedLayers,
+    open_heads: OpenHeads,
 }
 
 impl AccessChecker {
@@ -105,6 +107,7 @@ impl AccessChecker {
         let checker = Self {
             possession: PossessionCheck::new(links, upstreams.clone(), shutdown.clone()),
             shared,
+            open_heads: OpenHeads::default(),
             access,
             upstreams,
             seeds_authenticated,
@@ -276,8 +279,18 @@ impl AccessChecker {
         let AccessRequest { source, target, .. } = access_request;
         let (store, requested_ms) = (self.access.store(), now_ms());
         let answer = self.request_upstream(access_request, Method::HEAD, path_of(target));
-        let answer = answer.await?;
-        match answer.status {
+        let (answer, is_open) = tokio::join!(answer, self.open_heads.is_open(self, access_request));
+        let answer = answer?;
+        let status = match answer.status {
+            // Its body is not read.
+            200..300 if is_open => {
+                self.request_upstream(access_request, Method::GET, path_of(target))
+                    .await?
+                    .status
+            }
+            status => status,
+        };
+        match status {
             200..300 => {}
             401 | 403 => return Ok((UpstreamVerdict::Refused, None)),
             404 => {
@@ -372,7 +385,7 @@ fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     forwarded
 }
 
-fn path_of(target: &ResolveTarget) -> String {
+pub(super) fn path_of(target: &ResolveTarget) -> String {
     match target {
         ResolveTarget::Manifest(reference) => format!("manifests/{reference}"),
         ResolveTarget::Blob(digest) => format!("blobs/{digest}"),
