@@ -32,6 +32,7 @@ pub mod rules;
 pub mod scheduler;
 pub mod shortcoming;
 pub mod swarms;
+pub mod timeouts;
 pub mod trust;
 
 /// The messages and services that `tests/reference.rs` generates from `wire/*.proto`.

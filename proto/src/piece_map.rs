@@ -40,6 +40,19 @@ pub struct PieceSigner {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustedSigners(pub HashMap<HostId, SigningKey>);
 
+/// The hosts whose signed hashes are trusted: the seeds, or in a cluster without seeds the `members` that have the content.
+///
+/// Otherwise a claim to hold the content is not enough. A malicious node can claim that too, and its hashes would let wrong
+/// bytes reach a client before the whole digest is checked.
+pub fn trusted_hosts<T>(
+    seeds: impl Iterator<Item = T>,
+    members: impl Iterator<Item = T>,
+) -> impl Iterator<Item = T> {
+    let mut seeds = seeds.peekable();
+    let members = seeds.peek().is_none().then_some(members);
+    seeds.chain(members.into_iter().flatten())
+}
+
 pub fn hash(piece: &[u8]) -> PieceHash {
     *blake3::hash(piece).as_bytes()
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use darner_proto::id::TaskId;
 use darner_proto::scheduler::NodeMessage;
 use darner_proto::swarms::Swarms;
+use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_server::Scheduler as SchedulerRpc;
 use darner_proto::wire::swarms_server::Swarms as SwarmsRpc;
@@ -33,8 +34,6 @@ const EVENTS: usize = 4096;
 /// Messages queued for one node. The longest burst follows a reconnect: one message for each task
 /// of the node, and a few hundred `Ask`s.
 const OUTGOING: usize = 2048;
-/// Nodes send their Hello as soon as they are connected.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node of a later version may send a few messages that this version cannot read; one that sends
 /// more is disconnected.
 const MAX_UNREADABLE: u32 = 100;
@@ -105,7 +104,7 @@ impl SchedulerRpc for SchedulerService {
         let caller = PeerCaller::of(&request);
         caller.require(PeerRole::NODES)?;
         let mut messages = request.into_inner();
-        let hello = tokio::time::timeout(HELLO_TIMEOUT, messages.message())
+        let hello = tokio::time::timeout(timeouts::HELLO.get(), messages.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no Hello was received within 5 s"))??
             .ok_or_else(|| Status::invalid_argument("the stream ended before its Hello"))?;

@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use darner_proto::id::{HostId, Role, TaskId};
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
+use darner_proto::timeouts;
 
 use hosts::{ConnectedNode, Hosts};
 use inventory::HolderIndex;
@@ -58,9 +59,6 @@ pub const IDLE_TICK: Duration = Duration::from_millis(250);
 pub const CATCH_UP_DELAY: Duration = Duration::from_millis(1);
 /// Further nodes are refused, which bounds all per-node state.
 const MAX_HOSTS: usize = 20_000;
-/// The keep-alive timeout; nodes send a heartbeat every 1.5 s. With tick resolution and latency added, a dead host
-/// disappears from all responses within five seconds.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(4500);
 /// A gap this long between ticks means that this process was paused, so keep-alive timers are reset.
 const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// An overloaded scheduler sees heartbeats late. It extends the keep-alive timeout by its lag, up to this limit.
@@ -343,7 +341,7 @@ impl SchedulerState {
         let passed = self
             .now
             .saturating_sub(std::mem::replace(&mut self.last_tick, self.now));
-        let silence = KEEP_ALIVE_TIMEOUT + self.lag;
+        let silence = timeouts::KEEP_ALIVE.get() + self.lag;
         for session in self.hosts.silent_since(self.now.saturating_sub(silence)) {
             self.close(session, CloseReason::Silent);
         }

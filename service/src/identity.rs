@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::HostId;
+use darner_proto::timeouts;
 use darner_proto::trust::Trust;
 use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
@@ -65,8 +66,6 @@ use cluster_key::ClusterKey;
 use connections::{ConnectionEntry, OpenConnections};
 use read_ahead::ReadAhead;
 
-/// A handshake is two messages each way, so a slower peer is stuck or hostile.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often connections are checked for expired certificates.
 const SWEEP: Duration = Duration::from_secs(5);
 
@@ -372,7 +371,7 @@ impl TlsIdentity {
             (Protocol::AnyHttp, _) => &current.any_http,
         };
         let handshake = TlsAcceptor::from(config.clone()).accept(ReadAhead::new(tcp));
-        let tls = timeout(HANDSHAKE_TIMEOUT, handshake)
+        let tls = timeout(timeouts::HANDSHAKE.get(), handshake)
             .await
             .map_err(|_| PeerRefusal::Timeout)?
             .map_err(|error| {

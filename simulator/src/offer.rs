@@ -9,6 +9,7 @@ use darner_proto::id::Role;
 use darner_proto::peer::WAITING_REPORT_LIFETIME;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
+use darner_proto::timeouts;
 
 use crate::node::{ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent};
 use crate::queue::{Time, nanos};
@@ -16,10 +17,6 @@ use crate::world::{SimEvent, World};
 
 /// A child gets a frame at least this often.
 const HEARTBEAT: Time = 1_000_000_000;
-/// A stream that is silent this long is dead.
-const STREAM_TIMEOUT: Time = 5_000_000_000;
-/// A connection to a dead host fails after this long.
-const CONNECT_TIMEOUT: Time = 2_000_000_000;
 
 #[derive(Debug)]
 pub(crate) struct SimAvailabilityFrame {
@@ -39,7 +36,7 @@ impl World {
         let back = self.latency(parent, child);
         let (wait, failure) = match self.departure_of(parent) {
             Some(SimDeparture::Left) => (back, FailureKind::Unreachable),
-            Some(SimDeparture::Died) => (CONNECT_TIMEOUT, FailureKind::Unreachable),
+            Some(SimDeparture::Died) => (nanos(timeouts::CONNECT.get()), FailureKind::Unreachable),
             None if self.offers(parent, content) => return self.follows(child, parent, content),
             None => (back, FailureKind::NotHeld),
         };
@@ -406,7 +403,7 @@ impl World {
             };
             let parents = download.parents.iter();
             let dead = parents.filter(|one| {
-                now - active_at(one) >= STREAM_TIMEOUT
+                now - active_at(one) >= nanos(timeouts::AVAILABILITY_STREAM.get())
                     && self.nodes[one.parent as usize].behaviour != SimBehaviour::Boaster
             });
             silent.extend(dead.map(|one| (*content, one.parent)));

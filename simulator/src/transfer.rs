@@ -8,15 +8,14 @@ use darner_mirror::frontends::peers::uploads::UploadEvent as Upload;
 use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
+use darner_proto::timeouts;
 
 use crate::exchange::{Exchange, ExchangeId};
 use crate::network::TransferId;
 use crate::node::{ContentId, SimBehaviour, SimDeparture};
-use crate::queue::Time;
+use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, World};
 
-/// A parent answers within this time, or it has failed.
-const ANSWER_TIMEOUT: Time = 3_000_000_000;
 /// A parent that sends nothing for this long has failed.
 const STALL_TIMEOUT: Time = 2_000_000_000;
 /// A transfer that takes longer reports progress before its piece is complete.
@@ -352,7 +351,7 @@ impl World {
                 Some(at) if now - at >= PROGRESS_AFTER && silent < PROGRESS_AFTER => {
                     slow.push(one.content);
                 }
-                None if silent >= ANSWER_TIMEOUT => late.push(*id),
+                None if silent >= nanos(timeouts::PEER_RESPONSE.get()) => late.push(*id),
                 _ => {}
             }
         }

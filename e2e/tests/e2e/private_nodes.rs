@@ -44,7 +44,7 @@ fn check_secrecy(scene: &Scene, cluster: &TestCluster) -> Result<()> {
 
 #[test]
 fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
-    scene::run("private_once", async |scene| {
+    scene::run_healthy("private_once", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(3)).await?;
         let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);

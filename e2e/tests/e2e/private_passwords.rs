@@ -61,7 +61,7 @@ async fn ticket_counts(cluster: &TestCluster) -> Result<(f64, f64)> {
 
 #[test]
 fn a_password_protected_image_is_read_once_if_seeds_may_see_passwords() {
-    scene::run("passwords_seen", async |scene| {
+    scene::run_healthy("passwords_seen", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let both = PasswordSharingRoles {

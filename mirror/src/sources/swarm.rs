@@ -20,6 +20,7 @@ use darner_proto::digest::Digest;
 use darner_proto::gossip::Member;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::scheduler::{Join, Lease, NodeMessage};
+use darner_proto::timeouts;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
 use darner_service::shutdown::ProcessShutdown;
@@ -43,7 +44,6 @@ const TASK_EVENTS: usize = 256;
 const NEW_LEASES: usize = 1024;
 /// The tick of the state machines, which paces announcements.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-const FIND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Callbacks that tell the swarm what the node holds and sends.
 #[derive(Clone)]
@@ -163,7 +163,7 @@ impl SwarmHandle {
         self.finds.lock().insert(request, answer);
         self.send_input(SessionInput::Find { request, key: *key })
             .await;
-        let found = tokio::time::timeout(FIND_TIMEOUT, answered).await;
+        let found = tokio::time::timeout(timeouts::FIND_HOLDERS.get(), answered).await;
         self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
     }

@@ -16,13 +16,11 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{self, LeaseClaim, Progress, ReturnReason, SchedulerMessage};
+use darner_proto::timeouts;
 
 use super::hosts::ConnectedNode;
 use super::{SchedulerMetricEvent, SchedulerState, SessionId};
 
-/// A lease expires after this long without progress. That is before waiting nodes fall back to upstream (five seconds),
-/// and longer than a registry takes to start a response.
-const EXPIRY: Duration = Duration::from_secs(4);
 /// A disconnected node has this long to reconnect before its pieces and its lease are read again. By then its children
 /// have reported what they got from it: nodes report twice a second.
 const ORPHAN_GRACE: Duration = Duration::from_millis(700);
@@ -72,7 +70,7 @@ impl GrantedLease {
 
     fn extend_deadline(&mut self, now: Duration) {
         if let GrantedLeaseState::Reading { deadline } = &mut self.state {
-            *deadline = now + EXPIRY;
+            *deadline = now + timeouts::LEASE.get();
         }
     }
 
@@ -87,7 +85,7 @@ impl GrantedLease {
         self.holder = session;
         let was_orphaned = self.is_orphaned();
         if was_orphaned {
-            let deadline = now + EXPIRY;
+            let deadline = now + timeouts::LEASE.get();
             self.state = GrantedLeaseState::Reading { deadline };
         }
         was_orphaned
@@ -105,7 +103,7 @@ impl GrantedLease {
 impl SchedulerState {
     fn grant(&mut self, id: &TaskId, reader: SessionId, granted: PieceSet) {
         let number = self.next_lease;
-        let deadline = self.now + EXPIRY;
+        let deadline = self.now + timeouts::LEASE.get();
         let (Some(task), Some(node)) = (self.tasks.get_mut(id), self.hosts.get_mut(reader)) else {
             return;
         };
@@ -154,7 +152,7 @@ impl SchedulerState {
             size: task.size,
             lease: lease.number,
             ranges: lease.granted.runs(),
-            expires_ms: u32::try_from(EXPIRY.as_millis()).unwrap_or(u32::MAX),
+            expires_ms: u32::try_from(timeouts::LEASE.get().as_millis()).unwrap_or(u32::MAX),
             sources: task.sources.clone(),
         });
         self.send(reader, message);

@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use darner_proto::id::{HostId, SigningKey, TaskId};
+use darner_proto::piece_map::trusted_hosts;
 use darner_proto::scheduler::{FailureKind, Parent, SchedulerMessage};
 
 use super::hosts::ConnectedNode;
@@ -280,25 +281,20 @@ const MAX_HOLDER_SIGNERS: usize = 16;
 type Signers<'a> = BTreeMap<&'a HostId, SigningKey>;
 
 impl SchedulerState {
-    /// The trusted signers: seeds, and hosts that have read the content under a lease. Without seeds, also the child's
-    /// parents and some participants and holders.
-    ///
-    /// Claiming to hold the content is not enough otherwise. A malicious node can claim that too, and its hashes would
-    /// let wrong bytes reach a client before the whole digest is checked.
+    /// The trusted signers: hosts that have read the content under a lease, and the [`trusted_hosts`]. Its members are the
+    /// child's parents, and some participants and holders.
     fn signers<'a>(
         &'a self,
         id: &TaskId,
         task: &'a ScheduledTask,
         parents: &'a [SessionId],
     ) -> Signers<'a> {
-        let no_seed = self.hosts.seed_count() == 0;
         let members = parents
             .iter()
             .copied()
             .chain(task.order.iter().take(MAX_HOLDER_SIGNERS).copied())
-            .chain(self.inventory.holders(id).sample(0, MAX_HOLDER_SIGNERS))
-            .filter(|_| no_seed);
-        let live = self.hosts.seeds().chain(members);
+            .chain(self.inventory.holders(id).sample(0, MAX_HOLDER_SIGNERS));
+        let live = trusted_hosts(self.hosts.seeds(), members);
         let live = live.filter_map(|session| {
             let node = self.hosts.get(session)?;
             let banned = self.reputation.is_banned(node.number, self.now);

@@ -14,13 +14,10 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::scheduler::SchedulerMessage;
+use darner_proto::timeouts;
 
 use super::{SchedulerState, SessionId, mix};
 
-/// The timeout for nodes to answer a query.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The deadline for answering a lookup. Without an answer, a node asks the next scheduler too.
-const FIND_TIMEOUT: Duration = Duration::from_millis(800);
 /// A node that has not finished its listing by then counts as if it had.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Queries in flight to one node, well below the capacity of its queue.
@@ -125,7 +122,7 @@ impl SchedulerState {
             }
         }
         let search = HolderSearch {
-            until: self.now.max(self.settled) + ANSWER_TIMEOUT,
+            until: self.now.max(self.settled) + timeouts::HOLDER_QUERY.get(),
             waiting,
         };
         self.searches.open.insert(*key, search);
@@ -158,7 +155,7 @@ impl SchedulerState {
             session,
             request,
             key,
-            deadline: self.now + FIND_TIMEOUT,
+            deadline: self.now + timeouts::HOLDER_SEARCH.get(),
         });
     }
 
@@ -262,6 +259,6 @@ impl SchedulerState {
         // Expire old searches, so that their keys can be queried again.
         self.searches
             .open
-            .retain(|_, search| now < search.until + ANSWER_TIMEOUT);
+            .retain(|_, search| now < search.until + timeouts::HOLDER_QUERY.get());
     }
 }

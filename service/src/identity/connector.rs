@@ -5,9 +5,9 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use darner_proto::id::HostId;
+use darner_proto::timeouts;
 use http::Uri;
 use http::uri::Authority;
 use hyper_util::rt::TokioIo;
@@ -21,10 +21,7 @@ use super::read_ahead::ReadAhead;
 use super::stream::PeerStream;
 use super::tls::Protocol;
 use super::unreachable::UnreachableHosts;
-use super::{HANDSHAKE_TIMEOUT, ProcessIdentity, session_name};
-
-/// A host in the same cluster that takes longer is unreachable.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+use super::{ProcessIdentity, session_name};
 
 /// Clones share the identity.
 #[derive(Debug, Clone)]
@@ -129,7 +126,7 @@ impl Connector {
         if unreachable.is_some_and(|hosts| !hosts.may_connect(address)) {
             return Err(ConnectError::Silent);
         }
-        let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await;
+        let tcp = timeout(timeouts::CONNECT.get(), TcpStream::connect((host, port))).await;
         if let Some(hosts) = unreachable {
             match &tcp {
                 Ok(_) => hosts.answered(address),
@@ -152,7 +149,7 @@ impl Connector {
         };
         let name = session_name(authority.as_str());
         let handshake = TlsConnector::from(config.clone()).connect(name, ReadAhead::new(tcp));
-        let tls = timeout(HANDSHAKE_TIMEOUT, handshake)
+        let tls = timeout(timeouts::HANDSHAKE.get(), handshake)
             .await
             .map_err(|_| ConnectError::Timeout)?
             .map_err(ConnectError::Tls)?;

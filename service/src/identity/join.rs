@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use darner_proto::PROTOCOL;
 use darner_proto::id::{HostId, Role};
+use darner_proto::timeouts;
 use darner_proto::trust::{self, Trust};
 use darner_proto::wire;
 use darner_proto::wire::authority_client::AuthorityClient;
@@ -37,8 +38,8 @@ use super::peer::{Peer, PeerRole};
 use super::stored::StoredCertificate;
 use super::token::{self, JoinToken, TokenFileError};
 use super::{
-    ConnectError, HANDSHAKE_TIMEOUT, IdentityError, IdentityMetrics, ProcessIdentity, Protocol,
-    files, session_name, tls,
+    ConnectError, IdentityError, IdentityMetrics, ProcessIdentity, Protocol, files, session_name,
+    tls,
 };
 use crate::clock::now_seconds;
 use crate::settings::Settings;
@@ -92,7 +93,7 @@ pub(super) async fn open(
     let identity = identity.map_err(|source| unusable(&files, source))?;
     let endpoint = Endpoint::from_shared(manager.clone())
         .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?
-        .connect_timeout(HANDSHAKE_TIMEOUT);
+        .connect_timeout(timeouts::HANDSHAKE.get());
     let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
     let renewing = ManagerIssuer {
         channel: endpoint.connect_with_connector_lazy(connector),
@@ -230,7 +231,7 @@ impl ClusterJoin {
         Ok(Self {
             manager: Endpoint::from_shared(manager.to_owned())
                 .map_err(|_| IdentityError::Join(JoinError::Address(manager.to_owned())))?
-                .connect_timeout(HANDSHAKE_TIMEOUT)
+                .connect_timeout(timeouts::HANDSHAKE.get())
                 .timeout(ANSWER_TIMEOUT),
             token: JoinToken::read(path, role).map_err(|source| {
                 let path = path.clone();
@@ -344,7 +345,7 @@ fn connect(uri: Uri, config: Arc<ClientConfig>, is_known: bool) -> Connecting {
         let tcp = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
         let name = session_name(authority.as_str());
         let handshake = TlsConnector::from(config).connect(name, tcp);
-        let tls = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        let tls = timeout(timeouts::HANDSHAKE.get(), handshake).await??;
         let certificate = tls.get_ref().1.peer_certificates();
         let certificate = certificate.and_then(|chain| chain.first());
         let peer = certificate.and_then(|certificate| Peer::of(certificate).ok());

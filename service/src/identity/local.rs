@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use darner_proto::timeouts;
 use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
@@ -31,7 +32,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::read_ahead::ReadAhead;
-use super::{HANDSHAKE_TIMEOUT, PeerStream, Protocol, tls};
+use super::{PeerStream, Protocol, tls};
 use crate::replace::replace;
 
 /// The directory for key and certificate, in the data directory.
@@ -150,7 +151,7 @@ impl LocalTlsServer {
     pub async fn accept(&self, tcp: TcpStream) -> io::Result<PeerStream> {
         let config = self.config(SystemTime::now()).map_err(io::Error::other)?;
         let handshake = TlsAcceptor::from(config).accept(ReadAhead::new(tcp));
-        let tls = timeout(HANDSHAKE_TIMEOUT, handshake).await;
+        let tls = timeout(timeouts::HANDSHAKE.get(), handshake).await;
         let tls = tls.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         Ok(PeerStream::secured(tls.into(), None, None))
     }

@@ -2,7 +2,6 @@
 //! passed through.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::BufMut;
 use darner_proto::digest::Digest;
@@ -12,6 +11,7 @@ use darner_proto::id::Host;
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{Availability, Wait};
 use darner_proto::scheduler::FailureKind;
+use darner_proto::timeouts;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use tokio::time::{Instant, timeout_at};
@@ -20,10 +20,9 @@ use super::write_queue::PieceWriteError;
 use crate::sources::swarm::peers::PieceBody;
 use crate::sources::swarm::{PeerError, Peers};
 
-/// A parent that sends less than this in a window is slow: one at 1 KiB/s must not hold a pull up. A parent that
+/// A parent that sends less than this within [`timeouts::PIECE_PROGRESS`] is slow: one at 1 KiB/s must not hold a pull up. A parent that
 /// is limited to 128 KiB/s still passes with eight uploads at once.
 const MIN_BYTES: usize = 32 << 10;
-const WINDOW: Duration = Duration::from_secs(2);
 
 pub(super) type AvailabilityStream = BoxStream<'static, Result<Availability, PeerError>>;
 
@@ -133,7 +132,7 @@ pub(super) struct MinThroughputGuard {
 impl MinThroughputGuard {
     pub(super) fn begin() -> Self {
         Self {
-            deadline: Instant::now() + WINDOW,
+            deadline: Instant::now() + timeouts::PIECE_PROGRESS.get(),
             in_window: 0,
         }
     }

@@ -94,11 +94,9 @@ impl Downloads {
     }
 }
 
-/// The trusted signers, by the scheduler's rule: the seeds, or without seeds the owners and the holders.
 fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
-    let has_seeds = owners.iter().any(|host| host.role == Role::Seed);
-    let members = holders.iter().filter(|_| !has_seeds);
-    let hosts = owners.iter().chain(members);
+    let seeds = owners.iter().filter(|host| host.role == Role::Seed);
+    let hosts = piece_map::trusted_hosts(seeds, owners.iter().chain(holders));
     let keys = hosts.filter_map(|host| Some((host.id.clone(), host.signing_key?)));
     TrustedSigners(keys.collect())
 }

@@ -6,6 +6,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Source, Tag};
 use darner_proto::peer::{ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -17,11 +18,6 @@ use super::plan;
 use super::records::StalenessLimit;
 use super::{Resolver, freshness};
 use crate::content::downloads::ServedFrom;
-
-/// Short, since a holder only reads its records.
-pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for fetching a manifest from another mirror; it leaves time to fall back to upstream.
-const MIRROR_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Resolver {
     /// The last known answer, from this node or another.
@@ -38,7 +34,7 @@ impl Resolver {
             join_all(
                 owners
                     .iter()
-                    .map(|owner| self.exchange(owner, &request, HOLDER_TIMEOUT)),
+                    .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get())),
             )
             .await;
         }
@@ -86,7 +82,10 @@ impl Resolver {
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         let request = self.request(source, &target, ResolveMode::Owner);
-        match self.ask_node(&mirror, &request, MIRROR_TIMEOUT).await {
+        match self
+            .ask_node(&mirror, &request, timeouts::PEER_MANIFEST.get())
+            .await
+        {
             Some(LookupAnswer::Found(found)) => Some(found),
             _ => None,
         }
@@ -106,7 +105,9 @@ impl Resolver {
             self.request(source, target, ResolveMode::Learn),
         );
         self.inner.shutdown.spawn(async move {
-            resolver.ask_node(&seed, &request, HOLDER_TIMEOUT).await;
+            resolver
+                .ask_node(&seed, &request, timeouts::HELD_RECORD.get())
+                .await;
         });
     }
 
@@ -298,7 +299,7 @@ impl Resolver {
         let request = self.request(source, target, ask);
         let mut requests: FuturesUnordered<_> = holders
             .iter()
-            .map(|host| self.ask_node(host, &request, HOLDER_TIMEOUT))
+            .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD.get()))
             .collect();
         let mut newest: Option<PublicContent> = None;
         while let Some(answer) = requests.next().await {

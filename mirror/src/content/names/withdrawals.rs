@@ -12,10 +12,10 @@ use darner_proto::hub::Revision;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Source};
 use darner_proto::peer::{RESOLVE_TIMEOUT, ResolveMode, ResolveTarget, Withdrawal};
+use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use futures_util::future::join_all;
 
-use super::nodes::HOLDER_TIMEOUT;
 use super::{Resolver, freshness, plan};
 
 impl Resolver {
@@ -125,7 +125,7 @@ impl Resolver {
             let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
             let asked = owners
                 .iter()
-                .map(|owner| self.exchange(owner, &request, HOLDER_TIMEOUT));
+                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get()));
             join_all(asked).await;
         } else if let Some(seed) = plan::next_seed(source, &swarm.owners(), &swarm.me().id) {
             // That seed may ask this one, and would wait for the look-up that is still running here.

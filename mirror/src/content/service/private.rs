@@ -9,6 +9,7 @@ use darner_proto::name::Reference;
 use darner_proto::peer::{
     PrivateRequest, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
 };
+use darner_proto::timeouts;
 use http::header;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,9 +19,6 @@ use crate::content::access::grants::AccessStep;
 use crate::content::access::manifests::ManifestError;
 use crate::content::downloads::{Downloads, ServedFrom};
 use crate::sources::swarm::{Peers, Seeds};
-
-/// Leaves enough time to ask upstream if the seed does not answer.
-const SEED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
@@ -140,7 +138,9 @@ impl PrivateContent {
             },
             authorization: credential.to_str().ok()?.to_owned(),
         };
-        let deadline = access_request.deadline.min(Instant::now() + SEED_TIMEOUT);
+        let deadline = access_request
+            .deadline
+            .min(Instant::now() + timeouts::PEER_MANIFEST.get());
         let answer = timeout_at(deadline, self.peers.resolve_private(&seed, &request)).await;
         let reply = match answer {
             Ok(Ok(answer)) => answer.reply,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use darner_proto::id::{Host, HostId};
 use darner_proto::scheduler::{Load, NodeMessage, SchedulerMessage};
+use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
 use darner_service::identity::Connector;
@@ -27,9 +28,6 @@ const BUSY_HEARTBEAT: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_millis(1500);
 /// An HTTP/2 ping is sent to a scheduler that is silent for this long.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2500);
-/// The timeout for that ping; generous, since a process on an overloaded machine answers slowly.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first and the longest delay between attempts; it doubles each time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The back-off when another machine has this node's id, and the two keep taking each other's session.
@@ -174,9 +172,9 @@ async fn run_session(
 ) -> Result<(), SchedulerSessionError> {
     let channel = Endpoint::from_shared(url.to_owned())
         .map_err(SchedulerSessionError::Address)?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(timeouts::CONNECT.get())
         .http2_keep_alive_interval(PROBE_INTERVAL)
-        .keep_alive_timeout(PROBE_TIMEOUT)
+        .keep_alive_timeout(timeouts::SCHEDULER_PING.get())
         .tcp_nodelay(true)
         .connect_with_connector(me.connector.clone())
         .await

@@ -20,6 +20,7 @@ use darner_proto::peer::{
     Availability, BUSY_FOR, CHILD, ENDS_IN, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX, ResolveReply,
     ResolveRequest,
 };
+use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_service::identity::{Peer, PeerCaller, PeerRole, ProcessIdentity, Protocol};
 use darner_service::shutdown::ProcessShutdown;
@@ -36,10 +37,6 @@ pub use runs::{MAX_RUN, PieceBody};
 pub use tickets::Credential;
 use tickets::SeedTicketCache;
 
-/// From the request to the response headers.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// An availability stream sends a frame at least every second; one that is silent this long is dead.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Kept-alive connections to one peer.
 const IDLE_PER_PEER: usize = 8;
 /// Shorter than the server's idle timeout, so that no request is sent on a connection that is being closed.
@@ -227,7 +224,7 @@ impl Peers {
         host: &Host,
         peer_request: PeerRequest,
     ) -> Result<Response<Incoming>, PeerError> {
-        tokio::time::timeout(ANSWER_TIMEOUT, self.send(host, peer_request))
+        tokio::time::timeout(timeouts::PEER_RESPONSE.get(), self.send(host, peer_request))
             .await
             .map_err(|_| PeerError::Silent)?
     }
@@ -373,7 +370,7 @@ async fn next_frame(
         if let Some(frame) = split_frame(buffer)? {
             return Ok(Some(frame));
         }
-        let chunk = tokio::time::timeout(STREAM_TIMEOUT, chunk(response))
+        let chunk = tokio::time::timeout(timeouts::AVAILABILITY_STREAM.get(), chunk(response))
             .await
             .map_err(|_| PeerError::Silent)??;
         match chunk {

@@ -4,23 +4,15 @@
 use std::time::Duration;
 
 use darner_proto::id::{Host, HostId};
+use darner_proto::timeouts;
 
 use super::DownloadCore;
 
-/// How long a task waits for a scheduler before it falls back.
-const NO_SCHEDULER_GRACE: Duration = Duration::from_secs(1);
-/// How long an owner that is asked without a scheduler may go without progress.
-const OWNER_GRACE: Duration = Duration::from_secs(3);
-/// Without any progress this long, an untrusted piece map is better than none.
-const ACCEPT_UNTRUSTED_AFTER: Duration = Duration::from_millis(1500);
 /// The same for small content once every parent has announced pieces: its readers lose little by waiting for the whole
 /// digest.
 const SMALL_ACCEPT_UNTRUSTED_AFTER: Duration = Duration::from_millis(100);
 /// Content up to this size downloads almost instantly.
 const SMALL: u64 = 4 << 20;
-/// Without progress for this long, and with clients waiting, the task reads upstream without a scheduler's lease: a
-/// redundant read is better than a pull that hangs.
-const FALLBACK_AFTER: Duration = Duration::from_secs(5);
 /// While a parent's read waits at the registry, or its upload queue is full, clients here wait with it this long.
 const MAX_WAIT_FOR_PARENT: Duration = Duration::from_secs(30);
 /// Without any progress this long the task fails.
@@ -69,7 +61,7 @@ impl StallTimers {
     }
 
     pub(super) fn has_recent_progress(&self, now: Duration) -> bool {
-        now < self.last_progress + OWNER_GRACE
+        now < self.last_progress + timeouts::OWNER_PROGRESS.get()
     }
 
     /// `all_announced` says that no parent is still likely to send trusted hashes. Without that condition a malicious
@@ -81,7 +73,7 @@ impl StallTimers {
     ) -> bool {
         let timeout = match core.geometry.size() <= SMALL && all_announced {
             true => SMALL_ACCEPT_UNTRUSTED_AFTER,
-            false => ACCEPT_UNTRUSTED_AFTER,
+            false => timeouts::TRUSTED_HASHES.get(),
         };
         core.now >= self.last_progress + timeout
     }
@@ -91,9 +83,10 @@ impl StallTimers {
         // A stream of new parents that deliver nothing delays the fallback only once.
         let new_parent = self
             .parent_added_at
-            .min(self.last_progress + FALLBACK_AFTER);
-        let is_due =
-            now >= self.last_progress.max(self.fell_back_at).max(new_parent) + FALLBACK_AFTER;
+            .min(self.last_progress + timeouts::FALL_BACK_TO_UPSTREAM.get());
+        let is_due = now
+            >= self.last_progress.max(self.fell_back_at).max(new_parent)
+                + timeouts::FALL_BACK_TO_UPSTREAM.get();
         if is_due {
             self.fell_back_at = now;
         }
@@ -125,7 +118,7 @@ impl NoSchedulerFallback {
     /// `expected` says that a scheduler may return soon.
     pub(super) fn new(core: &DownloadCore, owners: Vec<Host>, expected: bool) -> Self {
         let grace = match expected {
-            true => core.now + NO_SCHEDULER_GRACE,
+            true => core.now + timeouts::NO_SCHEDULER.get(),
             false => core.now,
         };
         let owners = owners.into_iter().take_while(|owner| owner.id != core.me);
@@ -150,7 +143,7 @@ impl NoSchedulerFallback {
         if now < self.next_step_at {
             return FallbackStep::Wait;
         }
-        self.next_step_at = now + OWNER_GRACE;
+        self.next_step_at = now + timeouts::OWNER_PROGRESS.get();
         self.owners.retain(|owner| !has_failed(&owner.id));
         match self.owners.is_empty() {
             true => FallbackStep::ReadUpstream,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use darner_proto::file::ContentOrigin;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Lease, MAX_SOURCES, ReturnReason};
+use darner_proto::timeouts;
 
 use super::{DownloadAction, DownloadCore, NodeUpstreamTotals, SessionInput};
 use parallelism::ReadParallelism;
@@ -32,8 +33,6 @@ const MAX_LEAD: u32 = 64;
 const NO_SLOT_BACKOFF: Duration = Duration::from_millis(500);
 /// The backoff after the registry refused an additional read, as those that limit connections do.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(30);
-/// How long a file's lease holder waits for the URL. A node that wants the file subscribes within moments and sends it.
-const SUPPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reading resumes if no child has taken a piece for this long.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -239,7 +238,7 @@ impl UpstreamReader {
 
     /// A file's URL comes from the nodes that want it, not from the scheduler, and another lease holder may receive it.
     pub(super) fn return_lease_without_source(&mut self, core: &mut DownloadCore) {
-        if self.sources.is_empty() && core.now >= self.newest_lease.1 + SUPPLY_TIMEOUT {
+        if self.sources.is_empty() && core.now >= self.newest_lease.1 + timeouts::FILE_URL.get() {
             self.return_lease(core, ReturnReason::Unavailable);
         }
     }

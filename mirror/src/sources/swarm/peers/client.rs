@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_proto::timeouts;
 use darner_service::identity::{ConnectError, Connector};
 use http::{Request, Response};
 use http_body_util::Full;
@@ -16,7 +17,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 
-use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, STREAM_TIMEOUT, is_multiplexed};
+use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, is_multiplexed};
 use crate::cache::LazyCache;
 
 /// A connection with open requests is pinged after this much silence, so that a dead one leaves the pool.
@@ -44,7 +45,7 @@ impl PeerHttpClient {
             .pool_max_idle_per_host(IDLE_PER_PEER)
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .http2_keep_alive_interval(PING_AFTER)
-            .http2_keep_alive_timeout(STREAM_TIMEOUT)
+            .http2_keep_alive_timeout(timeouts::AVAILABILITY_STREAM.get())
             .http2_max_concurrent_reset_streams(MAX_CANCELLED_STREAMS);
         let multiplexed = connector.multiplexed();
         Self {

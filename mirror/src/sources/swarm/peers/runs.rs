@@ -6,11 +6,12 @@ use bytes::BufMut;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, TICKET, Wait};
+use darner_proto::timeouts;
 use http::{HeaderMap, HeaderValue, Response};
 use tokio::time::timeout;
 
 use super::connection_pool::PeerResponseBody;
-use super::{ANSWER_TIMEOUT, PeerError, Peers, accepted, header};
+use super::{PeerError, Peers, accepted, header};
 
 /// A run has at most this many pieces: 4 MiB of the smallest.
 pub const MAX_RUN: u32 = 16;
@@ -63,7 +64,10 @@ impl Peers {
         if let Some(ticket) = self.ticket(host, task, None).await? {
             headers.insert(TICKET, ticket);
         }
-        let pending = timeout(ANSWER_TIMEOUT, self.channels.ask(host, &path, &headers));
+        let pending = timeout(
+            timeouts::PEER_RESPONSE.get(),
+            self.channels.ask(host, &path, &headers),
+        );
         let answer = match pending.await {
             Ok(Ok((response, body))) => accepted(response).map(|response| (response, body)),
             Ok(Err(error)) => Err(error),
