@@ -109,7 +109,7 @@ async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError>
 async fn is_unconfigured(mirror: &str, image: &ImageName) -> bool {
     let known = test_pull::has_registry(
         test_pull::MirrorEndpoint::plain(mirror),
-        &image.source.registry,
+        &image.repository.registry,
     )
     .await;
     matches!(known, Ok(false))
@@ -178,7 +178,7 @@ impl Doctor {
                 Err(MirrorProbeError::Status { status, .. })
                     if status.as_u16() == 404 && is_unconfigured(mirror, image).await =>
                 {
-                    let registry = &image.source.registry;
+                    let registry = &image.repository.registry;
                     let found = format!("the mirror does not know the registry {registry}: it is pulled from directly");
                     Finding::failure("round-trip", subject, found).fix(upstreams::add_upstream_fix(registry))
                 }

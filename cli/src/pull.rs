@@ -159,12 +159,14 @@ pub(crate) async fn pull(
 /// The commit whose files are meant, if the request names a branch of a model.
 async fn latest_commit(request: &ImagePullRequest<'_>) -> Result<Option<ImageName>, PullError> {
     let ImageName {
-        source, reference, ..
+        repository,
+        reference,
+        ..
     } = request.image;
-    let Some(branch) = Revision::of_source(source).filter(|it| !it.is_commit()) else {
+    let Some(branch) = Revision::of_repository(repository).filter(|it| !it.is_commit()) else {
         return Ok(None);
     };
-    let client = PullClient::new(request.via, request.ca, source)?;
+    let client = PullClient::new(request.via, request.ca, repository)?;
     let commit = branch.commit_in(&client.manifest(reference).await?.bytes);
     Ok(commit.as_ref().and_then(ImageName::of_model))
 }
@@ -180,7 +182,7 @@ async fn fetch_image(
         choice: request.choice.clone(),
         ..*request
     };
-    let client = PullClient::new(request.via, request.ca, &request.image.source)?;
+    let client = PullClient::new(request.via, request.ca, &request.image.repository)?;
     let layout = Layout::open(request.output).await?;
     let content = manifests::fetch(&client, &layout, request, observer).await?;
     layout.keep();

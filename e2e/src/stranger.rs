@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{PATH_PREFIX, PRIVATE_PREFIX, ResolveMode, ResolveRequest, ResolveTarget};
 use darner_proto::wire;
 use futures_util::future::try_join_all;
@@ -23,7 +23,7 @@ const SAMPLE: Range<usize> = 2048..2096;
 /// Content that a stranger asks for.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    pub source: Source,
+    pub source: Repository,
     pub target: ResolveTarget,
     pub digest: Digest,
     pub bytes: Bytes,
@@ -135,9 +135,9 @@ impl<'a> Stranger<'a> {
     pub async fn leaks_to_peers(&self, wanted: &Wanted) -> Result<Vec<String>> {
         let Wanted { source, digest, .. } = wanted;
         let (pieces, size) = (self.node.url("pieces")?, wanted.bytes.len());
-        let Source {
+        let Repository {
             registry,
-            repository,
+            name: repository,
         } = source;
         let mut leaks = Vec::new();
         for prefix in [PATH_PREFIX, PRIVATE_PREFIX] {
@@ -153,7 +153,7 @@ impl<'a> Stranger<'a> {
             for reference in [reference.clone(), Reference::Digest(*digest)] {
                 for mode in [ResolveMode::Held, ResolveMode::Removed, ResolveMode::Owner] {
                     let request = ResolveRequest {
-                        source: source.clone(),
+                        repository: source.clone(),
                         target: ResolveTarget::Manifest(reference.clone()),
                         mode,
                         backoff: Duration::ZERO,

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::content::access::RandomKeyError;
 use crate::content::downloads::buffers::Buffers;
-use crate::content::downloads::metrics::TaskMetrics;
+use crate::content::downloads::metrics::DownloadMetrics;
 use crate::content::downloads::{DownloadDependencies, Downloads};
 use crate::content::holdings::HeldImagesReporter;
 use crate::content::names::Resolver;
@@ -66,7 +66,7 @@ pub struct MirrorServer {
     clients: ClientListeners,
     pieces: PeerListener,
     pieces_address: SocketAddr,
-    tasks: Downloads,
+    downloads: Downloads,
     leases: mpsc::Receiver<(HostId, Lease)>,
     store: ContentStore,
     private: Option<PrivateServing>,
@@ -159,27 +159,27 @@ impl MirrorServer {
             bandwidth,
             credentials: None,
             signer: signer.clone(),
-            metrics: TaskMetrics::new(metrics),
+            metrics: DownloadMetrics::new(metrics),
             shutdown: shutdown.clone(),
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
         let private = PrivateServing::open(settings, &identity, &downloads, metrics).await?;
-        let tasks = Downloads::new(downloads);
+        let downloads = Downloads::new(downloads);
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let for_clients = private.as_ref().map(PrivateServing::for_clients);
         let blocked = rules.blocked().clone();
         let content = ContentService::new(
             resolver.clone(),
-            tasks.clone(),
+            downloads.clone(),
             for_clients,
             blocked,
             metrics,
         );
         let repair = Repair::new(store.clone(), content.clone(), metrics);
-        let clients = ClientListeners::bind(settings, &content, &tasks, metrics).await?;
+        let clients = ClientListeners::bind(settings, &content, &downloads, metrics).await?;
         let serving = serving(
             settings,
-            &tasks,
+            &downloads,
             &content,
             resolver.clone(),
             gossip,
@@ -190,7 +190,7 @@ impl MirrorServer {
             clients,
             pieces: PeerListener::new(listener, identity, serving, for_nodes),
             pieces_address,
-            tasks,
+            downloads,
             leases,
             orders: directory.orders().clone(),
             held_images_reporter: held_images_reporter(&store, private.as_ref(), &directory),
@@ -219,7 +219,7 @@ impl MirrorServer {
         let Self {
             clients,
             pieces,
-            tasks,
+            downloads,
             leases,
             store,
             private,
@@ -238,7 +238,7 @@ impl MirrorServer {
         } = self;
         clients.serve(&listening, &shutdown);
         shutdown.spawn(pieces.serve(listening));
-        let (leased, ending) = (tasks.clone(), shutdown.clone());
+        let (leased, ending) = (downloads.clone(), shutdown.clone());
         shutdown.spawn(async move {
             tokio::select! {
                 () = leased.take_leases(leases) => {}
@@ -260,7 +260,7 @@ impl MirrorServer {
             announce(&store, &swarm, &ending).await;
             part.not_ready("stopping");
             // Running downloads still need the scheduler and their parents.
-            tasks.idle().await;
+            downloads.idle().await;
             swarm.stop();
             store.flush().await;
             if let Some(private) = private {
@@ -340,16 +340,16 @@ async fn listen_for_peers(
 
 fn serving(
     settings: &Settings,
-    tasks: &Downloads,
+    downloads: &Downloads,
     content: &ContentService,
     resolver: Resolver,
     gossip: Option<GossipHandle>,
     metrics: PiecesMetrics,
 ) -> PeerServerState {
-    let parts = tasks.parts();
+    let parts = downloads.parts();
     PeerServerState {
         store: parts.store.clone(),
-        tasks: tasks.clone(),
+        downloads: downloads.clone(),
         resolver,
         content: content.clone(),
         files: parts.upstreams.files().clone(),

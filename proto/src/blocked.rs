@@ -11,7 +11,8 @@ use crate::digest::Digest;
 use crate::hub;
 use crate::invalid::Invalid;
 use crate::name::{
-    DOCKER_HUB, DOCKER_HUB_ALIASES, DOCKER_HUB_LIBRARY, RegistryName, RepositoryName, Source, Tag,
+    DOCKER_HUB, DOCKER_HUB_ALIASES, DOCKER_HUB_LIBRARY, RegistryName, Repository, RepositoryName,
+    Tag,
 };
 use crate::oci::NameParts;
 use crate::pattern::is_like;
@@ -40,43 +41,43 @@ pub enum Blocked {
 /// Every way to write the name of a repository. A block covers the repository if it matches one of them.
 #[derive(Debug)]
 pub struct RepositorySpellings<'a> {
-    source: &'a Source,
+    repository: &'a Repository,
     names: Vec<String>,
 }
 
 impl<'a> RepositorySpellings<'a> {
-    pub fn of(source: &'a Source) -> Self {
-        let (registry, repository) = (source.registry.as_str(), source.repository.as_str());
+    pub fn of(repository: &'a Repository) -> Self {
+        let (registry, name) = (repository.registry.as_str(), repository.name.as_str());
         let host = registry.strip_suffix(HTTPS_PORT).unwrap_or(registry);
         let mut registries = vec![host.to_owned()];
-        let mut repositories = vec![repository.to_owned()];
+        let mut repositories = vec![name.to_owned()];
         if !host.contains(':') {
             registries.push(format!("{host}{HTTPS_PORT}"));
         }
         if host == DOCKER_HUB {
             registries.extend(DOCKER_HUB_ALIASES.map(str::to_owned));
-            let short = repository.strip_prefix(DOCKER_HUB_LIBRARY);
+            let short = name.strip_prefix(DOCKER_HUB_LIBRARY);
             repositories.extend(short.map(str::to_owned));
         }
         if host == hub::REGISTRY {
-            let plain = hub::without_capitals(repository);
+            let plain = hub::without_capitals(name);
             let without_revision = plain.rsplit_once('/').map(|(model, _)| model.to_owned());
             repositories.extend(without_revision.into_iter().chain([plain]));
         }
         let names = registries.iter().flat_map(|registry| {
             let repositories = repositories.iter();
-            repositories.map(move |repository| format!("{registry}/{repository}"))
+            repositories.map(move |name| format!("{registry}/{name}"))
         });
-        let without_registry = (host == DOCKER_HUB).then(|| repository.to_owned());
+        let without_registry = (host == DOCKER_HUB).then(|| name.to_owned());
         Self {
-            source,
+            repository,
             names: names.chain(without_registry).collect(),
         }
     }
 
     fn match_pattern(&self, pattern: &str) -> bool {
         let matches = |pattern: &str| self.names.iter().any(|name| is_like(pattern, name));
-        let registry = self.source.registry.as_str();
+        let registry = self.repository.registry.as_str();
         // A registry without a dot or port reads like an account of Docker Hub, so `name/app` stands for both.
         let as_typed = pattern.strip_prefix(DOCKER_HUB);
         let as_typed = as_typed.and_then(|rest| rest.strip_prefix('/'));

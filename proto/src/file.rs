@@ -15,7 +15,7 @@ use url::Url;
 
 use crate::digest::Digest;
 use crate::invalid::Invalid;
-use crate::name::Source;
+use crate::name::Repository;
 
 /// Request header for a file's availability: the URL at which it can be read.
 pub const FILE_URL: &str = "darner-file-url";
@@ -33,7 +33,7 @@ const KEY_PREFIX: &[u8] = b"darner file\0";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContentOrigin {
     /// As a blob of this repository.
-    Repository(Source),
+    Repository(Repository),
     /// As a file. Nodes send this to each other but never to a scheduler, since a URL may be
     /// signed.
     File(Arc<FileLocation>),
@@ -95,16 +95,16 @@ pub fn without_query(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or_default()
 }
 
-impl From<Source> for ContentOrigin {
-    fn from(source: Source) -> Self {
-        Self::Repository(source)
+impl From<Repository> for ContentOrigin {
+    fn from(repository: Repository) -> Self {
+        Self::Repository(repository)
     }
 }
 
 impl ContentOrigin {
-    pub fn repository(&self) -> Option<&Source> {
+    pub fn repository(&self) -> Option<&Repository> {
         match self {
-            Self::Repository(source) => Some(source),
+            Self::Repository(repository) => Some(repository),
             Self::File(_) => None,
         }
     }
@@ -126,7 +126,7 @@ impl fmt::Debug for FileLocation {
 impl fmt::Display for ContentOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Repository(source) => source.fmt(f),
+            Self::Repository(repository) => repository.fmt(f),
             Self::File(located) => located.fmt(f),
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::digest::Digest;
 use crate::invalid::Invalid;
-use crate::name::{Source, Tag};
+use crate::name::{Repository, Tag};
 use crate::wire;
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ pub struct HeldImage {
 /// The names of an image in one repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldImageName {
-    pub source: Source,
+    pub repository: Repository,
     pub tags: Vec<TagName>,
     /// Indexes in this repository that list the image, directly or through another index. Clients
     /// show an image by the digest of its index.
@@ -284,7 +284,7 @@ impl From<&HeldImageName> for wire::ImageName {
             checked_ms: tag.checked_ms,
         });
         Self {
-            source: Some((&name.source).into()),
+            source: Some((&name.repository).into()),
             tags: tags.collect(),
             indexes: name.indexes.iter().take(MAX_INDEXES).map(digest).collect(),
         }
@@ -295,10 +295,11 @@ impl TryFrom<wire::ImageName> for HeldImageName {
     type Error = Invalid;
 
     fn try_from(name: wire::ImageName) -> Result<Self, Invalid> {
-        let source = name.source;
-        let source = source.ok_or_else(|| Invalid::new("image name", "has no repository"))?;
+        let repository = name.source;
+        let repository =
+            repository.ok_or_else(|| Invalid::new("image name", "has no repository"))?;
         Ok(Self {
-            source: source.try_into()?,
+            repository: repository.try_into()?,
             tags: all(name.tags, MAX_TAGS)?,
             indexes: digests(&name.indexes, MAX_INDEXES)?,
         })

@@ -18,7 +18,7 @@ use std::str::FromStr;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::invalid::Invalid;
-use crate::name::{RepositoryName, Source};
+use crate::name::{Repository, RepositoryName};
 
 /// The registry that stands for the hub, named as its host.
 pub const REGISTRY: &str = "huggingface.co";
@@ -148,8 +148,8 @@ impl Revision {
     }
 
     /// The revision that a repository stands for; `None` for those of other registries.
-    pub fn of_source(source: &Source) -> Option<Self> {
-        Self::of_name(source.repository.as_str()).filter(|_| source.registry.as_str() == REGISTRY)
+    pub fn of_repository(repository: &Repository) -> Option<Self> {
+        Self::of_name(repository.name.as_str()).filter(|_| repository.registry.as_str() == REGISTRY)
     }
 
     /// The inverse of [`Revision::name`].

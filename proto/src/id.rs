@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::digest::Digest;
 use crate::invalid::Invalid;
-use crate::name::Source;
+use crate::name::Repository;
 use crate::wire;
 
 /// A task is the transfer of one content. Its id is the content's digest, so the same layer in two
@@ -112,8 +112,8 @@ impl fmt::Display for Role {
 /// The key under which the scheduler finds holders of a repository's records (tags, whether it is
 /// public, links). Records share the key space of tasks; no registry content starts with the prefix
 /// hashed here, so the keys never collide.
-pub fn repository_key(source: &Source) -> Digest {
-    Digest::sha256(format!("darner repository record\0{source}").as_bytes())
+pub fn repository_key(repository: &Repository) -> Digest {
+    Digest::sha256(format!("darner repository record\0{repository}").as_bytes())
 }
 
 impl From<Role> for wire::Role {

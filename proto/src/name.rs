@@ -33,9 +33,9 @@ pub struct Tag(String);
 
 /// A repository of a registry, from which content can be read.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Source {
+pub struct Repository {
     pub registry: RegistryName,
-    pub repository: RepositoryName,
+    pub name: RepositoryName,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -210,9 +210,9 @@ impl fmt::Display for Tag {
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.registry, self.repository)
+        write!(f, "{}/{}", self.registry, self.name)
     }
 }
 
@@ -225,22 +225,22 @@ impl fmt::Display for Reference {
     }
 }
 
-impl From<&Source> for crate::wire::Source {
-    fn from(source: &Source) -> Self {
+impl From<&Repository> for crate::wire::Source {
+    fn from(repository: &Repository) -> Self {
         Self {
-            registry: source.registry.0.clone(),
-            repository: source.repository.0.clone(),
+            registry: repository.registry.0.clone(),
+            repository: repository.name.0.clone(),
         }
     }
 }
 
-impl TryFrom<crate::wire::Source> for Source {
+impl TryFrom<crate::wire::Source> for Repository {
     type Error = Invalid;
 
     fn try_from(wire: crate::wire::Source) -> Result<Self, Invalid> {
         Ok(Self {
             registry: wire.registry.parse()?,
-            repository: wire.repository.parse()?,
+            name: wire.repository.parse()?,
         })
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::digest::Digest;
 use crate::geometry::{Geometry, MAX_SIZE};
 use crate::invalid::Invalid;
-use crate::name::{Reference, Source};
+use crate::name::{Reference, Repository};
 use crate::piece_map::PieceRun;
 use crate::piece_set::{PieceSet, ranges_to_wire};
 use crate::wire;
@@ -126,7 +126,7 @@ pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 /// A request to an owner of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolveRequest {
-    pub source: Source,
+    pub repository: Repository,
     pub target: ResolveTarget,
     pub mode: ResolveMode,
     /// How long the registry told the sender to back off.
@@ -351,7 +351,7 @@ impl From<&ResolveRequest> for wire::ResolveRequest {
             ResolveTarget::Blob(digest) => Wire::Blob(digest.to_wire().into()),
         };
         Self {
-            repository: Some((&request.source).into()),
+            repository: Some((&request.repository).into()),
             reference: Some(reference),
             held_only: request.mode != ResolveMode::Owner,
             removed: matches!(request.mode, ResolveMode::Removed | ResolveMode::Recheck),
@@ -375,7 +375,7 @@ impl TryFrom<wire::ResolveRequest> for ResolveRequest {
             Wire::Blob(digest) => ResolveTarget::Blob(Digest::from_wire(&digest)?),
         };
         Ok(Self {
-            source: request
+            repository: request
                 .repository
                 .ok_or_else(|| missing("repository"))?
                 .try_into()?,

@@ -6,7 +6,7 @@ use crate::digest::Digest;
 use crate::geometry::{Geometry, MAX_SIZE};
 use crate::id::{Host, HostId, SigningKey, TaskId};
 use crate::invalid::Invalid;
-use crate::name::Source;
+use crate::name::Repository;
 use crate::piece_set::{PieceSet, ranges_from_wire, ranges_to_wire};
 use crate::wire;
 
@@ -65,7 +65,7 @@ pub enum NodeMessage {
 pub struct Join {
     pub task: TaskId,
     pub size: u64,
-    pub sources: Vec<Source>,
+    pub repositories: Vec<Repository>,
     /// The pieces that the node already has.
     pub held: PieceSet,
     /// The lease under which the node was reading before it reconnected.
@@ -196,7 +196,7 @@ pub struct Lease {
     pub ranges: Vec<Range<u32>>,
     /// The lease expires after this long without progress.
     pub expires_ms: u32,
-    pub sources: Vec<Source>,
+    pub repositories: Vec<Repository>,
 }
 
 mod from_wire;

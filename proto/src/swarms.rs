@@ -3,7 +3,7 @@
 use crate::geometry::Geometry;
 use crate::id::{HostId, Role, TaskId};
 use crate::invalid::Invalid;
-use crate::name::Source;
+use crate::name::Repository;
 use crate::piece_set::PieceSet;
 use crate::scheduler::MAX_SOURCES;
 use crate::wire;
@@ -36,7 +36,7 @@ pub struct Swarms {
 pub struct TaskView {
     pub task: TaskId,
     pub size: u64,
-    pub sources: Vec<Source>,
+    pub repositories: Vec<Repository>,
     pub participants: u32,
     /// Participants that have every piece.
     pub complete: u32,
@@ -117,7 +117,7 @@ impl From<&TaskView> for wire::TaskView {
         Self {
             task: view.task.to_wire().into(),
             size: view.size,
-            sources: view.sources.iter().map(Into::into).collect(),
+            sources: view.repositories.iter().map(Into::into).collect(),
             participants: view.participants,
             complete: view.complete,
             holders: view.holders,
@@ -138,7 +138,9 @@ impl TryFrom<wire::TaskView> for TaskView {
         Ok(Self {
             task: TaskId::from_wire(&view.task)?,
             size: view.size,
-            sources: sources.map(Source::try_from).collect::<Result<_, _>>()?,
+            repositories: sources
+                .map(Repository::try_from)
+                .collect::<Result<_, _>>()?,
             participants: view.participants,
             complete: view.complete,
             holders: view.holders,
@@ -195,7 +197,7 @@ mod tests {
             views: vec![TaskView {
                 task: Digest::sha256(b"x"),
                 size: 5 << 20,
-                sources: Vec::new(),
+                repositories: Vec::new(),
                 participants: 1,
                 complete: 0,
                 holders: 2,

@@ -10,7 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{HostId, parse_address};
 use darner_proto::invalid::Invalid;
 use darner_proto::manager::Configuration;
-use darner_proto::name::{Reference, RegistryName, RepositoryName, Source, Tag};
+use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Tag};
 use darner_proto::peer::{
     Availability, PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest,
     ResolveTarget, Resolved, Waiting,
@@ -86,10 +86,10 @@ fn encoded<W: Message>(message: impl Into<W>) -> Vec<u8> {
     message.into().encode_to_vec()
 }
 
-fn source() -> Result<Source, Invalid> {
-    Ok(Source {
+fn repository() -> Result<Repository, Invalid> {
+    Ok(Repository {
         registry: "docker.io".parse()?,
-        repository: "library/debian".parse()?,
+        name: "library/debian".parse()?,
     })
 }
 
@@ -99,7 +99,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
     let signer = PieceSigner::generate().unwrap();
     let signer = PieceSigner::from_pkcs8("seed-1".parse().unwrap(), &signer).unwrap();
     let request = ResolveRequest {
-        source: source().unwrap(),
+        repository: repository().unwrap(),
         target: ResolveTarget::Blob(digest),
         mode: ResolveMode::Held,
         backoff: Duration::from_secs(1),
@@ -190,7 +190,7 @@ fn mutated_control_messages_round_trip_or_are_refused() {
     let join = NodeMessage::Join(Join {
         task,
         size: 3 << 20,
-        sources: vec![source().unwrap()],
+        repositories: vec![repository().unwrap()],
         held: PieceSet::full(3),
         lease: Some(LeaseClaim {
             lease: 7,
@@ -203,7 +203,7 @@ fn mutated_control_messages_round_trip_or_are_refused() {
         lease: 7,
         ranges: std::iter::once(0..3).collect(),
         expires_ms: 9,
-        sources: vec![source().unwrap()],
+        repositories: vec![repository().unwrap()],
     });
     let trust = Trust {
         authorities: vec![Bytes::from_static(b"certificate")],

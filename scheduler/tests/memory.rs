@@ -9,7 +9,7 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage};
 use darner_scheduler::swarm::{SchedulerEvent, SchedulerOptions, SchedulerState, SessionId};
@@ -108,9 +108,9 @@ fn join(content: u64) -> Join {
     Join {
         task: digest("task", content),
         size: geometry.size(),
-        sources: vec![Source {
+        repositories: vec![Repository {
             registry: "registry.example".parse().expect("valid"),
-            repository: "image".parse().expect("valid"),
+            name: "image".parse().expect("valid"),
         }],
         held: PieceSet::empty(geometry.pieces()),
         lease: None,

@@ -8,7 +8,7 @@ use darner_mirror::sources::swarm::sessions::{SessionInput, Sessions};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 
 use crate::control_plane::SimSchedulers;
 use crate::count::SimCounters;
@@ -216,9 +216,9 @@ fn contents(plan: &SimPlan) -> Result<Vec<SimContent>, darner_proto::invalid::In
             Ok(SimContent {
                 task: Digest::sha256(format!("content {number}").as_bytes()),
                 geometry,
-                source: Source {
+                source: Repository {
                     registry: "registry.example".parse()?,
-                    repository: format!("image-{}", number / per_image).parse()?,
+                    name: format!("image-{}", number / per_image).parse()?,
                 },
                 signed_hashes: vec![None; geometry.pieces() as usize],
                 holders: SimPieceHolders::new(geometry.pieces(), plan.seeds + plan.peers),

@@ -71,7 +71,7 @@ impl World {
         let join = Join {
             task: id,
             size: geometry.size(),
-            sources: vec![source.clone()],
+            repositories: vec![source.clone()],
             held: held.clone(),
             lease: lease.as_ref().map(|(_, lease)| LeaseClaim {
                 lease: lease.lease,

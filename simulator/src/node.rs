@@ -10,7 +10,7 @@ use darner_mirror::content::downloads::state::{DownloadState, NodeUpstreamTotals
 use darner_mirror::sources::swarm::sessions::Sessions;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_scheduler::swarm::SessionId;
@@ -28,7 +28,7 @@ pub(crate) type ContentId = u16;
 pub(crate) struct SimContent {
     pub(crate) task: TaskId,
     pub(crate) geometry: Geometry,
-    pub(crate) source: Source,
+    pub(crate) source: Repository,
     /// The signer and signed hash of each piece that has been read upstream.
     pub(crate) signed_hashes: Vec<Option<(u32, Arc<PieceRun>)>>,
     /// Which hosts have which pieces. It is checked for every piece on every link, and per-host state would not fit the

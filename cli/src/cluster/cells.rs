@@ -75,7 +75,7 @@ pub(super) fn content_cell(job: &Value) -> String {
 /// A model's name as `hf://…`. Other names are unchanged.
 fn familiar(name: &str) -> String {
     let image = name.parse::<ImageName>().ok();
-    let model = image.and_then(|image| Revision::of_source(&image.source));
+    let model = image.and_then(|image| Revision::of_repository(&image.repository));
     model.map_or_else(|| name.to_owned(), |model| model.to_string())
 }
 

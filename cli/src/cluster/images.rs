@@ -161,7 +161,7 @@ impl ImageDigestArg {
         let digest = given.split_once('@').map_or(&**given, |(_, digest)| digest);
         let is_model = name
             .as_ref()
-            .is_ok_and(|name| Revision::of_source(&name.source).is_some());
+            .is_ok_and(|name| Revision::of_repository(&name.repository).is_some());
         if is_digest_prefix(digest) && (!is_model || digest.contains(':')) {
             match path_by_digest(api, &IMAGES, digest).await {
                 // A word such as `cafe` may be a name too.

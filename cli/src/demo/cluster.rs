@@ -227,7 +227,7 @@ impl DemoBaseSettings<'_> {
 
 fn name_of_registry() -> anyhow::Result<darner_proto::name::RegistryName> {
     let image: darner_proto::oci::ImageName = image::NAME.parse()?;
-    Ok(image.source.registry)
+    Ok(image.repository.registry)
 }
 
 /// The address of the named listener.

@@ -97,7 +97,7 @@ fn named(
         |given: &&settings::UpstreamSettings| (given.name.as_str(), given.url.as_str()) != HUB;
     let listed = upstreams.iter().filter(is_set);
     let listed = listed.filter_map(|given| given.name.single_registry());
-    let names = listed.chain(images.iter().map(|image| image.source.registry.clone()));
+    let names = listed.chain(images.iter().map(|image| image.repository.registry.clone()));
     let given = |name: &RegistryName| {
         let covering = upstreams.iter();
         let covering = covering.filter(|given| given.name.covers(name));
@@ -129,10 +129,10 @@ async fn check_upstream(
 ) -> Vec<Finding> {
     let own_images = images
         .iter()
-        .filter(|image| image.source.registry == *upstream.name());
+        .filter(|image| image.repository.registry == *upstream.name());
     let mut findings = Vec::new();
     for image in own_images {
-        let (repository, reference) = (&image.source.repository, &image.reference);
+        let (repository, reference) = (&image.repository.name, &image.reference);
         let response = head(upstream, repository, reference).await;
         let is_there = matches!(response, Some(Ok(())));
         findings.push(match refused(given, upstream, repository).await {
@@ -309,16 +309,16 @@ fn unconfigured(upstreams: &[settings::UpstreamSettings], images: &[ImageName]) 
     let is_there = |name: &RegistryName| upstreams.iter().any(|given| given.name.covers(name));
     let unknown = images
         .iter()
-        .filter(|image| !is_there(&image.source.registry));
+        .filter(|image| !is_there(&image.repository.registry));
     unknown
         .map(|image| {
-            let registry = image.source.registry.as_str();
+            let registry = image.repository.registry.as_str();
             Finding::failure(
                 "upstream",
                 registry,
                 "is not configured, so it is never asked",
             )
-            .fix(add_upstream_fix(&image.source.registry))
+            .fix(add_upstream_fix(&image.repository.registry))
         })
         .collect()
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::MAX_MANIFEST;
 use oci_distribution::errors::OciEnvelope;
 use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, RANGE};
@@ -34,7 +34,7 @@ pub(super) struct PullClient {
     base: Url,
     /// The mirror, for messages.
     via: String,
-    source: Source,
+    repository: Repository,
 }
 
 /// A manifest or index whose bytes are those of its digest.
@@ -63,7 +63,11 @@ pub(crate) fn parse_mirror(text: &str) -> Result<Box<Url>, String> {
 
 impl PullClient {
     /// To ask the mirror at `via` about `source`. `ca`: the only authority to trust, PEM.
-    pub(super) fn new(via: &Url, ca: Option<&str>, source: &Source) -> Result<Self, PullError> {
+    pub(super) fn new(
+        via: &Url,
+        ca: Option<&str>,
+        repository: &Repository,
+    ) -> Result<Self, PullError> {
         let mut builder = reqwest::Client::builder();
         if let Some(ca) = ca {
             let ca = reqwest::Certificate::from_pem_bundle(ca.as_bytes());
@@ -80,14 +84,14 @@ impl PullClient {
             .map_err(PullError::Client)?;
         let mut base = via.clone();
         let prefix = via.path().trim_end_matches('/');
-        base.set_path(&format!("{prefix}/v2/{}", source.repository));
+        base.set_path(&format!("{prefix}/v2/{}", repository.name));
         base.query_pairs_mut()
-            .append_pair("ns", source.registry.as_str());
+            .append_pair("ns", repository.registry.as_str());
         Ok(Self {
             http,
             base,
             via: via.as_str().trim_end_matches('/').to_owned(),
-            source: source.clone(),
+            repository: repository.clone(),
         })
     }
 
@@ -143,8 +147,8 @@ impl PullClient {
     /// A manifest, for messages.
     pub(super) fn manifest_name(&self, reference: &Reference) -> String {
         match reference {
-            Reference::Tag(tag) => format!("{}:{tag}", self.source),
-            Reference::Digest(digest) => format!("{}@{digest}", self.source),
+            Reference::Tag(tag) => format!("{}:{tag}", self.repository),
+            Reference::Digest(digest) => format!("{}@{digest}", self.repository),
         }
     }
 
@@ -239,9 +243,9 @@ mod tests {
 
     #[test]
     fn requests_name_the_registry_beside_the_path() {
-        let source = Source {
+        let source = Repository {
             registry: "localhost:5000".parse().unwrap(),
-            repository: "a/b".parse().unwrap(),
+            name: "a/b".parse().unwrap(),
         };
         for (via, expected) in [
             (

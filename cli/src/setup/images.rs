@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 
 use super::bolt::{BoltBucket, BoltDatabase, BoltItem};
 
@@ -108,9 +108,9 @@ fn lines_of(
         };
         let repositories = value.split(',').filter_map(|name| name.parse().ok());
         lines.extend(repositories.map(|repository| {
-            let source = Source {
+            let source = Repository {
                 registry: Clone::clone(&registry),
-                repository,
+                name: repository,
             };
             format!("{digest} {source}\n")
         }));

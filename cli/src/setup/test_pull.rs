@@ -139,7 +139,7 @@ pub(crate) async fn prove(
         }
     }
     if let Probe::Image(image) = probe {
-        let registry = &image.source.registry;
+        let registry = &image.repository.registry;
         let configured = runtimes.iter().filter(|found| !found.targets.is_empty());
         let (mirrored, others): (Vec<_>, Vec<_>) =
             configured.partition(|found| found.uses_mirror_for(registry, options));
@@ -228,7 +228,7 @@ pub(crate) async fn ask(
 
 /// The first request of a pull; `None` if the runtime would not send it to the mirror.
 fn request(runtime: RuntimeFamily, image: &ImageName) -> Option<(Method, String)> {
-    let (registry, repository) = (&image.source.registry, &image.source.repository);
+    let (registry, repository) = (&image.repository.registry, &image.repository.name);
     let reference = &image.reference;
     match runtime {
         RuntimeFamily::Containerd | RuntimeFamily::K3s => Some((

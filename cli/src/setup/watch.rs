@@ -192,7 +192,7 @@ impl KubernetesNode {
 async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     let registries = images.iter().filter_map(|name| {
         let image: ImageName = name.parse().ok()?;
-        Some(image.source.registry)
+        Some(image.repository.registry)
     });
     // Images that were built or loaded on the node.
     let registries = registries.filter(|registry| !registry.as_str().starts_with("localhost"));

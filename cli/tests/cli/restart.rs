@@ -8,7 +8,7 @@ use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput, Sessi
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::id::{Host, HostId, Role, TaskId};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::{
@@ -88,9 +88,9 @@ fn join(task: TaskId, held: PieceSet) -> Join {
     Join {
         task,
         size: u64::from(PIECES) * MIN_PIECE_LENGTH,
-        sources: vec![Source {
+        repositories: vec![Repository {
             registry: "docker.io".parse().expect("valid"),
-            repository: "library/debian".parse().expect("valid"),
+            name: "library/debian".parse().expect("valid"),
         }],
         held,
         lease: None,

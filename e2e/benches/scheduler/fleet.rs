@@ -197,7 +197,7 @@ impl Fleet {
         let join = Join {
             task: task(number),
             size: u64::from(PIECES) << 20,
-            sources: Vec::new(),
+            repositories: Vec::new(),
             held,
             lease: None,
         };

@@ -14,7 +14,7 @@ use darner_e2e::{members, wait};
 use darner_proto::digest::Digest;
 use darner_proto::gossip::{self, Member, MemberDetails};
 use darner_proto::id::Role;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::{MAX_BACKOFF, PATH_PREFIX, ResolveMode, ResolveRequest, ResolveTarget};
 use darner_proto::scheduler::NodeMessage;
 use darner_proto::wire;
@@ -247,9 +247,9 @@ fn a_member_that_fakes_registry_responses_blocks_no_pull() {
         let liar = TestMember::by_key(scene, &members::key(scene)?, "liar").await?;
         let image = &upstream.images.tiny;
         let resolve = ResolveRequest {
-            source: Source {
+            repository: Repository {
                 registry: NAME.parse()?,
-                repository: image.repository.parse()?,
+                name: image.repository.parse()?,
             },
             target: ResolveTarget::Manifest(image.tag.parse()?),
             mode: ResolveMode::Held,

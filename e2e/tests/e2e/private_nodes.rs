@@ -14,7 +14,7 @@ use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
     PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest,
     ResolveTarget, TICKET,
@@ -110,9 +110,9 @@ impl SeedClient<'_> {
     ) -> Result<PrivateReply> {
         let request = PrivateRequest {
             request: ResolveRequest {
-                source: Source {
+                repository: Repository {
                     registry: NAME.parse()?,
-                    repository: image.repository.parse()?,
+                    name: image.repository.parse()?,
                 },
                 target,
                 mode: ResolveMode::Owner,

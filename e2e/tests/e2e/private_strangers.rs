@@ -16,7 +16,7 @@ use darner_e2e::scene::{self, Scene};
 use darner_e2e::stranger::{Stranger, Wanted};
 use darner_e2e::wait;
 use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 use futures_util::future::try_join_all;
 use serde_json::Value;
@@ -90,9 +90,9 @@ fn of_image(registry: &QuirkyRegistry, content: &TestBlob, tag: Option<&str>) ->
         None => (ResolveTarget::Blob(digest), format!("blobs/{digest}")),
     };
     Ok(Wanted {
-        source: Source {
+        source: Repository {
             registry: registry.name().parse()?,
-            repository: repository.parse()?,
+            name: repository.parse()?,
         },
         target,
         digest,
@@ -212,9 +212,9 @@ fn of_model(hub: &ModelHub, name: &str, file: &str) -> Result<Wanted> {
     let revision: Revision = format!("hf://{name}@{COMMIT}").parse()?;
     let (digest, path) = (hub.key(file)?, revision.file(file));
     Ok(Wanted {
-        source: Source {
+        source: Repository {
             registry: REGISTRY.parse()?,
-            repository: revision.name().context("no repository")?,
+            name: revision.name().context("no repository")?,
         },
         target: ResolveTarget::Blob(digest),
         digest,

@@ -43,7 +43,7 @@ impl SchedulerObserver {
         let join = Join {
             task: blob.digest,
             size: blob.size,
-            sources: Vec::new(),
+            repositories: Vec::new(),
             held: PieceSet::empty(pieces),
             lease: None,
         };

@@ -326,7 +326,7 @@ impl From<&ImageRow> for ImageSummary {
         let blobs = facts.map(|facts| &facts.blobs);
         let size = blobs.map(|blobs| blobs.iter().map(|blob| blob.size));
         Self {
-            repository: row.source().to_string(),
+            repository: row.repository().to_string(),
             tags: row.tags.clone(),
             digest: row.digest().to_string(),
             private: row.private(),
@@ -357,7 +357,7 @@ impl From<CatalogImageView> for ShownImage {
                 .names
                 .into_iter()
                 .map(|name| ImageName {
-                    repository: name.source.to_string(),
+                    repository: name.repository.to_string(),
                     tags: name.tags,
                     private: name.private,
                 })

@@ -119,8 +119,8 @@ async fn create_removal(
 
 fn name(image: &CatalogImageView) -> String {
     let name = image.names.first().map(|name| match name.tags.first() {
-        Some(tag) => format!("{}:{tag}", name.source),
-        None => name.source.to_string(),
+        Some(tag) => format!("{}:{tag}", name.repository),
+        None => name.repository.to_string(),
     });
     name.unwrap_or_default()
 }

@@ -343,11 +343,11 @@ impl TaskFilter {
         if self.registry.is_none() && self.repository.is_none() {
             return true;
         }
-        view.sources.iter().any(|source| {
+        view.repositories.iter().any(|one| {
             let registry = self.registry.as_ref();
             let repository = self.repository.as_ref();
-            registry.is_none_or(|name| *name == source.registry)
-                && repository.is_none_or(|name| *name == source.repository)
+            registry.is_none_or(|name| *name == one.registry)
+                && repository.is_none_or(|name| *name == one.name)
         })
     }
 }
@@ -365,7 +365,7 @@ fn summary(view: &TaskView, bytes_per_second: Option<u64>) -> TaskSummary {
         id: view.task.to_string(),
         size_bytes: view.size,
         pieces,
-        sources: view.sources.iter().map(ToString::to_string).collect(),
+        sources: view.repositories.iter().map(ToString::to_string).collect(),
         nodes: view.participants,
         complete_nodes: view.complete,
         holders: view.holders,

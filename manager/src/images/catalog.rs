@@ -12,7 +12,7 @@ use darner_proto::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, HoldingsReply, HoldingsReport, ImageFacts, ImageKey,
     MAX_FACTS, MAX_IMAGES,
 };
-use darner_proto::name::{Source, Tag};
+use darner_proto::name::{Repository, Tag};
 
 use crate::membership::MemberKey;
 
@@ -33,9 +33,9 @@ pub struct Catalog {
     pub(super) ids: HashMap<ImageKey, ImageId>,
     pub(super) images: HashMap<ImageId, CatalogImage>,
     /// Images by name, in the order of lists.
-    pub(super) by_name: BTreeMap<(Source, ImageKey), ImageId>,
+    pub(super) by_name: BTreeMap<(Repository, ImageKey), ImageId>,
     /// What each tag pointed to when the registry was last asked.
-    tags: HashMap<(Source, Tag), CatalogTagTarget>,
+    tags: HashMap<(Repository, Tag), CatalogTagTarget>,
     pub(super) node_ids: BTreeMap<MemberKey, NodeId>,
     pub(super) nodes: HashMap<NodeId, CatalogNode>,
     last_image: ImageId,
@@ -54,7 +54,7 @@ pub(super) struct CatalogNode {
 pub(super) struct CatalogImage {
     pub(super) key: ImageKey,
     pub(super) facts: Option<Arc<ImageFacts>>,
-    pub(super) names: BTreeMap<Source, BTreeMap<Tag, CatalogTagTarget>>,
+    pub(super) names: BTreeMap<Repository, BTreeMap<Tag, CatalogTagTarget>>,
     /// The digests of the indexes that contain it, directly or nested.
     pub(super) indexes: BTreeSet<Digest>,
     pub(super) holders: BTreeMap<NodeId, HeldBlobMask>,
@@ -133,8 +133,13 @@ impl Catalog {
     }
 
     /// Whether this is the latest known meaning of the tag.
-    pub(super) fn is_current(&self, source: &Source, tag: &Tag, target: &CatalogTagTarget) -> bool {
-        let last = self.tags.get(&(source.clone(), tag.clone()));
+    pub(super) fn is_current(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        target: &CatalogTagTarget,
+    ) -> bool {
+        let last = self.tags.get(&(repository.clone(), tag.clone()));
         last.is_none_or(|last| last.named == target.named)
     }
 
@@ -220,7 +225,9 @@ impl Catalog {
         let Some(image) = self.images.get_mut(&id) else {
             return;
         };
-        let HeldImageName { source, tags, .. } = name;
+        let HeldImageName {
+            repository, tags, ..
+        } = name;
         // Nodes of an earlier version report an index only as the meaning of a tag.
         let tag_targets = tags.iter().map(|tag| &tag.named);
         for index in tag_targets.chain(&name.indexes) {
@@ -228,13 +235,13 @@ impl Catalog {
                 image.indexes.insert(*index);
             }
         }
-        if !image.names.contains_key(source) {
+        if !image.names.contains_key(repository) {
             if image.names.len() >= MAX_REPOSITORIES {
                 return;
             }
-            self.by_name.insert((source.clone(), image.key), id);
+            self.by_name.insert((repository.clone(), image.key), id);
         }
-        let known = image.names.entry(source.clone()).or_default();
+        let known = image.names.entry(repository.clone()).or_default();
         for reported in tags {
             let new = CatalogTagTarget {
                 named: reported.named,
@@ -243,7 +250,7 @@ impl Catalog {
             let is_full = known.len() >= MAX_TAGS && !known.contains_key(&reported.tag);
             if !is_full {
                 keep_newer(known.entry(reported.tag.clone()).or_insert(new), new);
-                let key = (source.clone(), reported.tag.clone());
+                let key = (repository.clone(), reported.tag.clone());
                 keep_newer(self.tags.entry(key).or_insert(new), new);
             }
         }
@@ -290,10 +297,10 @@ impl Catalog {
     /// Drops an image that no node holds any more, with its names and tags.
     fn drop_image(&mut self, image: &CatalogImage) {
         self.ids.remove(&image.key);
-        for (source, tags) in &image.names {
-            self.by_name.remove(&(source.clone(), image.key));
+        for (repository, tags) in &image.names {
+            self.by_name.remove(&(repository.clone(), image.key));
             for (tag, target) in tags {
-                let key = (source.clone(), tag.clone());
+                let key = (repository.clone(), tag.clone());
                 if self
                     .tags
                     .get(&key)

@@ -7,7 +7,7 @@ use darner_proto::holdings::{
     MAX_FACTS, MAX_IMAGES, TagName,
 };
 use darner_proto::id::Role;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use proptest::prelude::*;
 
 use super::catalog::Catalog;
@@ -24,22 +24,22 @@ pub(crate) fn digest(name: &str) -> Digest {
     Digest::sha256(name.as_bytes())
 }
 
-pub(crate) fn source(repository: &str) -> Source {
-    Source {
+pub(crate) fn repository(repository: &str) -> Repository {
+    Repository {
         registry: "docker.io".parse().unwrap(),
-        repository: repository.parse().unwrap(),
+        name: repository.parse().unwrap(),
     }
 }
 
 /// `image`, called `repository:latest` since `checked_ms`.
-pub(crate) fn held(image: &str, repository: &str, private: bool, blobs: &[bool]) -> Arc<HeldImage> {
+pub(crate) fn held(image: &str, name: &str, private: bool, blobs: &[bool]) -> Arc<HeldImage> {
     Arc::new(HeldImage {
         key: ImageKey {
             digest: digest(image),
             private,
         },
         names: vec![HeldImageName {
-            source: source(repository),
+            repository: repository(name),
             tags: vec![TagName {
                 tag: "latest".parse().unwrap(),
                 named: digest(image),
@@ -82,7 +82,7 @@ fn names(catalog: &Catalog, visibility: Visibility, filter: &ImageFilter) -> Vec
     let rows = catalog.list(visibility, filter, None, 100);
     let names = rows
         .iter()
-        .map(|row| format!("{}:{}", row.source(), row.tags.join(",")));
+        .map(|row| format!("{}:{}", row.repository(), row.tags.join(",")));
     names.collect()
 }
 
@@ -238,7 +238,7 @@ fn lists_are_filtered_and_continue_after_a_cursor() {
     let cursor: ImageCursor = first[0].at.to_string().parse().unwrap();
     assert_eq!(cursor, first[0].at);
     let second = catalog.list(Visibility::All, &ImageFilter::default(), Some(&cursor), 1);
-    assert_eq!(second[0].source(), &source("b"));
+    assert_eq!(second[0].repository(), &repository("b"));
     let cursor: ImageCursor = second[0].at.to_string().parse().unwrap();
     assert!(
         catalog

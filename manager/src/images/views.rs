@@ -9,7 +9,7 @@ use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
-use darner_proto::name::{RegistryName, RepositoryName, Source};
+use darner_proto::name::{RegistryName, Repository, RepositoryName};
 
 use super::catalog::{Catalog, CatalogImage};
 
@@ -33,7 +33,7 @@ pub struct ImageFilter {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageCursor {
-    source: Source,
+    repository: Repository,
     key: ImageKey,
 }
 
@@ -72,7 +72,7 @@ pub struct CatalogImageView {
 /// The name of an image in one repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogNameView {
-    pub source: Source,
+    pub repository: Repository,
     pub tags: Vec<String>,
     pub private: bool,
 }
@@ -109,26 +109,26 @@ impl Catalog {
         limit: usize,
     ) -> Vec<ImageRow> {
         let from = after.map_or(Unbounded, |after| {
-            Excluded((after.source.clone(), after.key))
+            Excluded((after.repository.clone(), after.key))
         });
         // A block takes the same names, and covers all tags if it names none.
         let whole_name = filter.name.as_ref().and_then(|name| name.parse().ok());
         let rows = self.by_name.range((from, Unbounded));
-        let rows = rows.filter_map(|((source, _), id)| {
+        let rows = rows.filter_map(|((repository, _), id)| {
             let image = self
                 .images
                 .get(id)
                 .filter(|image| visibility.includes(image))?;
-            let tags = self.tags_of(image, source);
+            let tags = self.tags_of(image, repository);
             let is_named = filter.name.as_ref().is_none_or(|part| {
-                contains(source, &tags, part)
+                contains(repository, &tags, part)
                     || whole_name
                         .as_ref()
-                        .is_some_and(|name| covers(name, source, &tags))
+                        .is_some_and(|name| covers(name, repository, &tags))
             });
             (is_named && self.matches_filter(filter, image)).then(|| ImageRow {
                 at: ImageCursor {
-                    source: source.clone(),
+                    repository: repository.clone(),
                     key: image.key,
                 },
                 tags,
@@ -145,9 +145,9 @@ impl Catalog {
         let images = self.visible_entries(visibility, digest);
         let first = images.first()?;
         let names = images.iter().flat_map(|image| {
-            image.names.keys().map(|source| CatalogNameView {
-                source: source.clone(),
-                tags: self.tags_of(image, source),
+            image.names.keys().map(|repository| CatalogNameView {
+                repository: repository.clone(),
+                tags: self.tags_of(image, repository),
                 private: image.key.private,
             })
         });
@@ -217,9 +217,9 @@ impl Catalog {
         images.filter(|image| visibility.includes(image)).collect()
     }
 
-    fn tags_of(&self, image: &CatalogImage, source: &Source) -> Vec<String> {
-        let tags = image.names.get(source).into_iter().flatten();
-        let tags = tags.filter(|(tag, target)| self.is_current(source, tag, target));
+    fn tags_of(&self, image: &CatalogImage, repository: &Repository) -> Vec<String> {
+        let tags = image.names.get(repository).into_iter().flatten();
+        let tags = tags.filter(|(tag, target)| self.is_current(repository, tag, target));
         tags.map(|(tag, _)| tag.to_string()).collect()
     }
 
@@ -239,14 +239,14 @@ impl Catalog {
     }
 }
 
-fn contains(source: &Source, tags: &[String], part: &str) -> bool {
-    let repository = source.to_string();
-    let mut names = tags.iter().map(|tag| format!("{repository}:{tag}"));
-    repository.contains(part) || names.any(|name| name.contains(part))
+fn contains(repository: &Repository, tags: &[String], part: &str) -> bool {
+    let name = repository.to_string();
+    let mut names = tags.iter().map(|tag| format!("{name}:{tag}"));
+    name.contains(part) || names.any(|name| name.contains(part))
 }
 
-fn covers(name: &Blocked, source: &Source, tags: &[String]) -> bool {
-    let spellings = RepositorySpellings::of(source);
+fn covers(name: &Blocked, repository: &Repository, tags: &[String]) -> bool {
+    let spellings = RepositorySpellings::of(repository);
     let mut tags = tags.iter().filter_map(|tag| tag.parse().ok());
     name.covers(&spellings, None) || tags.any(|tag| name.covers(&spellings, Some(&tag)))
 }
@@ -269,8 +269,8 @@ impl ImageRow {
         self.at.key.digest
     }
 
-    pub fn source(&self) -> &Source {
-        &self.at.source
+    pub fn repository(&self) -> &Repository {
+        &self.at.repository
     }
 
     pub fn private(&self) -> bool {
@@ -281,7 +281,7 @@ impl ImageRow {
 impl std::fmt::Display for ImageCursor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mark = if self.key.private { "!" } else { "" };
-        write!(f, "{}@{}{mark}", self.source, self.key.digest)
+        write!(f, "{}@{}{mark}", self.repository, self.key.digest)
     }
 }
 
@@ -294,15 +294,12 @@ impl std::str::FromStr for ImageCursor {
             None => (text, false),
         };
         let (name, digest) = text.split_once('@').ok_or(())?;
-        let (registry, repository) = name.split_once('/').ok_or(())?;
+        let (registry, name) = name.split_once('/').ok_or(())?;
         let registry: RegistryName = registry.parse().map_err(|_| ())?;
-        let repository: RepositoryName = repository.parse().map_err(|_| ())?;
+        let name: RepositoryName = name.parse().map_err(|_| ())?;
         let digest = digest.parse().map_err(|_| ())?;
         Ok(Self {
-            source: Source {
-                registry,
-                repository,
-            },
+            repository: Repository { registry, name },
             key: ImageKey { digest, private },
         })
     }

@@ -56,7 +56,7 @@ impl JobPlan {
                 |error| Invalid::new("images", format!("{:?}: {error}", without_query(image)));
             let name: ImageName = image.parse().map_err(invalid)?;
             // A tag beside a digest means nothing to a job.
-            Ok::<_, Invalid>(ImageName::new(name.source, name.reference))
+            Ok::<_, Invalid>(ImageName::new(name.repository, name.reference))
         });
         let files = self.files.iter().map(|file| {
             let parsed = file.parse();

@@ -197,7 +197,7 @@ mod tests {
             views: vec![TaskView {
                 task: Digest::sha256(b"x"),
                 size: 4 * MIN_PIECE_LENGTH,
-                sources: Vec::new(),
+                repositories: Vec::new(),
                 participants: count(parts.len()),
                 complete: 0,
                 holders,

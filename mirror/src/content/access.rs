@@ -27,7 +27,7 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::clock::unix_time;
 use http::HeaderValue;
 use parking_lot::{Mutex, MutexGuard};
@@ -100,7 +100,7 @@ impl PrivateAccess {
     /// passwords.
     pub fn caller(
         &self,
-        source: &Source,
+        repository: &Repository,
         authorization: Option<&HeaderValue>,
         passwords: bool,
     ) -> GrantCaller {
@@ -111,7 +111,7 @@ impl PrivateAccess {
             return GrantCaller::Exposed;
         }
         let mut context = hmac::Context::with_key(&self.key);
-        for part in [source.registry.as_str(), source.repository.as_str()] {
+        for part in [repository.registry.as_str(), repository.name.as_str()] {
             // The length keeps different pairs of names from having the same bytes.
             context.update(&(part.len() as u64).to_be_bytes());
             context.update(part.as_bytes());
@@ -215,10 +215,10 @@ mod tests {
         (PrivateAccess::new(store).unwrap(), directory)
     }
 
-    fn source(registry: &str, repository: &str) -> Source {
-        Source {
+    fn repository(registry: &str, repository: &str) -> Repository {
+        Repository {
             registry: registry.parse().unwrap(),
-            repository: repository.parse().unwrap(),
+            name: repository.parse().unwrap(),
         }
     }
 
@@ -227,12 +227,12 @@ mod tests {
         let (access, _directory) = access();
         let canary = HeaderValue::from_static("Bearer canary-5ecre7");
         let other = HeaderValue::from_static("Bearer canary-5ecre8");
-        let caller = |source, credential| access.caller(&source, Some(credential), true);
-        let me = caller(source("a.test", "b/c"), &canary);
-        assert_eq!(me, caller(source("a.test", "b/c"), &canary));
-        assert_ne!(me, caller(source("a.test", "b/c"), &other));
-        assert_ne!(me, caller(source("a.test", "b"), &canary));
-        assert_ne!(me, caller(source("b.test", "b/c"), &canary));
+        let caller = |repository, credential| access.caller(&repository, Some(credential), true);
+        let me = caller(repository("a.test", "b/c"), &canary);
+        assert_eq!(me, caller(repository("a.test", "b/c"), &canary));
+        assert_ne!(me, caller(repository("a.test", "b/c"), &other));
+        assert_ne!(me, caller(repository("a.test", "b"), &canary));
+        assert_ne!(me, caller(repository("b.test", "b/c"), &canary));
         let attempt = AccessAttempt {
             caller: me,
             target: grants::AccessTarget::Unlinked,
@@ -247,7 +247,7 @@ mod tests {
     #[tokio::test]
     async fn passwords_are_accepted_only_on_confidential_connections() {
         let (access, _directory) = access();
-        let source = source("a.test", "b");
+        let repository = repository("a.test", "b");
         for (text, passwords, exposed) in [
             ("Basic YTpi", false, true),
             ("basic YTpi", false, true),
@@ -255,20 +255,23 @@ mod tests {
             ("Bearer t", false, false),
         ] {
             let credential = HeaderValue::from_static(text);
-            let caller = access.caller(&source, Some(&credential), passwords);
+            let caller = access.caller(&repository, Some(&credential), passwords);
             assert_eq!(
                 caller == GrantCaller::Exposed,
                 exposed,
                 "{text} {passwords}"
             );
         }
-        assert_eq!(access.caller(&source, None, false), GrantCaller::Anonymous);
+        assert_eq!(
+            access.caller(&repository, None, false),
+            GrantCaller::Anonymous
+        );
     }
 
     #[tokio::test]
     async fn passwords_go_to_seeds_only_if_enabled_and_seeds_are_authenticated() {
         let (access, _directory) = access();
-        let (access, source) = (Arc::new(access), source("a.test", "b"));
+        let (access, repository) = (Arc::new(access), repository("a.test", "b"));
         let [password, token] = ["Basic YTpi", "Bearer t"].map(HeaderValue::from_static);
         for (is_set, seeds_authenticated) in [(true, true), (true, false), (false, true)] {
             let mut settings =
@@ -283,9 +286,9 @@ mod tests {
                 &metrics,
                 &shutdown,
             );
-            let may_send_to_seeds = checker.may_send_to_seeds(&source, &password);
+            let may_send_to_seeds = checker.may_send_to_seeds(&repository, &password);
             assert_eq!(may_send_to_seeds, is_set && seeds_authenticated);
-            assert!(checker.may_send_to_seeds(&source, &token));
+            assert!(checker.may_send_to_seeds(&repository, &token));
         }
     }
 

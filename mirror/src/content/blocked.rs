@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::rules::Rules;
 use parking_lot::{Mutex, RwLock};
 
@@ -23,20 +23,20 @@ const MAX_RENAMED: usize = 4096;
 pub(crate) struct Blocklist {
     rules: Arc<RwLock<Arc<Rules>>>,
     /// The blocked tag by which a manifest was last asked for.
-    refused_tags: Arc<Mutex<HashMap<(Source, Digest), Tag>>>,
+    refused_tags: Arc<Mutex<HashMap<(Repository, Digest), Tag>>>,
     /// The present name of each revision that was asked for by an old name of its model.
-    renamed: Arc<Mutex<HashMap<Source, Source>>>,
+    renamed: Arc<Mutex<HashMap<Repository, Repository>>>,
 }
 
 impl Blocklist {
     /// Whether a whole repository is blocked.
-    pub(crate) fn repository(&self, source: &Source) -> bool {
-        self.covers(source, None)
+    pub(crate) fn repository(&self, repository: &Repository) -> bool {
+        self.covers(repository, None)
     }
 
     /// Whether a tag is blocked, by itself or with its repository.
-    pub(crate) fn tag(&self, source: &Source, tag: &Tag) -> bool {
-        self.covers(source, Some(tag))
+    pub(crate) fn tag(&self, repository: &Repository, tag: &Tag) -> bool {
+        self.covers(repository, Some(tag))
     }
 
     /// Whether a blob or manifest is blocked, in whatever repository.
@@ -48,26 +48,31 @@ impl Blocklist {
     }
 
     /// Whether a manifest is blocked, now that `reference` is known to mean `digest`.
-    pub(crate) fn manifest(&self, source: &Source, reference: &Reference, digest: &Digest) -> bool {
+    pub(crate) fn manifest(
+        &self,
+        repository: &Repository,
+        reference: &Reference,
+        digest: &Digest,
+    ) -> bool {
         if self.rules.read().blocked.is_empty() {
             return false;
         }
-        let key = (source.clone(), *digest);
+        let key = (repository.clone(), *digest);
         let by_tag = match reference {
             Reference::Tag(tag) => {
-                let is_blocked = self.tag(source, tag);
+                let is_blocked = self.tag(repository, tag);
                 self.remember(key, is_blocked.then_some(tag));
                 is_blocked
             }
             Reference::Digest(_) => {
                 let tag = self.refused_tags.lock().get(&key).cloned();
-                tag.is_some_and(|tag| self.tag(source, &tag))
+                tag.is_some_and(|tag| self.tag(repository, &tag))
             }
         };
         by_tag || self.digest(digest)
     }
 
-    fn remember(&self, key: (Source, Digest), refused: Option<&Tag>) {
+    fn remember(&self, key: (Repository, Digest), refused: Option<&Tag>) {
         let mut tags = self.refused_tags.lock();
         tags.remove(&key);
         if let Some(tag) = refused {
@@ -78,20 +83,20 @@ impl Blocklist {
         }
     }
 
-    fn covers(&self, source: &Source, tag: Option<&Tag>) -> bool {
+    fn covers(&self, repository: &Repository, tag: Option<&Tag>) -> bool {
         let rules = self.rules.read().clone();
         if rules.blocked.is_empty() {
             return false;
         }
-        let present = self.renamed.lock().get(source).cloned();
-        present.iter().chain([source]).any(|name| {
+        let present = self.renamed.lock().get(repository).cloned();
+        present.iter().chain([repository]).any(|name| {
             let spellings = RepositorySpellings::of(name);
             rules.blocked.iter().any(|it| it.covers(&spellings, tag))
         })
     }
 
     /// From now on a block of `present` applies to `old` too.
-    pub(crate) fn record_rename(&self, old: &Source, present: Source) {
+    pub(crate) fn record_rename(&self, old: &Repository, present: Repository) {
         let mut renamed = self.renamed.lock();
         if renamed.len() >= MAX_RENAMED {
             renamed.clear();
@@ -122,7 +127,7 @@ mod tests {
         let digest = Digest::sha256(b"manifest");
         let is_refused = |name: &str| {
             let image: ImageName = name.parse().unwrap();
-            blocklist.manifest(&image.source, &image.reference, &digest)
+            blocklist.manifest(&image.repository, &image.reference, &digest)
         };
         let pinned = format!("nginx@{digest}");
         block("nginx:latest");

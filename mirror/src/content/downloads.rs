@@ -48,7 +48,7 @@ use buffers::Buffers;
 use driver::{DownloadContext, DownloadStart};
 pub use follower::DownloadFollower;
 use integrity::IntegrityState;
-use metrics::TaskMetrics;
+use metrics::DownloadMetrics;
 use priority::AwaitedDownloads;
 pub use shared::DownloadFailure;
 use shared::{SharedDownload, SharedDownloadPhase};
@@ -109,7 +109,7 @@ pub enum OpenedContent {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum TaskError {
+pub enum DownloadError {
     /// The download has ended without it.
     #[error("the download ended without the content ({0:?})")]
     Ended(DownloadFailure),
@@ -140,7 +140,7 @@ pub struct DownloadDependencies {
     pub credentials: Option<CredentialCache>,
     /// Signs the piece hashes that this node computes.
     pub signer: Arc<PieceSigner>,
-    pub metrics: TaskMetrics,
+    pub metrics: DownloadMetrics,
     pub shutdown: ProcessShutdown,
 }
 
@@ -150,7 +150,7 @@ struct DownloadsInner {
     live: Mutex<HashMap<Digest, Arc<OnceCell<RunningDownload>>>>,
     next_reader: AtomicU64,
     tracker: TaskTracker,
-    precedence: AwaitedDownloads,
+    awaited_downloads: AwaitedDownloads,
     intake: UpstreamIntake,
     /// Limits concurrent pass-through transfers.
     passing: Arc<Semaphore>,
@@ -180,7 +180,7 @@ impl Downloads {
                 live: Mutex::default(),
                 next_reader: AtomicU64::new(1),
                 tracker: TaskTracker::new(),
-                precedence: AwaitedDownloads::default(),
+                awaited_downloads: AwaitedDownloads::default(),
                 intake: UpstreamIntake::default(),
                 passing: Arc::new(Semaphore::new(pass_through::MAX_PASS_THROUGHS)),
                 integrity: IntegrityState::default(),
@@ -193,14 +193,14 @@ impl Downloads {
     }
 
     /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download. Without
-    /// `sources`, only other nodes are asked. `limit` throttles the download unless a client wants the same content.
+    /// `origins`, only other nodes are asked. `limit` throttles the download unless a client wants the same content.
     pub async fn find_or_start(
         &self,
         digest: &Digest,
         size: u64,
-        sources: Vec<ContentOrigin>,
+        origins: Vec<ContentOrigin>,
         limit: Option<BandwidthLimit>,
-    ) -> Result<OpenedContent, TaskError> {
+    ) -> Result<OpenedContent, DownloadError> {
         if let Some(content) = self.inner.parts.store.get(digest) {
             return Ok(OpenedContent::Stored(content));
         }
@@ -208,7 +208,7 @@ impl Downloads {
             return self.empty(digest).await;
         }
         let start = DownloadStart {
-            sources: sources.clone(),
+            origins: origins.clone(),
             lease: None,
             clean: false,
         };
@@ -217,8 +217,8 @@ impl Downloads {
         match self.running_or_started(digest, size, start).await {
             Ok(live) => {
                 // The running download may have started with worse sources.
-                for source in sources.into_iter().filter(|_| joins) {
-                    let _ = live.events.send(DownloadEvent::Supplied(source)).await;
+                for origin in origins.into_iter().filter(|_| joins) {
+                    let _ = live.events.send(DownloadEvent::Supplied(origin)).await;
                 }
                 match limit {
                     Some(limit) => live.shared.pace.set_limit(limit),
@@ -305,11 +305,11 @@ impl Downloads {
     /// Starts downloads for the leases that schedulers grant unrequested, until the channel closes.
     pub async fn take_leases(self, mut leases: mpsc::Receiver<(HostId, Lease)>) {
         while let Some((scheduler, lease)) = leases.recv().await {
-            let tasks = self.clone();
+            let downloads = self.clone();
             self.inner
                 .parts
                 .shutdown
-                .spawn(async move { tasks.take_lease(scheduler, lease).await });
+                .spawn(async move { downloads.take_lease(scheduler, lease).await });
         }
     }
 
@@ -324,7 +324,7 @@ impl Downloads {
             return swarm.send_input(SessionInput::Held(vec![lease.task])).await;
         }
         let start = DownloadStart {
-            sources: lease.sources.iter().cloned().map(Into::into).collect(),
+            origins: lease.repositories.iter().cloned().map(Into::into).collect(),
             // A lease without ranges only invites this node to join the download.
             lease: (!lease.ranges.is_empty()).then(|| (scheduler.clone(), lease.clone())),
             clean: false,
@@ -349,12 +349,12 @@ impl Downloads {
         }
     }
 
-    async fn empty(&self, digest: &Digest) -> Result<OpenedContent, TaskError> {
+    async fn empty(&self, digest: &Digest) -> Result<OpenedContent, DownloadError> {
         let store = &self.inner.parts.store;
         store
             .put(digest, bytes::Bytes::new())
             .await
-            .map_err(TaskError::Store)?;
+            .map_err(DownloadError::Store)?;
         Ok(store
             .get(digest)
             .map_or(OpenedContent::Bypass, OpenedContent::Stored))
@@ -401,16 +401,16 @@ impl Downloads {
         let span = TraceSpan::start("download");
         let (live, context, events, stops) = self.prepare(digest, partial, span.as_parent());
         self.inner.parts.metrics.began();
-        let tasks = self.clone();
+        let downloads = self.clone();
         let download = async move {
-            let sources = driver::run(context.clone(), start, events, stops, span).await;
-            let cell = tasks.inner.live.lock().remove(&context.shared.task);
+            let origins = driver::run(context.clone(), start, events, stops, span).await;
+            let cell = downloads.inner.live.lock().remove(&context.shared.digest);
             drop(cell);
-            let Some(sources) = retry_sources(&context.shared, sources) else {
+            let Some(origins) = retry_origins(&context.shared, origins) else {
                 return;
             };
-            tasks
-                .retry_from_upstream(&context.shared.task, size, sources)
+            downloads
+                .retry_from_upstream(&context.shared.digest, size, origins)
                 .await;
         };
         let tracked = self.inner.tracker.track_future(download);
@@ -419,7 +419,7 @@ impl Downloads {
     }
 
     /// Retries from upstream only, after a digest mismatch whose cause is unknown.
-    async fn retry_from_upstream(&self, digest: &Digest, size: u64, sources: Vec<ContentOrigin>) {
+    async fn retry_from_upstream(&self, digest: &Digest, size: u64, origins: Vec<ContentOrigin>) {
         let Ok(partial) = self.inner.parts.store.begin(digest, size).await else {
             return;
         };
@@ -432,7 +432,7 @@ impl Downloads {
         };
         self.inner.parts.metrics.began();
         let start = DownloadStart {
-            sources,
+            origins,
             lease: None,
             clean: true,
         };
@@ -474,7 +474,7 @@ impl Downloads {
             signers: RwLock::default(),
             trusted_runs: Mutex::default(),
             metrics: parts.metrics.clone(),
-            precedence: self.inner.precedence.clone(),
+            awaited_downloads: self.inner.awaited_downloads.clone(),
             intake: self.inner.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };
@@ -483,9 +483,9 @@ impl Downloads {
 }
 
 /// The sources for a retry after a digest mismatch, with those already read last; `None` if there was no mismatch.
-fn retry_sources(
+fn retry_origins(
     shared: &SharedDownload,
-    sources: Vec<ContentOrigin>,
+    origins: Vec<ContentOrigin>,
 ) -> Option<Vec<ContentOrigin>> {
     let view = shared.view();
     if !matches!(
@@ -494,9 +494,9 @@ fn retry_sources(
     ) {
         return None;
     }
-    let (read, mut others): (Vec<_>, Vec<_>) = sources
+    let (read, mut others): (Vec<_>, Vec<_>) = origins
         .into_iter()
-        .partition(|source| view.read_at.contains(source));
+        .partition(|origin| view.read_at.contains(origin));
     others.extend(read);
     Some(others)
 }

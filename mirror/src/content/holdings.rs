@@ -253,12 +253,8 @@ fn parent_indexes(image: &Digest, listed: &BTreeMap<Digest, Vec<Digest>>) -> BTr
 }
 
 /// What a repository calls an image: its tags, and those of the indexes above it.
-fn name(
-    repository: &RepositoryRecords,
-    image: &Digest,
-    indexes: &BTreeSet<Digest>,
-) -> HeldImageName {
-    let tags = repository.tags.iter();
+fn name(name: &RepositoryRecords, image: &Digest, indexes: &BTreeSet<Digest>) -> HeldImageName {
+    let tags = name.tags.iter();
     let tags =
         tags.filter(|(_, record)| record.digest == *image || indexes.contains(&record.digest));
     let mut tags: Vec<_> = tags
@@ -272,7 +268,7 @@ fn name(
     tags.truncate(MAX_TAGS);
     tags.sort_by(|one, other| one.tag.cmp(&other.tag));
     HeldImageName {
-        source: repository.source.clone(),
+        repository: name.repository.clone(),
         tags,
         indexes: indexes.iter().take(MAX_INDEXES).copied().collect(),
     }

@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Role, repository_key};
-use darner_proto::name::{Reference, Source, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{
     FailureCause, RESOLVE_DEADLINE, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest,
     ResolveTarget,
@@ -77,7 +77,7 @@ struct ResolverInner {
     peers: Peers,
     flights: Flights<Lookup, LookupAnswer>,
     /// When upstream last answered "not found" for content that may be kept.
-    missing: LazyCache<(Source, ResolveTarget), Instant>,
+    missing: LazyCache<(Repository, ResolveTarget), Instant>,
     outages: outage_probe::RegistryOutages,
     started: Instant,
     shutdown: ProcessShutdown,
@@ -86,7 +86,7 @@ struct ResolverInner {
 /// The key by which concurrent look-ups are coalesced.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Lookup {
-    source: Source,
+    repository: Repository,
     target: ResolveTarget,
     by: LookupKind,
 }
@@ -138,13 +138,13 @@ impl Resolver {
 
     /// The manifest that a tag means right now, as the manager's orders need it: cached and stale answers are not used.
     /// A mirror asks the seeds if there are any, since it may be unable to reach upstream itself.
-    pub async fn manifest_now(&self, source: &Source, tag: &Tag) -> LookupAnswer {
+    pub async fn manifest_now(&self, repository: &Repository, tag: &Tag) -> LookupAnswer {
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
         let seeds = plan::trusted(&target, swarm.owners());
         let answer = match seeds.is_empty() || swarm.me().role == Role::Seed {
-            true => upstream::ask(self, source, &target).await,
-            false => self.search(source, &target, LookupKind::Client).await,
+            true => upstream::ask(self, repository, &target).await,
+            false => self.search(repository, &target, LookupKind::Client).await,
         };
         match answer {
             LookupAnswer::Found(found) if found.stale => LookupAnswer::Unavailable(
@@ -156,17 +156,17 @@ impl Resolver {
 
     /// Asks upstream about a blob, since a manifest may be wrong about its size. A refusal is recorded, so the next
     /// look-up of the blob sees it.
-    pub async fn measure(&self, source: &Source, digest: &Digest) -> LookupAnswer {
-        upstream::ask(self, source, &ResolveTarget::Blob(*digest)).await
+    pub async fn measure(&self, repository: &Repository, digest: &Digest) -> LookupAnswer {
+        upstream::ask(self, repository, &ResolveTarget::Blob(*digest)).await
     }
 
     /// Resolves a tag in the background before a client asks, if this node is a seed or knows one.
-    pub fn learn(&self, source: &Source, tag: &Tag) {
+    pub fn learn(&self, repository: &Repository, tag: &Tag) {
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         let swarm = &self.inner.swarm;
         let has_seeds = !plan::trusted(&target, swarm.owners()).is_empty();
         if has_seeds || swarm.me().role == Role::Seed {
-            drop(self.join(source, &target, LookupKind::Client));
+            drop(self.join(repository, &target, LookupKind::Client));
         }
     }
 
@@ -174,35 +174,35 @@ impl Resolver {
     /// another owner: two nodes that each take the other for the owner would loop.
     pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
         let ResolveRequest {
-            source,
+            repository,
             target,
-            mode: ask,
+            mode,
             backoff,
         } = request;
-        let upstream = self.inner.upstreams.get(&source.registry);
+        let upstream = self.inner.upstreams.get(&repository.registry);
         if let Some(upstream) = &upstream {
             upstream.record_peer_rate_limit(backoff);
         }
-        let answer = match ask {
+        let answer = match mode {
             ResolveMode::Owner => {
-                let answer = self.join(&source, &target, LookupKind::Peer);
+                let answer = self.join(&repository, &target, LookupKind::Peer);
                 let answer = timeout(RESOLVE_DEADLINE, answer).await;
                 answer.unwrap_or_else(|_| FailureCause::Pending.into())
             }
             ResolveMode::Held => {
-                self.held_only(&source, &target, StalenessLimit::Stretched)
+                self.held_only(&repository, &target, StalenessLimit::Stretched)
                     .await
             }
             ResolveMode::Removed => {
-                self.held_only(&source, &target, StalenessLimit::Removed)
+                self.held_only(&repository, &target, StalenessLimit::Removed)
                     .await
             }
             ResolveMode::Learn => {
-                drop(self.join(&source, &target, LookupKind::Client));
+                drop(self.join(&repository, &target, LookupKind::Client));
                 FailureCause::Pending.into()
             }
             ResolveMode::Recheck => {
-                let search = self.search(&source, &target, LookupKind::Client);
+                let search = self.search(&repository, &target, LookupKind::Client);
                 drop(timeout(RESOLVE_DEADLINE, search).await);
                 FailureCause::Pending.into()
             }
@@ -218,18 +218,18 @@ impl Resolver {
         ) = (&mut reply, upstream)
         {
             *backoff = upstream.rate_limit_left();
-            *withdrawal = self.withdrawal(&source, &target);
+            *withdrawal = self.withdrawal(&repository, &target);
         }
         reply
     }
 
     async fn held_only(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
     ) -> LookupAnswer {
-        let held = self.held(source, target, limit).await;
+        let held = self.held(repository, target, limit).await;
         held.map_or_else(
             || LookupAnswer::Unavailable(FailureCause::Other.with_detail("nothing is held here")),
             LookupAnswer::Found,
@@ -240,20 +240,20 @@ impl Resolver {
     /// configuration names the content of every layer. Registries do not count this request as a pull.
     pub(crate) async fn learn_image(
         &self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
         manifest: &Bytes,
     ) -> LearnImageOutcome {
         let records = &self.inner.records;
-        let is_mirrored = self.inner.upstreams.has(&source.registry);
+        let is_mirrored = self.inner.upstreams.has(&repository.registry);
         let Some(config) = children::config(manifest).filter(|_| is_mirrored) else {
             return LearnImageOutcome::Known;
         };
-        match self.look_up(source, ResolveTarget::Blob(config)).await {
+        match self.look_up(repository, ResolveTarget::Blob(config)).await {
             LookupAnswer::Found(_) => {
                 let media_type = declared_media_type(manifest).unwrap_or_default();
                 records
-                    .keep_manifest(source, digest, &media_type, manifest)
+                    .keep_manifest(repository, digest, &media_type, manifest)
                     .await;
                 LearnImageOutcome::Answered
             }
@@ -264,21 +264,21 @@ impl Resolver {
         }
     }
 
-    /// Resolves `target` in `source`. The answer includes where it came from.
-    pub async fn look_up(&self, source: &Source, target: ResolveTarget) -> LookupAnswer {
-        match self.held(source, &target, StalenessLimit::Fresh).await {
+    /// Resolves `target` in `repository`. The answer includes where it came from.
+    pub async fn look_up(&self, repository: &Repository, target: ResolveTarget) -> LookupAnswer {
+        match self.held(repository, &target, StalenessLimit::Fresh).await {
             Some(found) => LookupAnswer::Found(found),
-            None => self.join(source, &target, LookupKind::Client).await,
+            None => self.join(repository, &target, LookupKind::Client).await,
         }
     }
 
     async fn held(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
-        let upstream = self.inner.upstreams.get(&source.registry)?;
+        let upstream = self.inner.upstreams.get(&repository.registry)?;
         let records = &self.inner.records;
         let (tag, public) = match limit {
             StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
@@ -291,30 +291,32 @@ impl Resolver {
             public: (PUBLIC_FOR, public),
         };
         let found = records
-            .look_up_record(source, target, limit, lifetimes)
+            .look_up_record(repository, target, limit, lifetimes)
             .await;
-        found.filter(|found| !self.is_withdrawn(source, target, &found.digest, None))
+        found.filter(|found| !self.is_withdrawn(repository, target, &found.digest, None))
     }
 
     /// Joins the look-up in progress, or starts one.
     fn join(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         by: LookupKind,
     ) -> Flight<LookupAnswer> {
         let lookup = Lookup {
-            source: source.clone(),
+            repository: repository.clone(),
             target: target.clone(),
             by,
         };
         let resolver = self.clone();
         self.inner.flights.join(lookup.clone(), || async move {
-            let Lookup { source, target, .. } = &lookup;
+            let Lookup {
+                repository, target, ..
+            } = &lookup;
             match by {
-                LookupKind::Upstream => upstream::ask(&resolver, source, target).await,
+                LookupKind::Upstream => upstream::ask(&resolver, repository, target).await,
                 LookupKind::Peer | LookupKind::Client => {
-                    resolver.resolve_uncached(source, target, by).await
+                    resolver.resolve_uncached(repository, target, by).await
                 }
             }
         })
@@ -322,18 +324,18 @@ impl Resolver {
 
     async fn resolve_uncached(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         by: LookupKind,
     ) -> LookupAnswer {
         // Another look-up may just have ended.
-        if let Some(found) = self.held(source, target, StalenessLimit::Fresh).await {
+        if let Some(found) = self.held(repository, target, StalenessLimit::Fresh).await {
             return LookupAnswer::Found(found);
         }
-        let answer = self.search(source, target, by).await;
+        let answer = self.search(repository, target, by).await;
         match answer {
             LookupAnswer::NotFound if by == LookupKind::Client => {
-                let removed = self.removed(source, target).await;
+                let removed = self.removed(repository, target).await;
                 removed.map_or(LookupAnswer::NotFound, LookupAnswer::Removed)
             }
             answer => answer,
@@ -343,7 +345,7 @@ impl Resolver {
     /// Tries the sources in turn until one has an answer.
     async fn search(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         by: LookupKind,
     ) -> LookupAnswer {
@@ -351,20 +353,20 @@ impl Resolver {
         let owners = match by {
             LookupKind::Client => {
                 let trusted = plan::trusted(target, swarm.owners());
-                plan::owners(source, &trusted, &swarm.me().id)
+                plan::owners(repository, &trusted, &swarm.me().id)
             }
             LookupKind::Peer | LookupKind::Upstream => Vec::new(),
         };
         let mut search = LookupPlan::new(owners);
-        while let Some(step) = search.next(self.all_endpoints_down(source)) {
+        while let Some(step) = search.next(self.all_endpoints_down(repository)) {
             let answer = match &step {
                 LookupStep::Owner(host) => {
-                    let request = self.request(source, target, ResolveMode::Owner);
+                    let request = self.request(repository, target, ResolveMode::Owner);
                     self.ask_node(host, &request, RESOLVE_TIMEOUT).await
                 }
-                LookupStep::Upstream => Some(self.ask_upstream(source, target).await),
+                LookupStep::Upstream => Some(self.ask_upstream(repository, target).await),
                 LookupStep::LastKnown => self
-                    .last_known(source, target)
+                    .last_known(repository, target)
                     .await
                     .map(LookupAnswer::Found),
             };
@@ -377,38 +379,39 @@ impl Resolver {
         let started = self.inner.started + STARTUP_GRACE;
         if Instant::now() < started {
             tokio::time::sleep_until(started).await;
-            if let Some(found) = self.last_known(source, target).await {
+            if let Some(found) = self.last_known(repository, target).await {
                 return LookupAnswer::Found(found);
             }
         }
         LookupAnswer::Unavailable(search.failure)
     }
 
-    async fn ask_upstream(&self, source: &Source, target: &ResolveTarget) -> LookupAnswer {
+    async fn ask_upstream(&self, repository: &Repository, target: &ResolveTarget) -> LookupAnswer {
         let started_at = Instant::now();
         let answer = timeout(
             UPSTREAM_TIMEOUT,
-            self.join(source, target, LookupKind::Upstream),
+            self.join(repository, target, LookupKind::Upstream),
         )
         .await;
         answer.unwrap_or_else(|_| {
-            if let Some(upstream) = self.inner.upstreams.get(&source.registry) {
+            if let Some(upstream) = self.inner.upstreams.get(&repository.registry) {
                 upstream.record_abandoned(started_at);
             }
             FailureCause::Pending.into()
         })
     }
 
-    fn all_endpoints_down(&self, source: &Source) -> bool {
-        let upstream = self.inner.upstreams.get(&source.registry);
+    fn all_endpoints_down(&self, repository: &Repository) -> bool {
+        let upstream = self.inner.upstreams.get(&repository.registry);
         upstream.is_some_and(|upstream| upstream.all_endpoints_down())
     }
 
-    fn keep_public(&self, source: &Source, since_ms: u64) {
+    fn keep_public(&self, repository: &Repository, since_ms: u64) {
         let records = &self.inner.records;
-        if records.store.reinstate(source, None, since_ms) && records.keep_public(source, since_ms)
+        if records.store.reinstate(repository, None, since_ms)
+            && records.keep_public(repository, since_ms)
         {
-            self.inner.swarm.announce(vec![repository_key(source)]);
+            self.inner.swarm.announce(vec![repository_key(repository)]);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::{StreamExt as _, stream};
@@ -49,7 +49,7 @@ struct RecentManifests(Mutex<VecDeque<RecentManifest>>);
 
 #[derive(Debug)]
 struct RecentManifest {
-    source: Source,
+    repository: Repository,
     /// Parsed only when a blob of the repository is missing, which keeps warm pulls cheap.
     content: Bytes,
     fetched_at: Instant,
@@ -58,15 +58,15 @@ struct RecentManifest {
 }
 
 impl RecentManifests {
-    fn fetched(&self, now: Instant, source: &Source, content: &Bytes) {
+    fn fetched(&self, now: Instant, repository: &Repository, content: &Bytes) {
         if content.len() > MAX_MANIFEST_BYTES {
             return;
         }
         let mut recent = self.0.lock();
-        recent.retain(|one| one.content != *content || one.source != *source);
+        recent.retain(|one| one.content != *content || one.repository != *repository);
         recent.truncate(MAX_MANIFESTS - 1);
         recent.push_front(RecentManifest {
-            source: source.clone(),
+            repository: repository.clone(),
             content: content.clone(),
             fetched_at: now,
             first_missing: None,
@@ -74,12 +74,17 @@ impl RecentManifests {
     }
 
     /// Records a request for a blob that the store lacks. Returns the layers to prefetch, once for each manifest.
-    fn missed(&self, now: Instant, source: &Source, digest: &Digest) -> Option<Vec<(Digest, u64)>> {
+    fn missed(
+        &self,
+        now: Instant,
+        repository: &Repository,
+        digest: &Digest,
+    ) -> Option<Vec<(Digest, u64)>> {
         let mut recent = self.0.lock();
         recent.retain(|one| now < one.fetched_at + MANIFEST_LIFETIME);
         let mut manifests = recent.iter().enumerate();
         let (at, layers, position) = manifests.find_map(|(at, one)| {
-            let layers = (one.source == *source).then(|| layers(&one.content))?;
+            let layers = (one.repository == *repository).then(|| layers(&one.content))?;
             let position = layers.iter().position(|(layer, _)| layer == digest)?;
             Some((at, layers, position))
         })?;
@@ -156,7 +161,7 @@ impl Prefetcher {
 }
 
 /// Failures are ignored: the client's own request meets them again, and reports them.
-async fn prefetch(content: &ContentService, repository: &Source, layer: Descriptor) {
+async fn prefetch(content: &ContentService, repository: &Repository, layer: Descriptor) {
     let caller = Caller::anonymous((Instant::now() + MANIFEST_LIFETIME).into());
     let target = ResolveTarget::Blob(layer.digest);
     if let Ok(found) = content.resolve(repository, &target, caller).await
@@ -175,43 +180,43 @@ mod tests {
     }
 
     /// Remembers a manifest of 100 layers of 1 MiB.
-    fn fetched(now: Instant) -> (RecentManifests, Source) {
+    fn fetched(now: Instant) -> (RecentManifests, Repository) {
         let layers = (0..100).map(|number| {
             let (media_type, digest) = (LAYER_TYPES[1], layer(number).to_string());
             serde_json::json!({"mediaType": media_type, "digest": digest, "size": 1 << 20})
         });
         let manifest =
             serde_json::json!({"schemaVersion": 2, "layers": layers.collect::<Vec<_>>()});
-        let source = Source {
+        let repository = Repository {
             registry: "reg.test".parse().unwrap(),
-            repository: "a".parse().unwrap(),
+            name: "a".parse().unwrap(),
         };
         let recent = RecentManifests::default();
-        recent.fetched(now, &source, &manifest.to_string().into());
-        (recent, source)
+        recent.fetched(now, &repository, &manifest.to_string().into());
+        (recent, repository)
     }
 
     #[test]
     fn a_manifest_starts_one_prefetch_of_bounded_size() {
         let now = Instant::now();
-        let (recent, source) = fetched(now);
-        assert_eq!(recent.missed(now, &source, &layer(0)), None);
+        let (recent, repository) = fetched(now);
+        assert_eq!(recent.missed(now, &repository, &layer(0)), None);
         let expected: Vec<_> = (1..=64).map(|number| (layer(number), 1 << 20)).collect();
-        assert_eq!(recent.missed(now, &source, &layer(1)), Some(expected));
-        assert_eq!(recent.missed(now, &source, &layer(2)), None);
+        assert_eq!(recent.missed(now, &repository, &layer(1)), Some(expected));
+        assert_eq!(recent.missed(now, &repository, &layer(2)), None);
     }
 
     #[test]
     fn manifests_that_are_old_or_of_another_repository_start_none() {
         let now = Instant::now();
-        let (recent, source) = fetched(now);
-        let other = Source {
-            repository: "b".parse().unwrap(),
-            ..source.clone()
+        let (recent, repository) = fetched(now);
+        let other = Repository {
+            name: "b".parse().unwrap(),
+            ..repository.clone()
         };
-        for (now, source) in [(now, &other), (now + MANIFEST_LIFETIME, &source)] {
-            assert_eq!(recent.missed(now, source, &layer(0)), None);
-            assert_eq!(recent.missed(now, source, &layer(1)), None);
+        for (now, repository) in [(now, &other), (now + MANIFEST_LIFETIME, &repository)] {
+            assert_eq!(recent.missed(now, repository, &layer(0)), None);
+            assert_eq!(recent.missed(now, repository, &layer(1)), None);
         }
     }
 }

@@ -191,17 +191,17 @@ fn with_records(
     blobs: &BTreeSet<Digest>,
 ) -> RemovalPlan {
     let mut records = RecordsToRemove::default();
-    for repository in repositories {
-        let source = &repository.source;
-        let tags = repository.tags.iter();
+    for name in repositories {
+        let repository = &name.repository;
+        let tags = name.tags.iter();
         let tags = tags.filter(|(_, meaning)| manifests.contains(&meaning.digest));
         records
             .tags
-            .extend(tags.map(|(tag, _)| (source.clone(), tag.clone())));
+            .extend(tags.map(|(tag, _)| (repository.clone(), tag.clone())));
         let links = manifests.iter().chain(blobs);
         records
             .links
-            .extend(links.map(|digest| (source.clone(), *digest)));
+            .extend(links.map(|digest| (repository.clone(), *digest)));
     }
     RemovalPlan {
         contents: manifests.into_iter().chain(blobs.iter().copied()).collect(),

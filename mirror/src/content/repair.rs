@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
@@ -95,7 +95,7 @@ impl Repair {
     }
 
     async fn repair(&self, digest: &Digest, size: u64) -> bool {
-        let sources = self.sources(digest);
+        let repositories = self.repositories(digest);
         let attempts = 0..=RETRY_DELAYS.len();
         for attempt in attempts {
             if let Some(pause) = attempt
@@ -104,8 +104,8 @@ impl Repair {
             {
                 tokio::time::sleep(*pause).await;
             }
-            for (source, link) in &sources {
-                self.fetch(digest, size, source, link.manifest).await;
+            for (repository, link) in &repositories {
+                self.fetch(digest, size, repository, link.manifest).await;
                 if self.store.size_of(digest).is_some() {
                     return true;
                 }
@@ -115,26 +115,26 @@ impl Repair {
     }
 
     /// The repositories to fetch it from, the most recently public first.
-    fn sources(&self, digest: &Digest) -> Vec<(Source, LinkRecord)> {
+    fn repositories(&self, digest: &Digest) -> Vec<(Repository, LinkRecord)> {
         let mut links = self.store.links_to(digest);
-        let public = |source: &Source| self.store.public_since(source).unwrap_or(0);
-        links.sort_by_key(|(source, _)| std::cmp::Reverse(public(source)));
+        let public = |repository: &Repository| self.store.public_since(repository).unwrap_or(0);
+        links.sort_by_key(|(repository, _)| std::cmp::Reverse(public(repository)));
         links.truncate(MAX_SOURCES);
         links
     }
 
-    async fn fetch(&self, digest: &Digest, size: u64, source: &Source, manifest: bool) {
+    async fn fetch(&self, digest: &Digest, size: u64, repository: &Repository, manifest: bool) {
         if manifest {
             let target = ResolveTarget::Manifest(Reference::Digest(*digest));
             let caller = Caller::anonymous(Instant::now() + MANIFEST_TIMEOUT);
-            if let Err(error) = self.content.resolve(source, &target, caller).await {
-                tracing::debug!(%digest, %source, ?error, "cannot fetch a lost manifest");
+            if let Err(error) = self.content.resolve(repository, &target, caller).await {
+                tracing::debug!(%digest, source = %repository, ?error, "cannot fetch a lost manifest");
             }
             return;
         }
-        let blob = Descriptor::public(*digest, size, Some(source.clone().into()));
+        let blob = Descriptor::public(*digest, size, Some(repository.clone().into()));
         if let Err(error) = self.content.fetch(&blob, None).await {
-            tracing::debug!(%digest, %source, %error, "cannot fetch lost content");
+            tracing::debug!(%digest, source = %repository, %error, "cannot fetch lost content");
         }
     }
 }

@@ -142,7 +142,7 @@ impl RuntimeContent {
             self.origins.update(&listed, &self.public);
         }
         let since = now_ms().saturating_sub(u64::try_from(MAX_STALE_AGE.as_millis()).unwrap_or(0));
-        let is_origin = |source: &_, digest: &_| self.origins.accepts(source, digest);
+        let is_origin = |repository: &_, digest: &_| self.origins.accepts(repository, digest);
         let public = self.public.public_contents(since, is_origin);
 
         let (mut new, mut duplicates, mut open) = (Vec::new(), Vec::new(), 0);

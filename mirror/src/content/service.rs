@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
 
@@ -26,7 +26,7 @@ use crate::cache::LazyCache;
 use crate::content::access::challenges::Challenges;
 use crate::content::access::credentials::CredentialCache;
 use crate::content::blocked::Blocklist;
-use crate::content::downloads::{Downloads, OpenedContent, ServedFrom, TaskError};
+use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
 use crate::content::names::Resolver;
 use crate::content::store::{ContentStore, StoreError};
 use crate::sources::bandwidth::BandwidthLimit;
@@ -52,7 +52,7 @@ struct ContentServiceInner {
     private: Option<PrivateContent>,
     blocked: Blocklist,
     /// Repositories for which an anonymous request was recently refused.
-    not_public: LazyCache<Source, ()>,
+    not_public: LazyCache<Repository, ()>,
     decisions: DecisionMetrics,
 }
 
@@ -101,7 +101,7 @@ pub(crate) enum FetchError {
     #[error("{digest} could not be downloaded: {error}")]
     Download {
         digest: Digest,
-        error: Box<TaskError>,
+        error: Box<DownloadError>,
     },
 }
 
@@ -153,7 +153,7 @@ impl Descriptor {
         }
     }
 
-    pub(crate) fn repository(&self) -> Option<&Source> {
+    pub(crate) fn repository(&self) -> Option<&Repository> {
         self.origin.as_ref()?.repository()
     }
 }
@@ -218,12 +218,12 @@ impl ContentService {
         self.0.blocked.digest(digest)
     }
 
-    pub(crate) fn is_repository_blocked(&self, repository: &Source) -> bool {
+    pub(crate) fn is_repository_blocked(&self, repository: &Repository) -> bool {
         self.0.blocked.repository(repository)
     }
 
     /// Whether an anonymous request for the repository was refused a moment ago.
-    pub(crate) fn is_known_private(&self, repository: &Source) -> bool {
+    pub(crate) fn is_known_private(&self, repository: &Repository) -> bool {
         self.0.not_public.contains_key(repository)
     }
 
@@ -274,7 +274,7 @@ impl ContentService {
 
     fn downloads_of(&self, content: &Descriptor) -> &Downloads {
         let private = self.private_of(content);
-        private.map_or(&self.0.public, |private| &private.tasks)
+        private.map_or(&self.0.public, |private| &private.downloads)
     }
 
     fn store_of(&self, content: &Descriptor) -> &ContentStore {

@@ -52,7 +52,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
-use darner_proto::name::{Source, Tag};
+use darner_proto::name::{Repository, Tag};
 use darner_proto::piece_map::PieceRun;
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
@@ -266,56 +266,56 @@ impl ContentStore {
     }
 
     /// The repositories with records.
-    pub fn sources(&self) -> Vec<Source> {
-        self.inner.records.lock().sources()
+    pub fn repository_names(&self) -> Vec<Repository> {
+        self.inner.records.lock().names()
     }
 
     /// What upstream last resolved a tag to.
-    pub fn tag(&self, source: &Source, tag: &Tag) -> Option<TagRecord> {
-        self.inner.records.lock().tag(source, tag, now_ms())
+    pub fn tag(&self, repository: &Repository, tag: &Tag) -> Option<TagRecord> {
+        self.inner.records.lock().tag(repository, tag, now_ms())
     }
 
     /// Stores what upstream resolved a tag to. Like all methods that store records, it fails with
     /// [`StoreError::Index`] if the record is only kept in memory.
     pub fn set_tag(
         &self,
-        source: &Source,
+        repository: &Repository,
         tag: &Tag,
         record: &TagRecord,
     ) -> Result<(), StoreError> {
         self.inner
-            .record(|records| records.set_tag(source, tag, record, now_ms()))
+            .record(|records| records.set_tag(repository, tag, record, now_ms()))
     }
 
     /// The repositories of which the content is known to be part.
-    pub fn links_to(&self, digest: &Digest) -> Vec<(Source, LinkRecord)> {
+    pub fn links_to(&self, digest: &Digest) -> Vec<(Repository, LinkRecord)> {
         self.inner.records.lock().links_to(digest)
     }
 
     /// `None` unless the content is known to be part of the repository.
-    pub fn link(&self, source: &Source, digest: &Digest) -> Option<LinkRecord> {
-        self.inner.records.lock().link(source, digest, now_ms())
+    pub fn link(&self, repository: &Repository, digest: &Digest) -> Option<LinkRecord> {
+        self.inner.records.lock().link(repository, digest, now_ms())
     }
 
     /// Records that contents are part of a repository. Fails like [`ContentStore::set_tag`].
     pub fn add_links(
         &self,
-        source: &Source,
+        repository: &Repository,
         links: &[(Digest, LinkRecord)],
     ) -> Result<(), StoreError> {
         self.inner
-            .record(|records| records.add_links(source, links, now_ms()))
+            .record(|records| records.add_links(repository, links, now_ms()))
     }
 
     /// Unix milliseconds at which upstream last allowed anonymous access to the repository.
-    pub fn public_since(&self, source: &Source) -> Option<u64> {
-        self.inner.records.lock().public_since(source)
+    pub fn public_since(&self, repository: &Repository) -> Option<u64> {
+        self.inner.records.lock().public_since(repository)
     }
 
     /// Records that upstream allows anonymous access. Fails like [`ContentStore::set_tag`].
-    pub fn set_public(&self, source: &Source, unix_ms: u64) -> Result<(), StoreError> {
+    pub fn set_public(&self, repository: &Repository, unix_ms: u64) -> Result<(), StoreError> {
         self.inner
-            .record(|records| records.set_public(source, Some(unix_ms), now_ms()))
+            .record(|records| records.set_public(repository, Some(unix_ms), now_ms()))
     }
 }
 

@@ -63,7 +63,7 @@ const CUT_OFF_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(crate) struct FileFront {
     content: ContentService,
     /// The public downloads, for files that are put into the cluster.
-    tasks: Downloads,
+    downloads: Downloads,
     /// By the hash of a URL, the version of which a response broke off.
     cut_off: Arc<LazyCache<Digest, Digest>>,
     metrics: FileMetrics,
@@ -125,19 +125,19 @@ impl From<OpenError> for FileRefusal {
 impl FileFront {
     pub(crate) fn new(
         content: &ContentService,
-        tasks: &Downloads,
+        downloads: &Downloads,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self {
             content: content.clone(),
-            tasks: tasks.clone(),
+            downloads: downloads.clone(),
             cut_off: Arc::new(LazyCache::expiring(MAX_CUT_OFF, CUT_OFF_TTL)),
             metrics: FileMetrics::new(metrics),
         }
     }
 
     pub(crate) fn hosts(&self) -> &Files {
-        self.tasks.parts().upstreams.files()
+        self.downloads.parts().upstreams.files()
     }
 
     /// Answers a request by the route for its URL, or by `otherwise` if there is none. `body` is

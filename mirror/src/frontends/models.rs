@@ -28,7 +28,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
 use darner_service::settings::RouteTo;
 use darner_service::traces::TraceParent;
@@ -75,7 +75,7 @@ pub(crate) struct ModelsFront {
     /// Whether clients reach this node without TLS.
     is_plain: bool,
     /// Manifests of commits; with a token if only its owner may read them.
-    known: LazyCache<(Source, Option<HeaderValue>), KnownRevision>,
+    known: LazyCache<(Repository, Option<HeaderValue>), KnownRevision>,
     /// The files for which the hub's Python client has sent `HEAD`, with the hash of its `User-Agent`.
     announced: LazyCache<(Digest, Digest), ()>,
 }
@@ -83,7 +83,7 @@ pub(crate) struct ModelsFront {
 /// The files of a revision, for clients that may read it.
 #[derive(Debug, Clone)]
 struct KnownRevision {
-    source: Source,
+    repository: Repository,
     commit: Arc<str>,
     files: Arc<HashMap<String, HubFile>>,
     manifest: Bytes,
@@ -225,43 +225,45 @@ impl ModelCall<'_> {
         let Some(repository) = revision.name() else {
             return Ok(None);
         };
-        let source = Source {
+        let repository = Repository {
             registry: self.hub.name().clone(),
-            repository,
+            name: repository,
         };
         let ModelsFront { content, known, .. } = self.models;
-        if content.is_repository_blocked(&source) {
+        if content.is_repository_blocked(&repository) {
             return Err(OpenError::Blocked.into());
         }
         let authorization = self.authorization();
         let Ok(tag) = TAG.parse::<Reference>() else {
             return Ok(None);
         };
-        let is_withdrawn =
-            content.is_withdrawn(&source, None) || content.is_withdrawn(&source, Some(tag.clone()));
+        let is_withdrawn = content.is_withdrawn(&repository, None)
+            || content.is_withdrawn(&repository, Some(tag.clone()));
         for authorization in [None, authorization.cloned()] {
-            let known = known.get(&(source.clone(), authorization)).await;
+            let known = known.get(&(repository.clone(), authorization)).await;
             if let Some(known) = known.filter(|known| !(known.is_public && is_withdrawn)) {
                 return Ok(Some(known));
             }
         }
         let caller = caller(authorization, self.deadline);
         let manifest = match content
-            .resolve(&source, &ResolveTarget::Manifest(tag), caller)
+            .resolve(&repository, &ResolveTarget::Manifest(tag), caller)
             .await
         {
             Ok(manifest) => manifest,
             Err(ResolveError::Removed(last)) => *last,
             Err(ResolveError::Blocked) => return Err(OpenError::Blocked.into()),
             Err(error) => {
-                tracing::debug!(%source, ?error, "cannot list the files of a revision");
+                tracing::debug!(source = %repository, ?error, "cannot list the files of a revision");
                 return Ok(None);
             }
         };
-        let read = KnownRevision::read(&source, &manifest);
+        let read = KnownRevision::read(&repository, &manifest);
         if let Some(read) = read.as_ref().filter(|_| revision.is_commit()) {
             let authorization = authorization.filter(|_| !read.is_public).cloned();
-            known.insert((source, authorization), read.clone()).await;
+            known
+                .insert((repository, authorization), read.clone())
+                .await;
         }
         Ok(read)
     }
@@ -285,9 +287,9 @@ impl ModelCall<'_> {
         let Some(digest) = &file.digest else {
             return Ok(None);
         };
-        let (accounting, source) = (&self.models.accounting, &known.source);
+        let (accounting, repository) = (&self.models.accounting, &known.repository);
         let object = format!("blobs/{digest}");
-        TraceParent::current().text("darner.repository", source);
+        TraceParent::current().text("darner.repository", repository);
         TraceParent::current().text("darner.object", &object);
         let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
         let mut token = self.authorization().filter(|_| !known.is_public);
@@ -307,7 +309,7 @@ impl ModelCall<'_> {
                 // The model has turned gated or private since it was listed.
                 Err(_)
                     if token != self.authorization()
-                        && self.models.content.is_withdrawn(source, None) =>
+                        && self.models.content.is_withdrawn(repository, None) =>
                 {
                     token = self.authorization();
                     continue;
@@ -324,7 +326,7 @@ impl ModelCall<'_> {
                     explained.unwrap_or_else(FileRefusal::into_response).into()
                 }
             };
-            let requested = format_args!("{source}/{object}");
+            let requested = format_args!("{repository}/{object}");
             return Ok(Some(accounted.finish(
                 self.head,
                 RequestKind::Blob,
@@ -346,13 +348,13 @@ impl ModelCall<'_> {
         let content = &self.models.content;
         let caller = caller(token, deadline);
         let blob = match content
-            .resolve(&known.source, &ResolveTarget::Blob(*digest), caller)
+            .resolve(&known.repository, &ResolveTarget::Blob(*digest), caller)
             .await
         {
             Ok(blob) => blob,
             Err(ResolveError::Blocked) => return Err(OpenError::Blocked),
             Err(error) => {
-                tracing::warn!(source = %known.source, %digest, ?error, "cannot resolve a file of a model");
+                tracing::warn!(source = %known.repository, %digest, ?error, "cannot resolve a file of a model");
                 return Err(OpenError::NoSource);
             }
         };
@@ -450,11 +452,11 @@ impl ModelCall<'_> {
 }
 
 impl KnownRevision {
-    fn read(source: &Source, found: &Descriptor) -> Option<Self> {
+    fn read(repository: &Repository, found: &Descriptor) -> Option<Self> {
         let manifest = found.manifest_bytes();
         let listing: HubListing = serde_json::from_slice(&manifest).ok()?;
         Some(Self {
-            source: source.clone(),
+            repository: repository.clone(),
             commit: listing.commit()?.into(),
             files: Arc::new(listing.files()),
             manifest,

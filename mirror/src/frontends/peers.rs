@@ -31,7 +31,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::gossip::PATH;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::{
     BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, ResolveRequest, Wait,
 };
@@ -86,7 +86,7 @@ pub struct PeerListener {
 pub struct PeerServerState {
     pub store: ContentStore,
     /// Downloads in progress.
-    pub tasks: Downloads,
+    pub downloads: Downloads,
     pub resolver: Resolver,
     /// Knows what is blocked.
     pub(crate) content: ContentService,
@@ -302,19 +302,19 @@ impl axum::response::IntoResponse for PieceRefusal {
 
 async fn send_run(
     State(serving): State<PeerServerState>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
     Extension(outlet): Extension<BodyOutlet>,
 ) -> Result<Response, PieceRefusal> {
-    let task = Digest::parse_key(&task)?;
+    let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
     let want = wanted_pieces::parse(query.strip_prefix("want=").unwrap_or_default())?;
-    let held = serving.held(&task).ok_or(PieceRefusal::NotHeld)?;
+    let held = serving.held(&digest).ok_or(PieceRefusal::NotHeld)?;
     let (held_pieces, source) = held.held_pieces(serving.role);
     let geometry = held.geometry();
     let holding = Holding {
-        task,
+        task: digest,
         geometry,
         held: &held_pieces,
         source,
@@ -322,7 +322,7 @@ async fn send_run(
     let wait = Wait::of(|name| headers.contains_key(name));
     let awaited = wait != Wait::Background;
     if awaited {
-        serving.tasks.wanted(&task);
+        serving.downloads.wanted(&digest);
     }
     let child = child(&headers);
     let queued = serving.upload_queue.ask(child, wait, holding, &want).await;
@@ -336,7 +336,7 @@ async fn send_run(
     let length = bytes.end - bytes.start;
     let limit = serving.bandwidth.upload.for_urgency(&Urgency::new(awaited));
     let spans = paced(held.spans(bytes), limit);
-    let upload = Arc::new(Upload::new(slot, task, &serving));
+    let upload = Arc::new(Upload::new(slot, digest, &serving));
     let body = upload.clone().counted(outlet.body(spans));
     Response::builder()
         .extension(UntilSent::new(upload))
@@ -357,14 +357,14 @@ fn child(headers: &HeaderMap) -> UploadChildId {
 /// A child has received corrupt bytes of the content.
 async fn verify_reported(
     State(serving): State<PeerServerState>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
 ) -> Result<StatusCode, PieceRefusal> {
-    let task = Digest::parse_key(&task)?;
+    let digest = Digest::parse_key(&digest)?;
     // The check reads the whole content; the store limits how often it runs.
     let store = serving.store.clone();
     serving
         .shutdown
-        .spawn(async move { store.check(&task).await });
+        .spawn(async move { store.check(&digest).await });
     Ok(StatusCode::OK)
 }
 
@@ -375,7 +375,7 @@ async fn resolve(
 ) -> Result<Response, PieceRefusal> {
     let request: wire::ResolveRequest = message(body, MAX_REQUEST).await?;
     let mut request = ResolveRequest::try_from(request)?;
-    serving.check_repository(&request.source)?;
+    serving.check_repository(&request.repository)?;
     if caller.require(SEEDS).is_err() {
         // Otherwise any member could make all nodes back off from a registry.
         request.backoff = Duration::ZERO;
@@ -404,25 +404,25 @@ enum ServedContent {
 
 impl PeerServerState {
     /// Refuses blocked content as if it were not held, which nodes of every version understand.
-    fn check_not_blocked(&self, task: &Digest) -> Result<(), PieceRefusal> {
-        match self.content.is_blocked(task) {
+    fn check_not_blocked(&self, digest: &Digest) -> Result<(), PieceRefusal> {
+        match self.content.is_blocked(digest) {
             true => Err(PieceRefusal::NotHeld),
             false => Ok(()),
         }
     }
 
     /// Refuses a look-up in a blocked repository. Tags are answered: the node that asks needs their digests to refuse them.
-    fn check_repository(&self, source: &Source) -> Result<(), PieceRefusal> {
-        match self.content.is_repository_blocked(source) {
+    fn check_repository(&self, repository: &Repository) -> Result<(), PieceRefusal> {
+        match self.content.is_repository_blocked(repository) {
             true => Err(PieceRefusal::NotHeld),
             false => Ok(()),
         }
     }
 
-    fn held(&self, task: &Digest) -> Option<ServedContent> {
-        self.check_not_blocked(task).ok()?;
-        let stored = || self.store.get(task).map(ServedContent::Stored);
-        let running = || self.tasks.running(task).map(ServedContent::Running);
+    fn held(&self, digest: &Digest) -> Option<ServedContent> {
+        self.check_not_blocked(digest).ok()?;
+        let stored = || self.store.get(digest).map(ServedContent::Stored);
+        let running = || self.downloads.running(digest).map(ServedContent::Running);
         // A download may end between the two look-ups: then the content is in the store.
         stored().or_else(running).or_else(stored)
     }
@@ -459,29 +459,29 @@ impl ServedContent {
 struct Upload {
     metrics: PiecesMetrics,
     slot: UploadSlot,
-    tasks: Downloads,
-    task: Digest,
+    downloads: Downloads,
+    digest: Digest,
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
         self.metrics.uploading.dec();
         if self.slot.is_sent() {
-            self.tasks.copied(&self.task, self.slot.pieces());
+            self.downloads.copied(&self.digest, self.slot.pieces());
         }
     }
 }
 
 impl Upload {
-    fn new(slot: UploadSlot, task: Digest, serving: &PeerServerState) -> Self {
+    fn new(slot: UploadSlot, digest: Digest, serving: &PeerServerState) -> Self {
         let metrics = serving.metrics.clone();
         metrics.uploads.inc();
         metrics.uploading.inc();
         Self {
             metrics,
             slot,
-            tasks: serving.tasks.clone(),
-            task,
+            downloads: serving.downloads.clone(),
+            digest,
         }
     }
 

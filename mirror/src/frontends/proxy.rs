@@ -90,9 +90,9 @@ impl ForwardProxyListener {
         settings: &settings::ProxySettings,
         images: Arc<RegistryFront>,
         files: FileFront,
-        tasks: &Downloads,
+        downloads: &Downloads,
     ) -> Result<Self, ProxyError> {
-        let parts = tasks.parts();
+        let parts = downloads.parts();
         let failed = |error| ProxyError::Bind(listen, error);
         let listener = listener::bind(listen).await.map_err(failed)?;
         let authority = settings.authority.as_ref();

@@ -43,7 +43,7 @@ pub(crate) struct RegistryFront {
     content: ContentService,
     prefetcher: Prefetcher,
     /// The public downloads, which know the holders of a blob.
-    tasks: Downloads,
+    downloads: Downloads,
     upstreams: Upstreams,
     default_upstream: RegistryName,
     accounting: Arc<RequestAccounting>,
@@ -77,10 +77,11 @@ impl RegistryFront {
     pub(crate) fn new(
         settings: &settings::RegistrySettings,
         content: &ContentService,
-        tasks: &Downloads,
+        downloads: &Downloads,
         accounting: Arc<RequestAccounting>,
     ) -> Result<Self, RegistryError> {
-        let (upstreams, default_upstream) = (&tasks.parts().upstreams, &settings.default_upstream);
+        let (upstreams, default_upstream) =
+            (&downloads.parts().upstreams, &settings.default_upstream);
         if !upstreams.has(default_upstream) {
             return Err(RegistryError::DefaultUpstream(default_upstream.clone()));
         }
@@ -88,8 +89,8 @@ impl RegistryFront {
         let is_loopback_listener = settings.listen.ip().is_loopback();
         Ok(Self {
             content: content.clone(),
-            prefetcher: Prefetcher::new(content.clone(), tasks.parts().shutdown.clone()),
-            tasks: tasks.clone(),
+            prefetcher: Prefetcher::new(content.clone(), downloads.parts().shutdown.clone()),
+            downloads: downloads.clone(),
             upstreams: upstreams.clone(),
             default_upstream: default_upstream.clone(),
             accounting,

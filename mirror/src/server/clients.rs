@@ -27,19 +27,19 @@ pub(super) struct ClientListeners {
 }
 
 impl ClientListeners {
-    /// `tasks` are the public downloads.
+    /// `downloads` are the public downloads.
     pub(super) async fn bind(
         settings: &Settings,
         content: &ContentService,
-        tasks: &Downloads,
+        downloads: &Downloads,
         metrics: &MetricsRegistry,
     ) -> Result<Self, MirrorStartError> {
         let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
         let accounting = Arc::new(RequestAccounting::new(&settings.registry, metrics));
-        let images = RegistryFront::new(&settings.registry, content, tasks, accounting.clone());
+        let images = RegistryFront::new(&settings.registry, content, downloads, accounting.clone());
         let images = Arc::new(images.map_err(MirrorStartError::Registry)?);
-        let files = FileFront::new(content, tasks, metrics);
-        let upstreams = &tasks.parts().upstreams;
+        let files = FileFront::new(content, downloads, metrics);
+        let upstreams = &downloads.parts().upstreams;
         let models = Arc::new(ModelsFront::new(
             content,
             &files,
@@ -64,7 +64,7 @@ impl ClientListeners {
         };
         if let Some(listen) = settings.proxy.listen {
             let bound =
-                ForwardProxyListener::bind(listen, &settings.proxy, images, files, tasks).await;
+                ForwardProxyListener::bind(listen, &settings.proxy, images, files, downloads).await;
             listeners.proxy = Some(bound.map_err(MirrorStartError::Proxy)?);
         }
         if let Some(listen) = settings.models.listen {

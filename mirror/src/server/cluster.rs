@@ -133,13 +133,13 @@ pub(super) fn inventory(store: &ContentStore, pieces: PiecesMetrics) -> Inventor
         sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
             let mut keys = listed.keys();
-            keys.extend(listed.sources().iter().map(repository_key));
+            keys.extend(listed.repository_names().iter().map(repository_key));
             keys
         }),
         holds: Arc::new(move |key| {
             handle.size_of(key).is_some()
                 || handle
-                    .sources()
+                    .repository_names()
                     .iter()
                     .any(|source| repository_key(source) == *key)
         }),

@@ -21,7 +21,7 @@ use crate::sources::swarm::{Credential, Peers, Seeds};
 #[derive(Debug)]
 pub(crate) struct PrivateServing {
     checker: AccessChecker,
-    tasks: Downloads,
+    downloads: Downloads,
     seeds: Seeds,
     peers: Peers,
 }
@@ -59,7 +59,7 @@ impl PrivateServing {
         let credential = for_seeds(identity, checker.clone());
         let seeds = Seeds::of(&public.swarm, credential.clone());
         let peers = Peers::private(&settings.node.id, identity, credential, &public.shutdown)?;
-        let tasks = Downloads::new(DownloadDependencies {
+        let downloads = Downloads::new(DownloadDependencies {
             store,
             upstreams: public.upstreams.clone(),
             swarm: public
@@ -75,7 +75,7 @@ impl PrivateServing {
         });
         Ok(Some(Self {
             checker,
-            tasks,
+            downloads,
             seeds,
             peers,
         }))
@@ -84,7 +84,7 @@ impl PrivateServing {
     pub(crate) fn for_clients(&self) -> PrivateContent {
         PrivateContent {
             checker: self.checker.clone(),
-            tasks: self.tasks.clone(),
+            downloads: self.downloads.clone(),
             seeds: self.seeds.clone(),
             peers: self.peers.clone(),
         }
@@ -95,13 +95,15 @@ impl PrivateServing {
         private: Option<&Self>,
         public: &PeerServerState,
     ) -> Result<Option<peers::private::PrivatePieces>, MirrorStartError> {
-        let Some(Self { checker, tasks, .. }) = private.filter(|_| public.role == Role::Seed)
+        let Some(Self {
+            checker, downloads, ..
+        }) = private.filter(|_| public.role == Role::Seed)
         else {
             return Ok(None);
         };
         let serving = PeerServerState {
             store: checker.access().store().clone(),
-            tasks: tasks.clone(),
+            downloads: downloads.clone(),
             ..public.clone()
         };
         let tickets = Tickets::new().map_err(MirrorStartError::Access)?;
@@ -117,8 +119,8 @@ impl PrivateServing {
 
     /// Waits for running downloads, then flushes the store.
     pub(crate) async fn close(self) {
-        self.tasks.idle().await;
-        self.tasks.parts().swarm.stop();
+        self.downloads.idle().await;
+        self.downloads.parts().swarm.stop();
         self.checker.access().store().flush().await;
     }
 }

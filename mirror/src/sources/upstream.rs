@@ -262,8 +262,8 @@ impl Upstreams {
     pub fn has_room(&self, supply: &ContentOrigin) -> bool {
         match supply {
             ContentOrigin::File(_) => self.files.has_room(),
-            ContentOrigin::Repository(source) => {
-                let upstream = self.get(&source.registry);
+            ContentOrigin::Repository(repository) => {
+                let upstream = self.get(&repository.registry);
                 upstream.is_none_or(|upstream| upstream.has_room())
             }
         }

@@ -10,7 +10,7 @@ fn covers(block: &str, image: &str) -> bool {
     let Reference::Tag(tag) = &image.reference else {
         panic!("{image} has no tag");
     };
-    block.covers(&RepositorySpellings::of(&image.source), Some(tag))
+    block.covers(&RepositorySpellings::of(&image.repository), Some(tag))
 }
 
 /// What nodes and managers of earlier versions accept.
@@ -75,7 +75,7 @@ fn a_block_spares_other_images() {
     let nginx: ImageName = "nginx".parse().unwrap();
     let covers_all = |block: &str| {
         let block: Blocked = block.parse().unwrap();
-        block.covers(&RepositorySpellings::of(&nginx.source), None)
+        block.covers(&RepositorySpellings::of(&nginx.repository), None)
     };
     assert!(covers_all("nginx:*") && !covers_all("nginx:latest"));
 }
@@ -101,13 +101,13 @@ fn a_model_is_blocked_in_any_case_of_its_name() {
 
 #[test]
 fn a_registry_without_a_dot_is_blocked_by_its_name() {
-    let source = Source {
+    let repository = Repository {
         registry: "reg".parse().unwrap(),
-        repository: "app".parse().unwrap(),
+        name: "app".parse().unwrap(),
     };
     let covers = |block: &str| {
         let block: Blocked = block.parse().unwrap();
-        block.covers(&RepositorySpellings::of(&source), None)
+        block.covers(&RepositorySpellings::of(&repository), None)
     };
     assert!(covers("reg/app") && covers("reg/*") && !covers("docker.io/*"));
 }

@@ -9,9 +9,9 @@ fn held() -> HeldImage {
             private: true,
         },
         names: vec![HeldImageName {
-            source: Source {
+            repository: Repository {
                 registry: "docker.io".parse().unwrap(),
-                repository: "library/debian".parse().unwrap(),
+                name: "library/debian".parse().unwrap(),
             },
             tags: vec![TagName {
                 tag: "12".parse().unwrap(),

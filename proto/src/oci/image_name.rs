@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use crate::hub::{self, HubKind, Revision};
 use crate::invalid::Invalid;
-use crate::name::{DOCKER_HUB, DOCKER_HUB_ALIASES, DOCKER_HUB_LIBRARY, Reference, Source, Tag};
+use crate::name::{DOCKER_HUB, DOCKER_HUB_ALIASES, DOCKER_HUB_LIBRARY, Reference, Repository, Tag};
 
 /// What Skopeo and Helm write before the name of an image in a registry.
 const TRANSPORTS: [&str; 2] = ["docker://", "oci://"];
@@ -17,7 +17,7 @@ const DEFAULT_TAG: &str = "latest";
 /// A model is an image of the registry that stands for the hub: see [`crate::hub`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageName {
-    pub source: Source,
+    pub repository: Repository,
     /// The digest if one was given, since a tag can move; otherwise the tag.
     pub reference: Reference,
     /// The tag, if it was written beside a digest.
@@ -92,9 +92,9 @@ impl<'a> NameParts<'a> {
 }
 
 impl ImageName {
-    pub fn new(source: Source, reference: Reference) -> Self {
+    pub fn new(repository: Repository, reference: Reference) -> Self {
         Self {
-            source,
+            repository,
             reference,
             tag_beside_digest: None,
         }
@@ -124,19 +124,19 @@ impl FromStr for ImageName {
             return Self::of_model(&revision).ok_or_else(|| Invalid::new("model", "is too long"));
         }
         let parts = NameParts::split(text)?;
-        let source = Source {
+        let repository = Repository {
             registry: parts.registry.parse()?,
-            repository: parts.repository.parse()?,
+            name: parts.repository.parse()?,
         };
         Ok(match parts.digest {
             Some(digest) => Self {
-                source,
+                repository,
                 reference: Reference::Digest(digest.parse()?),
                 tag_beside_digest: parts.tag.map(str::parse).transpose()?,
             },
             None => {
                 let tag = parts.tag.unwrap_or(DEFAULT_TAG).parse()?;
-                Self::new(source, Reference::Tag(tag))
+                Self::new(repository, Reference::Tag(tag))
             }
         })
     }
@@ -145,7 +145,7 @@ impl FromStr for ImageName {
 /// The full name, which earlier versions parse too.
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.source.fmt(f)?;
+        self.repository.fmt(f)?;
         if let Some(tag) = &self.tag_beside_digest {
             write!(f, ":{tag}")?;
         }

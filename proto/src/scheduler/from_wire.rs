@@ -57,7 +57,7 @@ impl TryFrom<wire::Join> for Join {
             task: Digest::from_wire(&join.task)?,
             size: join.size,
             held: PieceSet::from_wire(&join.held, Geometry::of(join.size).pieces())?,
-            sources: sources(join.sources)?,
+            repositories: sources(join.sources)?,
             lease,
         })
     }
@@ -165,7 +165,7 @@ impl TryFrom<wire::Lease> for Lease {
             lease: lease.lease,
             ranges: ranges_from_wire(&lease.ranges)?,
             expires_ms: lease.expires_ms,
-            sources: sources(lease.sources)?,
+            repositories: sources(lease.sources)?,
         })
     }
 }
@@ -252,7 +252,7 @@ fn digests(keys: &[impl AsRef<[u8]>]) -> Result<Vec<Digest>, Invalid> {
         .collect()
 }
 
-fn sources(sources: Vec<wire::Source>) -> Result<Vec<Source>, Invalid> {
+fn sources(sources: Vec<wire::Source>) -> Result<Vec<Repository>, Invalid> {
     if sources.len() > MAX_SOURCES {
         return Err(Invalid::new("sources", "are more than 16"));
     }

@@ -19,9 +19,9 @@ fn node_messages() -> Vec<NodeMessage> {
     let task = Digest::sha256(b"content");
     let mut held = PieceSet::empty(5);
     held.insert_range(1..3);
-    let source = Source {
+    let repository = Repository {
         registry: "docker.io".parse().expect("valid"),
-        repository: "library/debian".parse().expect("valid"),
+        name: "library/debian".parse().expect("valid"),
     };
     vec![
         NodeMessage::Hello(host()),
@@ -34,7 +34,7 @@ fn node_messages() -> Vec<NodeMessage> {
         NodeMessage::Join(Join {
             task,
             size: 5 * MIN_PIECE_LENGTH,
-            sources: vec![source],
+            repositories: vec![repository],
             held,
             lease: Some(LeaseClaim {
                 lease: 9,
@@ -94,7 +94,7 @@ fn scheduler_messages() -> Vec<SchedulerMessage> {
             lease: 2,
             ranges: vec![0..2, 3..4],
             expires_ms: 5000,
-            sources: Vec::new(),
+            repositories: Vec::new(),
         }),
         SchedulerMessage::LeaseRevoked { task, lease: 2 },
         SchedulerMessage::Ask(task),

@@ -59,7 +59,7 @@ impl From<&Join> for wire::Join {
         Self {
             task: wire_digest(&join.task),
             size: join.size,
-            sources: join.sources.iter().map(Into::into).collect(),
+            sources: join.repositories.iter().map(Into::into).collect(),
             held: join.held.to_wire(),
             lease: join.lease.as_ref().map(|claim| wire::LeaseClaim {
                 lease: claim.lease,
@@ -157,7 +157,7 @@ impl From<&Lease> for wire::Lease {
             ranges: ranges_to_wire(&lease.ranges),
             size: lease.size,
             expires_ms: lease.expires_ms,
-            sources: lease.sources.iter().map(Into::into).collect(),
+            sources: lease.repositories.iter().map(Into::into).collect(),
         }
     }
 }

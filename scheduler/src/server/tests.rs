@@ -151,7 +151,7 @@ async fn a_seed_is_leased_what_a_mirror_wants_and_becomes_its_parent() {
     let join = Join {
         task: Digest::sha256(b"content"),
         size: 10 * MIN_PIECE_LENGTH,
-        sources: Vec::new(),
+        repositories: Vec::new(),
         held: PieceSet::empty(10),
         lease: None,
     };

@@ -130,7 +130,7 @@ impl SchedulerState {
             host,
             granted,
             missing,
-            sources: task.sources.len(),
+            sources: task.repositories.len(),
             state: GrantedLeaseState::Reading { deadline },
         });
         self.searches.close(id);
@@ -153,7 +153,7 @@ impl SchedulerState {
             lease: lease.number,
             ranges: lease.granted.runs(),
             expires_ms: u32::try_from(timeouts::LEASE.get().as_millis()).unwrap_or(u32::MAX),
-            sources: task.sources.clone(),
+            repositories: task.repositories.clone(),
         });
         self.send(reader, message);
     }
@@ -361,7 +361,7 @@ impl Sourcing {
 
 impl SchedulerState {
     /// Leases the pieces that are neither held nor leased, if the task has participants and is not backing off.
-    pub(super) fn source(&mut self, id: &TaskId) {
+    pub(super) fn assign_leases(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get(id) else {
             return;
         };
@@ -620,7 +620,7 @@ impl SchedulerState {
             lease: 0,
             ranges: Vec::new(),
             expires_ms: 0,
-            sources: task.sources.clone(),
+            repositories: task.repositories.clone(),
         });
         self.send(seed, invitation);
     }
@@ -765,7 +765,7 @@ impl SchedulerState {
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
-        let has_new_sources = task.sources.len() > lease.sources;
+        let has_new_sources = task.repositories.len() > lease.sources;
         let sourcing = &mut task.sourcing;
         match reason {
             // Upstream may have it in a repository that this reader had not heard of.

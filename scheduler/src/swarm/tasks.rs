@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, Role, SigningKey, TaskId};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{
     FailureKind, Join, MAX_SOURCES, Outcome, Progress, ReturnReason, SchedulerMessage,
@@ -30,7 +30,7 @@ const MAX_TASKS_PER_HOST: usize = 4096;
 pub(super) struct ScheduledTask {
     pub(super) number: TaskNumber,
     pub(super) size: u64,
-    pub(super) sources: Vec<Source>,
+    pub(super) repositories: Vec<Repository>,
     /// Boxed, so that the tree's unused slots are small.
     pub(super) participants: BTreeMap<SessionId, Box<Participant>>,
     /// The participants in the order they joined.
@@ -56,7 +56,7 @@ impl ScheduledTask {
         Self {
             number,
             size,
-            sources: Vec::new(),
+            repositories: Vec::new(),
             participants: BTreeMap::new(),
             order: Vec::new(),
             leases: Vec::new(),
@@ -89,15 +89,15 @@ impl ScheduledTask {
         unread
     }
 
-    /// Adds new sources. Returns whether there were any.
-    fn learn_sources(&mut self, sources: Vec<Source>) -> bool {
-        let before = self.sources.len();
-        for source in sources {
-            if self.sources.len() < MAX_SOURCES && !self.sources.contains(&source) {
-                self.sources.push(source);
+    /// Adds new repositories. Returns whether there were any.
+    fn learn_repositories(&mut self, repositories: Vec<Repository>) -> bool {
+        let before = self.repositories.len();
+        for repository in repositories {
+            if self.repositories.len() < MAX_SOURCES && !self.repositories.contains(&repository) {
+                self.repositories.push(repository);
             }
         }
-        self.sources.len() > before
+        self.repositories.len() > before
     }
 
     /// The copies that `session` holds no longer count.
@@ -151,7 +151,7 @@ impl SchedulerState {
             .tasks
             .entry(id)
             .or_insert_with(|| ScheduledTask::new(&id, numbers.take(id), join.size));
-        let new_sources = task.learn_sources(join.sources);
+        let new_repositories = task.learn_repositories(join.repositories);
         if excluded {
             task.exclude_copies(session);
         }
@@ -176,7 +176,7 @@ impl SchedulerState {
         }
         self.claim(&id, session, join.lease);
         self.searches.answered(session, &id);
-        if let Some(reason) = self.retry_exhausted(&id, new_sources) {
+        if let Some(reason) = self.retry_exhausted(&id, new_repositories) {
             return self.no_source(session, &id, reason);
         }
         self.maintain_task(&id);
@@ -292,7 +292,7 @@ impl SchedulerState {
 
     /// Leases missing pieces, and removes the task once it is unused.
     pub(super) fn maintain_task(&mut self, id: &TaskId) {
-        self.source(id);
+        self.assign_leases(id);
         let now = self.now;
         if self.tasks.get(id).is_some_and(|task| {
             task.participants.is_empty()

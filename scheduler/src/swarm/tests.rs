@@ -6,7 +6,7 @@ use std::ops::Range;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::{Geometry, MIN_PIECE_LENGTH as PIECE};
 use darner_proto::id::{Host, SigningKey};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{
     FailureKind, Join, Lease, LeaseClaim, Outcome, Progress, ReturnReason,
@@ -58,10 +58,10 @@ fn host(name: &str, role: Role) -> Host {
     }
 }
 
-fn source(repository: &str) -> Source {
-    Source {
+fn repository_named(repository: &str) -> Repository {
+    Repository {
         registry: "docker.io".parse().expect("valid"),
-        repository: repository.parse().expect("valid"),
+        name: repository.parse().expect("valid"),
     }
 }
 
@@ -79,7 +79,7 @@ fn join(pieces: u32, ranges: &[Range<u32>]) -> Join {
     Join {
         task: task(),
         size,
-        sources: vec![source("library/debian")],
+        repositories: vec![repository_named("library/debian")],
         held: held(pieces, ranges),
         lease: None,
     }

@@ -67,7 +67,7 @@ impl SchedulerState {
         TaskView {
             task: *id,
             size: task.size,
-            sources: task.sources.clone(),
+            repositories: task.repositories.clone(),
             participants: count(task.participants.len()),
             complete: count(complete),
             holders: count(self.inventory.count(id)),

@@ -1,7 +1,7 @@
 //! Filtered lists.
 
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::swarms::TaskView;
 
 use super::*;
@@ -288,15 +288,15 @@ async fn jobs_are_filtered_by_phase_and_actor() {
 fn view(task: &str, size: u64, sources: &[&str]) -> RunningTask {
     let source = |name: &&str| {
         let (registry, repository) = name.split_once('/').unwrap();
-        Source {
+        Repository {
             registry: registry.parse().unwrap(),
-            repository: repository.parse().unwrap(),
+            name: repository.parse().unwrap(),
         }
     };
     let view = TaskView {
         task: Digest::parse_key(task).unwrap(),
         size,
-        sources: sources.iter().map(source).collect(),
+        repositories: sources.iter().map(source).collect(),
         participants: 1,
         complete: 0,
         holders: 0,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, RegistryName, Source, Tag};
+use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
@@ -40,7 +40,7 @@ const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-diges
 
 #[derive(Debug)]
 pub struct AccessRequest<'a> {
-    pub source: &'a Source,
+    pub repository: &'a Repository,
     pub target: &'a ResolveTarget,
     /// The client's `Accept` and `Authorization`; other headers are ignored.
     pub headers: &'a HeaderMap,
@@ -128,8 +128,8 @@ impl AccessChecker {
     }
 
     /// Whether nodes may send these credentials to seeds.
-    pub fn may_send_to_seeds(&self, source: &Source, credential: &HeaderValue) -> bool {
-        !is_basic(credential) || self.seeds_see_passwords(&source.registry)
+    pub fn may_send_to_seeds(&self, repository: &Repository, credential: &HeaderValue) -> bool {
+        !is_basic(credential) || self.seeds_see_passwords(&repository.registry)
     }
 
     pub(super) fn shared(&self) -> &SharedLayers {
@@ -141,9 +141,11 @@ impl AccessChecker {
         let credential = access_request.headers.get(header::AUTHORIZATION);
         let mut known = self.known(access_request);
         let attempt = AccessAttempt {
-            caller: self
-                .access
-                .caller(access_request.source, credential, access_request.passwords),
+            caller: self.access.caller(
+                access_request.repository,
+                credential,
+                access_request.passwords,
+            ),
             target: match (access_request.target, &known) {
                 (ResolveTarget::Manifest(Reference::Tag(_)), known) => grants::AccessTarget::Tag {
                     known: known.is_some(),
@@ -159,7 +161,7 @@ impl AccessChecker {
         }
         if step == AccessStep::Prove
             && !is_withdrawn
-            && self.is_upstream_unreachable(access_request.source)
+            && self.is_upstream_unreachable(access_request.repository)
         {
             step = self.access.without_upstream(&attempt);
         }
@@ -174,7 +176,8 @@ impl AccessChecker {
             };
             known = described.or(known);
         }
-        let left = self.update_credentials(access_request.source, credential, attempt.caller, step);
+        let left =
+            self.update_credentials(access_request.repository, credential, attempt.caller, step);
         AccessDecision {
             step,
             known,
@@ -189,11 +192,13 @@ impl AccessChecker {
         access_request: &AccessRequest<'_>,
         known: Option<&KnownContent>,
     ) -> bool {
-        let AccessRequest { source, target, .. } = access_request;
+        let AccessRequest {
+            repository, target, ..
+        } = access_request;
         let is_withdrawn = |target: &ResolveTarget| {
             self.access
                 .store()
-                .withdrawn_at(source, Some(target))
+                .withdrawn_at(repository, Some(target))
                 .is_some()
         };
         known.is_some_and(|known| {
@@ -205,18 +210,20 @@ impl AccessChecker {
     pub fn has_outage_grant(&self, access_request: &AccessRequest<'_>) -> bool {
         let credential = access_request.headers.get(header::AUTHORIZATION);
         let attempt = AccessAttempt {
-            caller: self
-                .access
-                .caller(access_request.source, credential, access_request.passwords),
+            caller: self.access.caller(
+                access_request.repository,
+                credential,
+                access_request.passwords,
+            ),
             target: grants::AccessTarget::Linked,
         };
         let step = self.access.without_upstream(&attempt);
-        self.update_credentials(access_request.source, credential, attempt.caller, step);
+        self.update_credentials(access_request.repository, credential, attempt.caller, step);
         matches!(step, AccessStep::Serve { .. })
     }
 
-    pub(super) fn is_upstream_unreachable(&self, source: &Source) -> bool {
-        let upstream = self.upstreams.get(&source.registry);
+    pub(super) fn is_upstream_unreachable(&self, repository: &Repository) -> bool {
+        let upstream = self.upstreams.get(&repository.registry);
         upstream.is_some_and(|upstream| upstream.is_unreachable())
     }
 
@@ -224,7 +231,7 @@ impl AccessChecker {
     /// upstream refused.
     fn update_credentials(
         &self,
-        source: &Source,
+        repository: &Repository,
         credential: Option<&HeaderValue>,
         caller: GrantCaller,
         step: AccessStep,
@@ -240,31 +247,31 @@ impl AccessChecker {
                 // Credentials that were refused only for this content are still used for other
                 // reads.
                 if !self.access.holds(caller) {
-                    credentials.drop_refused(source, credential);
+                    credentials.drop_refused(repository, credential);
                 }
                 return Duration::ZERO;
             }
         };
-        credentials.put(source, credential, left);
+        credentials.put(repository, credential, left);
         left
     }
 
     /// What upstream's earlier responses say about the content.
     fn known(&self, access_request: &AccessRequest<'_>) -> Option<KnownContent> {
-        let (store, source) = (self.access.store(), access_request.source);
+        let (store, repository) = (self.access.store(), access_request.repository);
         let digest = match access_request.target {
             ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
                 *digest
             }
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                let record = store.tag(source, tag)?;
+                let record = store.tag(repository, tag)?;
                 let age = now_ms().checked_sub(record.checked_ms)?;
-                let upstream = self.upstreams.get(&source.registry)?;
+                let upstream = self.upstreams.get(&repository.registry)?;
                 let limit = upstream.tag_stale().min(MAX_STALE_AGE);
                 (u128::from(age) < limit.as_millis()).then_some(record.digest)?
             }
         };
-        let link = self.access.links().get(source, &digest)?;
+        let link = self.access.links().get(repository, &digest)?;
         let manifest = matches!(access_request.target, ResolveTarget::Manifest(_));
         (link.manifest == manifest).then_some(KnownContent { digest, link })
     }
@@ -276,7 +283,9 @@ impl AccessChecker {
         access_request: &AccessRequest<'_>,
         was_known: bool,
     ) -> Result<(UpstreamVerdict, Option<KnownContent>), FailureCause> {
-        let AccessRequest { source, target, .. } = access_request;
+        let AccessRequest {
+            repository, target, ..
+        } = access_request;
         let (store, requested_ms) = (self.access.store(), now_ms());
         let answer = self.request_upstream(access_request, Method::HEAD, path_of(target));
         let (answer, is_open) = tokio::join!(answer, self.open_heads.is_open(self, access_request));
@@ -295,23 +304,27 @@ impl AccessChecker {
             401 | 403 => return Ok((UpstreamVerdict::Refused, None)),
             404 => {
                 if was_known {
-                    store.withdraw(source, Some(target), requested_ms).await;
+                    store.withdraw(repository, Some(target), requested_ms).await;
                 }
                 return Ok((UpstreamVerdict::Absent, None));
             }
             status => {
-                tracing::warn!(%source, error = format!("it answered {status}"), "upstream did not say whether a client has access");
+                tracing::warn!(source = %repository, error = format!("it answered {status}"), "upstream did not say whether a client has access");
                 return Err(FailureCause::Status(status));
             }
         }
         let life = grant_lifetime(access_request.headers.get(header::AUTHORIZATION));
         let known = described_by(&answer.headers, access_request.target);
         if let Some(known) = &known {
-            store.reinstate(source, Some(target), requested_ms);
-            store.reinstate(source, Some(&target.by_digest(known.digest)), requested_ms);
+            store.reinstate(repository, Some(target), requested_ms);
+            store.reinstate(
+                repository,
+                Some(&target.by_digest(known.digest)),
+                requested_ms,
+            );
             self.link(access_request, known);
             if let ResolveTarget::Manifest(Reference::Tag(tag)) = access_request.target {
-                self.store_tag(access_request.source, tag, known.digest);
+                self.store_tag(access_request.repository, tag, known.digest);
             }
         }
         Ok((UpstreamVerdict::Granted { life }, known))
@@ -321,7 +334,7 @@ impl AccessChecker {
     pub fn link(&self, access_request: &AccessRequest<'_>, known: &KnownContent) {
         let KnownContent { digest, link } = known;
         let links = self.access.links();
-        let linked = links.add(access_request.source, digest, link, LinkEvidence::Word);
+        let linked = links.add(access_request.repository, digest, link, LinkEvidence::Word);
         // Manifests are sent in response to the request itself.
         if !linked
             && !link.manifest
@@ -329,16 +342,16 @@ impl AccessChecker {
         {
             let blob = (*digest, link.clone());
             let possession = &self.possession;
-            possession.check_in_background(access_request.source, blob, credential.clone());
+            possession.check_in_background(access_request.repository, blob, credential.clone());
         }
     }
 
-    fn store_tag(&self, source: &Source, tag: &Tag, digest: Digest) {
+    fn store_tag(&self, repository: &Repository, tag: &Tag, digest: Digest) {
         let record = TagRecord {
             digest,
             checked_ms: now_ms(),
         };
-        log_store_failure(self.access.store().set_tag(source, tag, &record));
+        log_store_failure(self.access.store().set_tag(repository, tag, &record));
     }
 
     pub(super) async fn request_upstream(
@@ -347,14 +360,14 @@ impl AccessChecker {
         method: Method,
         path: String,
     ) -> Result<Relayed, FailureCause> {
-        let source = access_request.source;
+        let repository = access_request.repository;
         let upstream = self
             .upstreams
-            .get(&source.registry)
+            .get(&repository.registry)
             .ok_or(FailureCause::Other)?;
         let request = Relay {
             method,
-            path: format!("{}/{path}", source.repository),
+            path: format!("{}/{path}", repository.name),
             query: None,
             headers: forwarded_headers(access_request.headers),
         };
@@ -362,7 +375,7 @@ impl AccessChecker {
         match timeout_at(access_request.deadline, upstream.relay(request)).await {
             Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
-                tracing::warn!(%source, error = %with_causes(&error), "cannot ask upstream whether a client has access");
+                tracing::warn!(source = %repository, error = %with_causes(&error), "cannot ask upstream whether a client has access");
                 Err(error.failure_cause())
             }
             Err(_) => {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ const MAX_ENTRIES: usize = 10_000;
 /// One entry for each repository and file. Clones share the entries. `Debug` omits them.
 #[derive(Clone, Default)]
 pub struct CredentialCache {
-    repositories: ExpiringMap<Source, HeaderValue>,
+    repositories: ExpiringMap<Repository, HeaderValue>,
     files: ExpiringMap<Digest, HeaderMap>,
 }
 
@@ -35,26 +35,29 @@ impl std::fmt::Debug for CredentialCache {
 }
 
 impl CredentialCache {
-    /// Stores credentials for `source` that are valid for `life`, unless there are others that are
+    /// Stores credentials for `repository` that are valid for `life`, unless there are others that are
     /// valid for longer.
-    pub fn put(&self, source: &Source, credential: &HeaderValue, life: Duration) {
+    pub fn put(&self, repository: &Repository, credential: &HeaderValue, life: Duration) {
         let mut credential = credential.clone();
         credential.set_sensitive(true);
         let retention = IN_USE_FOR.max(life);
         self.repositories
-            .put(source.clone(), credential, life, retention);
+            .put(repository.clone(), credential, life, retention);
     }
 
-    /// The credentials with which to read `source`.
-    pub fn get(&self, source: &Source) -> Option<HeaderValue> {
-        self.repositories.get(source, IN_USE_FOR)
+    /// The credentials with which to read `repository`.
+    pub fn get(&self, repository: &Repository) -> Option<HeaderValue> {
+        self.repositories.get(repository, IN_USE_FOR)
     }
 
     /// Drops credentials that upstream refused.
-    pub fn drop_refused(&self, source: &Source, credential: &HeaderValue) {
+    pub fn drop_refused(&self, repository: &Repository, credential: &HeaderValue) {
         let mut all = self.repositories.0.lock();
-        if all.get(source).is_some_and(|held| held.value == credential) {
-            all.remove(source);
+        if all
+            .get(repository)
+            .is_some_and(|held| held.value == credential)
+        {
+            all.remove(repository);
         }
     }
 
@@ -131,10 +134,10 @@ impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
 mod tests {
     use super::*;
 
-    fn source(repository: &str) -> Source {
-        Source {
+    fn repository(repository: &str) -> Repository {
+        Repository {
             registry: "a.test".parse().unwrap(),
-            repository: repository.parse().unwrap(),
+            name: repository.parse().unwrap(),
         }
     }
 
@@ -142,18 +145,18 @@ mod tests {
     async fn longest_lived_credential_is_kept_until_refused() {
         let credentials = CredentialCache::default();
         let [long, short] = ["Bearer long", "Bearer short"].map(HeaderValue::from_static);
-        credentials.put(&source("b"), &long, Duration::from_secs(60));
-        credentials.put(&source("b"), &short, Duration::from_secs(5));
-        assert_eq!(credentials.get(&source("b")), Some(long.clone()));
-        assert_eq!(credentials.get(&source("c")), None);
-        credentials.drop_refused(&source("b"), &short);
-        assert_eq!(credentials.get(&source("b")), Some(long.clone()));
+        credentials.put(&repository("b"), &long, Duration::from_secs(60));
+        credentials.put(&repository("b"), &short, Duration::from_secs(5));
+        assert_eq!(credentials.get(&repository("b")), Some(long.clone()));
+        assert_eq!(credentials.get(&repository("c")), None);
+        credentials.drop_refused(&repository("b"), &short);
+        assert_eq!(credentials.get(&repository("b")), Some(long.clone()));
         tokio::time::advance(Duration::from_secs(60)).await;
-        credentials.put(&source("b"), &short, Duration::from_secs(5));
-        credentials.drop_refused(&source("b"), &long);
-        assert_eq!(credentials.get(&source("b")), Some(short.clone()));
-        credentials.drop_refused(&source("b"), &short);
-        assert_eq!(credentials.get(&source("b")), None);
+        credentials.put(&repository("b"), &short, Duration::from_secs(5));
+        credentials.drop_refused(&repository("b"), &long);
+        assert_eq!(credentials.get(&repository("b")), Some(short.clone()));
+        credentials.drop_refused(&repository("b"), &short);
+        assert_eq!(credentials.get(&repository("b")), None);
         assert_eq!(format!("{credentials:?}"), "CredentialCache");
     }
 
@@ -161,14 +164,18 @@ mod tests {
     async fn credential_is_kept_while_in_use() {
         let credentials = CredentialCache::default();
         // The credential has expired by this machine's clock, but upstream has just accepted it.
-        credentials.put(&source("b"), &HeaderValue::from_static("a"), Duration::ZERO);
+        credentials.put(
+            &repository("b"),
+            &HeaderValue::from_static("a"),
+            Duration::ZERO,
+        );
         for _ in 0..10 {
-            assert!(credentials.get(&source("b")).is_some());
+            assert!(credentials.get(&repository("b")).is_some());
             tokio::time::advance(IN_USE_FOR - Duration::from_secs(1)).await;
         }
-        assert!(credentials.get(&source("b")).is_some());
+        assert!(credentials.get(&repository("b")).is_some());
         tokio::time::advance(IN_USE_FOR).await;
-        assert!(credentials.get(&source("b")).is_none());
+        assert!(credentials.get(&repository("b")).is_none());
     }
 
     #[tokio::test(start_paused = true)]
@@ -177,10 +184,10 @@ mod tests {
         let credential = HeaderValue::from_static("Bearer a");
         for number in 0..MAX_ENTRIES as u64 + 5 {
             let life = IN_USE_FOR + Duration::from_secs(number);
-            credentials.put(&source(&format!("r{number}")), &credential, life);
+            credentials.put(&repository(&format!("r{number}")), &credential, life);
         }
         assert_eq!(credentials.repositories.0.lock().len(), MAX_ENTRIES);
-        assert_eq!(credentials.get(&source("r4")), None);
-        assert!(credentials.get(&source("r5")).is_some());
+        assert_eq!(credentials.get(&repository("r4")), None);
+        assert!(credentials.get(&repository("r5")).is_some());
     }
 }

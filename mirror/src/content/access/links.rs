@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{RegistryName, Source};
+use darner_proto::name::{RegistryName, Repository};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::log_store_failure;
@@ -52,8 +52,8 @@ impl PrivateLinks {
     }
 
     /// What upstream said about a content of the repository.
-    pub fn get(&self, source: &Source, digest: &Digest) -> Option<LinkRecord> {
-        self.store.link(source, digest)
+    pub fn get(&self, repository: &Repository, digest: &Digest) -> Option<LinkRecord> {
+        self.store.link(repository, digest)
     }
 
     /// Whether upstream has linked the content to any repository of this registry.
@@ -61,14 +61,14 @@ impl PrivateLinks {
         let linked = self.store.links_to(digest);
         linked
             .iter()
-            .any(|(source, _)| source.registry == *registry)
+            .any(|(repository, _)| repository.registry == *registry)
     }
 
     /// Links a content to a repository whose registry has just shown that it has it. Returns false
     /// if the held content is from another registry, and this one has only confirmed it.
     pub(super) fn add(
         &self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
         link: &LinkRecord,
         evidence: LinkEvidence,
@@ -77,7 +77,7 @@ impl PrivateLinks {
         let linked = self.store.links_to(digest).into_iter();
         let (own, others): (Vec<_>, Vec<_>) = linked
             .map(|(other, _)| (other, *digest))
-            .partition(|(other, _)| other.registry == source.registry);
+            .partition(|(other, _)| other.registry == repository.registry);
         let has_sent = evidence == LinkEvidence::Bytes && self.store.size_of(digest).is_some();
         if own.is_empty() && !has_sent {
             if opened.contains_key(digest) || !self.store.clear(digest) {
@@ -91,14 +91,14 @@ impl PrivateLinks {
                 ..RecordsToRemove::default()
             }));
         }
-        log_store_failure(self.store.add_links(source, &[(*digest, link.clone())]));
+        log_store_failure(self.store.add_links(repository, &[(*digest, link.clone())]));
         true
     }
 
     /// Starts to read a content through a repository; `None` if it is not linked to it.
-    pub fn open(&self, source: &Source, digest: &Digest) -> Option<PrivateReadPermit> {
+    pub fn open(&self, repository: &Repository, digest: &Digest) -> Option<PrivateReadPermit> {
         let mut opened = self.opened();
-        self.store.link(source, digest)?;
+        self.store.link(repository, digest)?;
         *opened.entry(*digest).or_default() += 1;
         drop(opened);
         Some(PrivateReadPermit {
@@ -139,10 +139,10 @@ mod tests {
         (PrivateLinks::new(store), directory)
     }
 
-    fn source(registry: &str, repository: &str) -> Source {
-        Source {
+    fn repository(registry: &str, repository: &str) -> Repository {
+        Repository {
             registry: registry.parse().unwrap(),
-            repository: repository.parse().unwrap(),
+            name: repository.parse().unwrap(),
         }
     }
 
@@ -161,9 +161,9 @@ mod tests {
         let (links, _directory) = links();
         let (digest, link, bytes) = content();
         let (alices, same, hostile) = (
-            source("b.test", "alice/app"),
-            source("b.test", "bob/app"),
-            source("evil.test", "x"),
+            repository("b.test", "alice/app"),
+            repository("b.test", "bob/app"),
+            repository("evil.test", "x"),
         );
         assert!(links.open(&alices, &digest).is_none());
         // The claim comes first, and is dropped when the content arrives from another registry.
@@ -189,7 +189,7 @@ mod tests {
     async fn registries_that_sent_the_content_share_it() {
         let (links, _directory) = links();
         let (digest, link, bytes) = content();
-        let (old, new) = (source("old.test", "app"), source("new.test", "app"));
+        let (old, new) = (repository("old.test", "app"), repository("new.test", "app"));
         assert!(links.add(&old, &digest, &link, LinkEvidence::Word));
         links.store.put(&digest, bytes).await.unwrap();
         assert!(links.add(&new, &digest, &link, LinkEvidence::Bytes));
@@ -202,7 +202,7 @@ mod tests {
         let (links, _directory) = links();
         let (digest, mut link, _) = content();
         link.size = 3 << 20;
-        let (alices, other) = (source("b.test", "alice/app"), source("c.test", "x"));
+        let (alices, other) = (repository("b.test", "alice/app"), repository("c.test", "x"));
         assert!(links.add(&alices, &digest, &link, LinkEvidence::Word));
         drop(links.store.begin(&digest, link.size).await.unwrap());
         assert!(links.add(&other, &digest, &link, LinkEvidence::Word));

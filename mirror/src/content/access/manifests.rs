@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::oci::signed_payload;
 use darner_proto::peer::FailureCause;
 use http::Method;
@@ -26,8 +26,8 @@ pub enum ManifestError {
 
 impl AccessChecker {
     /// Reads a manifest from the store if it is linked to the repository.
-    pub async fn held_manifest(&self, source: &Source, digest: &Digest) -> Option<Bytes> {
-        let _permit = self.access().links().open(source, digest)?;
+    pub async fn held_manifest(&self, repository: &Repository, digest: &Digest) -> Option<Bytes> {
+        let _permit = self.access().links().open(repository, digest)?;
         let content = self.access().store().get(digest)?;
         match content.size() <= MAX_MANIFEST as u64 {
             true => content.read_verified().await.ok(),
@@ -42,7 +42,7 @@ impl AccessChecker {
         known: &KnownContent,
     ) -> Result<ManifestBytes, ManifestError> {
         let digest = &known.digest;
-        if let Some(bytes) = self.held_manifest(access_request.source, digest).await {
+        if let Some(bytes) = self.held_manifest(access_request.repository, digest).await {
             self.shared().enqueue(access_request, digest);
             let media_type = known.link.media_type.clone();
             return Ok(ManifestBytes {
@@ -85,11 +85,11 @@ impl AccessChecker {
         media_type: &str,
         bytes: &Bytes,
     ) {
-        let source = access_request.source;
+        let repository = access_request.repository;
         let (store, links) = (self.access().store(), self.access().links());
         let link = manifest_link(media_type, bytes.len() as u64);
-        if links.add(source, digest, &link, LinkEvidence::Bytes)
-            && let Some(_permit) = links.open(source, digest)
+        if links.add(repository, digest, &link, LinkEvidence::Bytes)
+            && let Some(_permit) = links.open(repository, digest)
         {
             log_store_failure(store.put(digest, bytes.clone()).await);
             self.shared().enqueue(access_request, digest);

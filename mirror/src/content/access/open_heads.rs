@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 use http::{Method, header};
 
@@ -17,7 +17,7 @@ const TTL: Duration = Duration::from_secs(3600);
 
 /// Whether an anonymous `HEAD` succeeds, by repository and by whether it is for a blob. Clones share it.
 #[derive(Debug, Clone)]
-pub(super) struct OpenHeads(Arc<LazyCache<(Source, bool), bool>>);
+pub(super) struct OpenHeads(Arc<LazyCache<(Repository, bool), bool>>);
 
 impl Default for OpenHeads {
     fn default() -> Self {
@@ -48,7 +48,9 @@ impl OpenHeads {
                 _ => Err(()),
             }
         };
-        let is_open = self.0.try_get_with((request.source.clone(), is_blob), ask);
+        let is_open = self
+            .0
+            .try_get_with((request.repository.clone(), is_blob), ask);
         is_open.await.unwrap_or(false)
     }
 }

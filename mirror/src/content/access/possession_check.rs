@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use http::HeaderValue;
@@ -42,11 +42,11 @@ impl PossessionCheck {
         }
     }
 
-    /// Reads a blob from `source` in the background with the credentials `credential`, and links it if
+    /// Reads a blob from `repository` in the background with the credentials `credential`, and links it if
     /// the registry sends it completely.
     pub(super) fn check_in_background(
         &self,
-        source: &Source,
+        repository: &Repository,
         blob: (Digest, LinkRecord),
         credential: HeaderValue,
     ) {
@@ -55,17 +55,17 @@ impl PossessionCheck {
             return;
         }
         drop(reading);
-        let (possession, source) = (self.clone(), source.clone());
+        let (possession, repository) = (self.clone(), repository.clone());
         self.shutdown.spawn(async move {
             let (digest, link) = &blob;
             let has_sent = tokio::select! {
-                has_sent = possession.read(&source, digest, link.size, credential) => has_sent,
+                has_sent = possession.read(&repository, digest, link.size, credential) => has_sent,
                 () = possession.shutdown.draining() => None,
             };
             if has_sent.is_some() {
                 possession
                     .links
-                    .add(&source, digest, link, LinkEvidence::Bytes);
+                    .add(&repository, digest, link, LinkEvidence::Bytes);
             }
             possession.reading().remove(digest);
         });
@@ -74,13 +74,16 @@ impl PossessionCheck {
     /// `None` unless all of it arrives and has the right digest.
     async fn read(
         &self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
         size: u64,
         credential: HeaderValue,
     ) -> Option<()> {
-        let upstream = self.upstreams.get(&source.registry)?.as_caller(credential);
-        let body = upstream.blob(&source.repository, digest, 0..size, size);
+        let upstream = self
+            .upstreams
+            .get(&repository.registry)?
+            .as_caller(credential);
+        let body = upstream.blob(&repository.name, digest, 0..size, size);
         let mut chunks = body.await.ok()?.stream;
         let mut hasher = digest.hasher();
         while let Some(chunk) = chunks.next().await {

@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
@@ -43,7 +43,7 @@ pub(super) struct SharedLayers {
 /// A manifest that a client has pulled.
 #[derive(Debug)]
 struct PulledManifest {
-    source: Source,
+    repository: Repository,
     manifest: Digest,
     credential: HeaderValue,
     passwords: bool,
@@ -73,7 +73,7 @@ impl SharedLayers {
         if let Some(credential) = access_request.headers.get(header::AUTHORIZATION) {
             // If the queue is full, the next pull of the image tries again.
             let _ = self.waiting.try_send(PulledManifest {
-                source: access_request.source.clone(),
+                repository: access_request.repository.clone(),
                 manifest: *manifest,
                 credential: credential.clone(),
                 passwords: access_request.passwords,
@@ -107,11 +107,11 @@ impl AccessChecker {
         let mut manifests = vec![pulled.manifest];
         let mut seen = HashSet::new();
         while let Some(digest) = manifests.pop() {
-            let bytes = self.held_manifest(&pulled.source, &digest).await;
+            let bytes = self.held_manifest(&pulled.repository, &digest).await;
             let mut parts = links(&bytes.unwrap_or_default());
             parts.retain(|(part, _)| seen.len() < MAX_PARTS && seen.insert(*part));
             for (part, link) in parts {
-                let needs_check = self.is_only_elsewhere(&pulled.source, &part);
+                let needs_check = self.is_only_elsewhere(&pulled.repository, &part);
                 if needs_check && !self.has_part(pulled, part, link.manifest, pace).await {
                     return;
                 }
@@ -122,9 +122,9 @@ impl AccessChecker {
 
     /// Whether the same registry has the part in another repository. Other registries must not
     /// learn what this node holds.
-    fn is_only_elsewhere(&self, source: &Source, part: &Digest) -> bool {
+    fn is_only_elsewhere(&self, repository: &Repository, part: &Digest) -> bool {
         let links = self.access().links();
-        links.get(source, part).is_none() && links.is_in(&source.registry, part)
+        links.get(repository, part).is_none() && links.is_in(&repository.registry, part)
     }
 
     async fn has_part(
@@ -136,12 +136,14 @@ impl AccessChecker {
     ) -> bool {
         pace.tick().await;
         let PulledManifest {
-            source, credential, ..
+            repository,
+            credential,
+            ..
         } = pulled;
         let caller = self
             .access()
-            .caller(source, Some(credential), pulled.passwords);
-        if self.access().left(caller).is_zero() || self.is_upstream_unreachable(source) {
+            .caller(repository, Some(credential), pulled.passwords);
+        if self.access().left(caller).is_zero() || self.is_upstream_unreachable(repository) {
             return false;
         }
         let mut headers = HeaderMap::new();
@@ -152,7 +154,7 @@ impl AccessChecker {
             false => ResolveTarget::Blob(part),
         };
         let access_request = AccessRequest {
-            source,
+            repository,
             target: &target,
             headers: &headers,
             passwords: pulled.passwords,

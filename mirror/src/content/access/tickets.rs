@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::clock::unix_time;
 
 use super::RandomKeyError;
@@ -52,10 +52,16 @@ impl Tickets {
         })
     }
 
-    /// A ticket for `digest` as part of `source`. It expires after `life`, or after [`TICKET_LIFETIME`]
+    /// A ticket for `digest` as part of `repository`. It expires after `life`, or after [`TICKET_LIFETIME`]
     /// if that is less.
-    pub fn issue(&self, node: &HostId, digest: &Digest, source: &Source, life: Duration) -> String {
-        self.issue_at(unix_time(), node, digest, source, life)
+    pub fn issue(
+        &self,
+        node: &HostId,
+        digest: &Digest,
+        repository: &Repository,
+        life: Duration,
+    ) -> String {
+        self.issue_at(unix_time(), node, digest, repository, life)
     }
 
     /// [`Tickets::issue`] at a given time.
@@ -64,22 +70,22 @@ impl Tickets {
         now: Duration,
         node: &HostId,
         digest: &Digest,
-        source: &Source,
+        repository: &Repository,
         life: Duration,
     ) -> String {
-        self.issue_until(node, digest, source, now + life.min(TICKET_LIFETIME))
+        self.issue_until(node, digest, repository, now + life.min(TICKET_LIFETIME))
     }
 
     fn issue_until(
         &self,
         node: &HostId,
         digest: &Digest,
-        source: &Source,
+        repository: &Repository,
         expires_at: Duration,
     ) -> String {
         let expires_at = u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX);
         let mut body = expires_at.to_be_bytes().to_vec();
-        body.extend(format!("{}/{}", source.registry, source.repository).bytes());
+        body.extend(format!("{}/{}", repository.registry, repository.name).bytes());
         let signature = hmac::sign(&self.key, &signed_message(node, digest, &body));
         body.extend(signature.as_ref());
         URL_SAFE_NO_PAD.encode(body)
@@ -91,7 +97,7 @@ impl Tickets {
         ticket: &[u8],
         node: &HostId,
         digest: &Digest,
-    ) -> Result<Source, TicketError> {
+    ) -> Result<Repository, TicketError> {
         self.check_at(unix_time(), ticket, node, digest)
     }
 
@@ -102,7 +108,7 @@ impl Tickets {
         ticket: &[u8],
         node: &HostId,
         digest: &Digest,
-    ) -> Result<Source, TicketError> {
+    ) -> Result<Repository, TicketError> {
         let text = URL_SAFE_NO_PAD.decode(ticket);
         let text = text.map_err(|_| TicketError::Invalid)?;
         let (body, signature) = text
@@ -110,21 +116,21 @@ impl Tickets {
             .ok_or(TicketError::Invalid)?;
         hmac::verify(&self.key, &signed_message(node, digest, body), signature)
             .map_err(|_| TicketError::Invalid)?;
-        let (expires_at, source) = body
+        let (expires_at, repository) = body
             .split_first_chunk::<EXPIRY_LENGTH>()
             .ok_or(TicketError::Invalid)?;
         if now >= Duration::from_millis(u64::from_be_bytes(*expires_at)) {
             return Err(TicketError::Expired);
         }
-        parse(source).ok_or(TicketError::Invalid)
+        parse(repository).ok_or(TicketError::Invalid)
     }
 }
 
-fn parse(source: &[u8]) -> Option<Source> {
-    let (registry, repository) = std::str::from_utf8(source).ok()?.split_once('/')?;
-    Some(Source {
+fn parse(repository: &[u8]) -> Option<Repository> {
+    let (registry, name) = std::str::from_utf8(repository).ok()?.split_once('/')?;
+    Some(Repository {
         registry: registry.parse().ok()?,
-        repository: repository.parse().ok()?,
+        name: name.parse().ok()?,
     })
 }
 
@@ -142,10 +148,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn source() -> Source {
-        Source {
+    fn repository() -> Repository {
+        Repository {
             registry: "reg.test:5000".parse().unwrap(),
-            repository: "alice/app".parse().unwrap(),
+            name: "alice/app".parse().unwrap(),
         }
     }
 
@@ -158,9 +164,9 @@ mod tests {
         let (mine, others) = (Tickets::new().unwrap(), Tickets::new().unwrap());
         let (a, b) = (node("a"), node("b"));
         let (one, two) = (Digest::sha256(b"1"), Digest::sha256(b"2"));
-        let ticket = mine.issue(&a, &one, &source(), TICKET_LIFETIME);
+        let ticket = mine.issue(&a, &one, &repository(), TICKET_LIFETIME);
         let ticket = ticket.as_bytes();
-        assert_eq!(mine.check(ticket, &a, &one), Ok(source()));
+        assert_eq!(mine.check(ticket, &a, &one), Ok(repository()));
         for refused in [
             mine.check(ticket, &b, &one),
             mine.check(ticket, &a, &two),
@@ -176,10 +182,10 @@ mod tests {
     fn ticket_expires() {
         let tickets = Tickets::new().unwrap();
         let (a, digest) = (node("a"), Digest::sha256(b"1"));
-        let expired = tickets.issue_until(&a, &digest, &source(), unix_time());
+        let expired = tickets.issue_until(&a, &digest, &repository(), unix_time());
         let refused = tickets.check(expired.as_bytes(), &a, &digest);
         assert_eq!(refused, Err(TicketError::Expired));
-        let long = tickets.issue(&a, &digest, &source(), Duration::from_secs(1 << 30));
+        let long = tickets.issue(&a, &digest, &repository(), Duration::from_secs(1 << 30));
         let text = URL_SAFE_NO_PAD.decode(long).unwrap();
         let expires_at = u64::from_be_bytes(*text.first_chunk().unwrap());
         assert!(Duration::from_millis(expires_at) <= unix_time() + TICKET_LIFETIME);
@@ -190,7 +196,7 @@ mod tests {
         fn modified_ticket_is_refused(position in 0usize..400, bit in 0u8..8, more in 0usize..3) {
             let tickets = Tickets::new().unwrap();
             let (a, digest) = (node("a"), Digest::sha256(b"1"));
-            let ticket = tickets.issue(&a, &digest, &source(), TICKET_LIFETIME);
+            let ticket = tickets.issue(&a, &digest, &repository(), TICKET_LIFETIME);
             let mut bytes = URL_SAFE_NO_PAD.decode(ticket).unwrap();
             let position = position % bytes.len();
             bytes[position] ^= 1 << bit;

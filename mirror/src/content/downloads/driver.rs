@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::Buffers;
-use super::metrics::TaskMetrics;
+use super::metrics::DownloadMetrics;
 use super::priority::{AwaitedDownloads, DownloadPriority};
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::{DownloadAction, DownloadEvent, DownloadState};
@@ -32,7 +32,7 @@ use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 
-/// The resolution of a task's timers.
+/// The resolution of a download's timers.
 const TICK: Duration = Duration::from_millis(100);
 /// How often progress within a piece is reported. On a slow link a piece takes many seconds, and readers and children
 /// would otherwise consider the download stalled.
@@ -62,8 +62,8 @@ pub(super) struct DownloadContext {
     pub(super) signer: Arc<PieceSigner>,
     pub(super) signers: RwLock<TrustedSigners>,
     pub(super) trusted_runs: Mutex<HashMap<u32, Arc<PieceRun>>>,
-    pub(super) metrics: TaskMetrics,
-    pub(super) precedence: AwaitedDownloads,
+    pub(super) metrics: DownloadMetrics,
+    pub(super) awaited_downloads: AwaitedDownloads,
     pub(super) intake: UpstreamIntake,
     pub(super) shutdown: ProcessShutdown,
 }
@@ -174,7 +174,7 @@ impl DownloadContext {
 /// The start parameters of a download.
 #[derive(Debug)]
 pub(super) struct DownloadStart {
-    pub(super) sources: Vec<ContentOrigin>,
+    pub(super) origins: Vec<ContentOrigin>,
     /// The lease that started the download, if any, and the scheduler that granted it.
     pub(super) lease: Option<(HostId, Lease)>,
     /// Read from upstream only, because the previous attempt had a digest mismatch.
@@ -183,13 +183,13 @@ pub(super) struct DownloadStart {
 
 struct DownloadDriver {
     context: Arc<DownloadContext>,
-    task: DownloadState,
+    state: DownloadState,
     links: HashMap<HostId, CancellationToken>,
     fetches: HashMap<u64, CancellationToken>,
     reads: HashMap<u64, CancellationToken>,
     /// One span for all transfers from a parent. Empty if traces are off.
     parent_spans: HashMap<HostId, TraceSpan>,
-    /// The number of running downloads last reported to the task.
+    /// The number of running downloads last reported to the download.
     running_downloads: u32,
     priority: DownloadPriority,
     /// The download counts as awaited until this time.
@@ -205,9 +205,9 @@ pub(super) async fn run(
     span: TraceSpan,
 ) -> Vec<ContentOrigin> {
     let shared = context.shared.clone();
-    span.text("darner.digest", shared.task);
+    span.text("darner.digest", shared.digest);
     span.count("darner.size", shared.geometry.size());
-    let (ended, sources) = span
+    let (ended, origins) = span
         .scope(download(context.clone(), start_params, events, stops))
         .await;
     let outcome = match ended {
@@ -220,7 +220,7 @@ pub(super) async fn run(
             if ended == DownloadFailure::Mismatch {
                 back_off_from_mirrors(&context);
             }
-            tracing::warn!(task = %shared.task, ?ended, "download failed");
+            tracing::warn!(task = %shared.digest, ?ended, "download failed");
             span.fail(ended);
             shared.fail(ended);
             Outcome::Failed
@@ -229,16 +229,16 @@ pub(super) async fn run(
     context.metrics.ended(reported);
     context
         .swarm
-        .send_input(SessionInput::Leave(shared.task, reported))
+        .send_input(SessionInput::Leave(shared.digest, reported))
         .await;
-    sources
+    origins
 }
 
 /// Makes the next read go to the registries themselves instead of their configured mirrors.
 fn back_off_from_mirrors(context: &DownloadContext) {
     let read_at = context.shared.view().read_at.clone();
-    for source in repositories(&read_at) {
-        if let Some(upstream) = context.upstreams.get(&source.registry) {
+    for repository in repositories(&read_at) {
+        if let Some(upstream) = context.upstreams.get(&repository.registry) {
             upstream.back_off_from_mirrors();
         }
     }
@@ -253,7 +253,7 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
         Err(StoreError::Mismatch { .. }) => return Err(DownloadFailure::Mismatch),
         Err(StoreError::Stopping) => return Err(DownloadFailure::Stopping),
         Err(error) => {
-            tracing::error!(task = %shared.task, %error, "cannot read back the downloaded content");
+            tracing::error!(task = %shared.digest, %error, "cannot read back the downloaded content");
             return Err(DownloadFailure::Store);
         }
     }
@@ -263,7 +263,7 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
         .runs_of(&PieceSet::full(shared.geometry.pieces()));
     let runs = context
         .signer
-        .join(&shared.task, shared.geometry.size(), runs);
+        .join(&shared.digest, shared.geometry.size(), runs);
     shared.partial.store_piece_map(&runs);
     match shared.partial.clone().commit().await {
         Ok(content) => {
@@ -271,7 +271,7 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
             Ok(())
         }
         Err(error) => {
-            tracing::error!(task = %shared.task, %error, "verified content cannot be committed");
+            tracing::error!(task = %shared.digest, %error, "verified content cannot be committed");
             Err(DownloadFailure::Store)
         }
     }
@@ -286,12 +286,12 @@ async fn download(
     let shared = context.shared.clone();
     let held = shared.partial.held();
     if held.is_full() {
-        return (Ok(()), start_params.sources);
+        return (Ok(()), start_params.origins);
     }
     let join = Join {
-        task: shared.task,
+        task: shared.digest,
         size: shared.geometry.size(),
-        sources: repositories(&start_params.sources),
+        repositories: repositories(&start_params.origins),
         held: held.clone(),
         lease: start_params.lease.as_ref().map(|(_, lease)| LeaseClaim {
             lease: lease.lease,
@@ -299,7 +299,7 @@ async fn download(
         }),
     };
     let started = Instant::now();
-    let mut driver = DownloadDriver::new(context.clone(), held, start_params.sources);
+    let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
     let mut scheduler_events = context.swarm.join(join).await;
     if let Some((scheduler, lease)) = start_params.lease {
         driver.awaited_until = LEASE_GRACE;
@@ -308,7 +308,7 @@ async fn download(
         context.swarm.send_input(leased).await;
     }
     let mut tick = tokio::time::interval(TICK);
-    let mut actions = driver.task.start(Duration::ZERO, start_params.clean);
+    let mut actions = driver.state.start(Duration::ZERO, start_params.clean);
     let ended = loop {
         let now = started.elapsed();
         driver.update_priority(now);
@@ -317,7 +317,7 @@ async fn download(
             break end;
         }
         // A busy parent can be asked again sooner than the next tick.
-        let wake = driver.task.wake_at();
+        let wake = driver.state.wake_at();
         let pause = wake.unwrap_or_default().saturating_sub(started.elapsed());
         let event = tokio::select! {
             Some(event) = scheduler_events.recv() => {
@@ -328,7 +328,7 @@ async fn download(
             Some(ended) = stops.recv() => break Err(ended),
             _ = tick.tick() => {
                 // What was received stays on disk for the next start.
-                if context.shutdown.is_draining() && !driver.task.has_readers() {
+                if context.shutdown.is_draining() && !driver.state.has_readers() {
                     break Err(DownloadFailure::Stopping);
                 }
                 DownloadEvent::Tick
@@ -337,19 +337,19 @@ async fn download(
             () = context.shutdown.cancelled() => break Err(DownloadFailure::Stopping),
         };
         driver.forget_ended(&event);
-        actions = driver.task.apply(started.elapsed(), event);
+        actions = driver.state.apply(started.elapsed(), event);
     };
     driver.cancel_all();
-    (ended, driver.task.sources().to_vec())
+    (ended, driver.state.origins().to_vec())
 }
 
 impl DownloadDriver {
-    fn new(context: Arc<DownloadContext>, held: PieceSet, sources: Vec<ContentOrigin>) -> Self {
+    fn new(context: Arc<DownloadContext>, held: PieceSet, origins: Vec<ContentOrigin>) -> Self {
         let me = context.swarm.me().id.clone();
-        let (task, geometry) = (context.shared.task, context.shared.geometry);
+        let (digest, geometry) = (context.shared.digest, context.shared.geometry);
         Self {
-            task: DownloadState::new(Duration::ZERO, task, me, held, geometry, sources),
-            priority: context.precedence.register(),
+            state: DownloadState::new(Duration::ZERO, digest, me, held, geometry, origins),
+            priority: context.awaited_downloads.register(),
             awaited_until: CLIENT_GRACE,
             context,
             links: HashMap::new(),
@@ -362,19 +362,19 @@ impl DownloadDriver {
 
     /// Updates whether a client waits for this download, and whether it must yield to other downloads.
     fn update_priority(&mut self, now: Duration) {
-        let awaited = now < self.awaited_until || self.task.is_awaited(now);
+        let awaited = now < self.awaited_until || self.state.is_awaited(now);
         self.context.urgency.set(awaited);
         let is_low_priority = self.priority.must_yield(awaited);
-        self.task.set_low_priority(is_low_priority);
+        self.state.set_low_priority(is_low_priority);
     }
 
-    /// Tells the task how many downloads share this node, if that has changed.
+    /// Tells the download how many downloads share this node, if that has changed.
     fn share(&mut self, now: Duration) -> Vec<DownloadAction> {
         let downloads = self.context.metrics.running().max(1);
         if std::mem::replace(&mut self.running_downloads, downloads) == downloads {
             return Vec::new();
         }
-        self.task
+        self.state
             .apply(now, DownloadEvent::RunningDownloads { downloads })
     }
 
@@ -415,11 +415,11 @@ impl DownloadDriver {
         match action {
             DownloadAction::Subscribe(parent) => {
                 let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
-                let sources = self.task.sources().to_vec();
+                let origins = self.state.origins().to_vec();
                 let trace = self.span_of(&parent);
                 self.spawn(
                     stop,
-                    trace.scope(fetch::subscribe(context, parent, sources)),
+                    trace.scope(fetch::subscribe(context, parent, origins)),
                 );
             }
             DownloadAction::Unsubscribe(parent) => {
@@ -442,19 +442,22 @@ impl DownloadDriver {
             DownloadAction::Read {
                 read,
                 pieces,
-                sources,
-                is_additional: beside,
+                origins,
+                is_additional,
             } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
-                self.spawn(stop, read::read(context, read, pieces, sources, beside));
+                self.spawn(
+                    stop,
+                    read::read(context, read, pieces, origins, is_additional),
+                );
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
             DownloadAction::Report(input) => context.swarm.send_input(input).await,
             DownloadAction::ReportCorrupt(parent) => {
-                let task = context.shared.task;
+                let digest = context.shared.digest;
                 let stop = context.shutdown.cancellation();
                 self.spawn(stop, async move {
-                    context.peers.report_corrupt(&parent, &task).await
+                    context.peers.report_corrupt(&parent, &digest).await
                 });
             }
             DownloadAction::MarkUntrusted => {
@@ -529,8 +532,8 @@ impl DownloadDriver {
 }
 
 /// The sources that are reported to a scheduler: repositories only.
-fn repositories(sources: &[ContentOrigin]) -> Vec<Source> {
-    let repositories = sources.iter().filter_map(ContentOrigin::repository);
+fn repositories(origins: &[ContentOrigin]) -> Vec<Repository> {
+    let repositories = origins.iter().filter_map(ContentOrigin::repository);
     repositories.cloned().collect()
 }
 
@@ -543,16 +546,16 @@ fn cancel<K: std::hash::Hash + Eq>(tokens: &mut HashMap<K, CancellationToken>, k
 #[cfg(test)]
 mod tests {
     use super::super::state::RequestEnd;
-    use super::super::tests::tasks;
+    use super::super::tests::downloads;
     use super::*;
 
     #[tokio::test]
     async fn transfers_that_have_ended_leave_nothing_behind() {
         let directory = tempfile::tempdir().unwrap();
-        let tasks = tasks(directory.path());
+        let downloads = downloads(directory.path());
         let (digest, size) = (darner_proto::digest::Digest::sha256(b"x"), 64 << 20);
-        let partial = tasks.parts().store.begin(&digest, size).await.unwrap();
-        let (_, context, ..) = tasks.prepare(&digest, partial, TraceParent::default());
+        let partial = downloads.parts().store.begin(&digest, size).await.unwrap();
+        let (_, context, ..) = downloads.prepare(&digest, partial, TraceParent::default());
         let held = context.shared.partial.held();
         let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {

@@ -29,12 +29,12 @@ const VERIFY_BATCH: usize = 16;
 pub(super) async fn subscribe(
     context: Arc<DownloadContext>,
     parent: Host,
-    sources: Vec<ContentOrigin>,
+    origins: Vec<ContentOrigin>,
 ) {
-    let failure = match follow(&context, &parent, &sources).await {
+    let failure = match follow(&context, &parent, &origins).await {
         Ok(()) => None,
         Err(error) => {
-            tracing::debug!(task = %context.shared.task, parent = %parent.id, %error, "an availability stream ended");
+            tracing::debug!(task = %context.shared.digest, parent = %parent.id, %error, "an availability stream ended");
             TraceParent::current().fail(failure_of(&error));
             Some(failure_of(&error))
         }
@@ -50,9 +50,9 @@ pub(super) async fn subscribe(
 async fn follow(
     context: &DownloadContext,
     parent: &Host,
-    sources: &[ContentOrigin],
+    origins: &[ContentOrigin],
 ) -> Result<(), PeerError> {
-    let frames = client(context, parent).availability(sources).await?;
+    let frames = client(context, parent).availability(origins).await?;
     let mut frames = std::pin::pin!(frames);
     while let Some(frame) = frames.next().await {
         let frame = frame?;
@@ -88,7 +88,7 @@ fn client<'a>(context: &'a DownloadContext, parent: &'a Host) -> ParentClient<'a
     ParentClient {
         peers: &context.peers,
         parent,
-        digest: &context.shared.task,
+        digest: &context.shared.digest,
         geometry: context.shared.geometry,
     }
 }
@@ -99,7 +99,7 @@ fn check_trust(context: &DownloadContext, run: PieceRun) -> (Arc<PieceRun>, bool
         return (known, true);
     }
     let size = context.shared.geometry.size();
-    let trusted = context.signers().verify(&context.shared.task, size, &run);
+    let trusted = context.signers().verify(&context.shared.digest, size, &run);
     let run = Arc::new(run);
     if trusted {
         context.remember(&run);
@@ -122,7 +122,7 @@ pub(super) async fn fetch(
             let kind = error.kind();
             context.metrics.piece_failed(kind);
             TraceParent::current().fail(kind);
-            tracing::debug!(task = %context.shared.task, parent = %parent.id, ?kind, "a parent failed");
+            tracing::debug!(task = %context.shared.digest, parent = %parent.id, ?kind, "a parent failed");
             RequestEnd::Failed(kind)
         }
     };

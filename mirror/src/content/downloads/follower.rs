@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::DownloadEvent;
-use super::{ClientKind, ServedFrom, TaskError};
+use super::{ClientKind, DownloadError, ServedFrom};
 use crate::content::store::{FileSpan, MAX_SPAN, ReadablePiece};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
@@ -35,7 +35,7 @@ pub struct DownloadFollower {
     client: ClientKind,
 }
 
-/// Tells the task where a reader is, and when it is gone.
+/// Tells the download where a reader is, and when it is gone.
 #[derive(Debug)]
 struct Cursor {
     reader: u64,
@@ -104,12 +104,12 @@ impl DownloadFollower {
     ///
     /// # Errors
     /// The download has ended without the content.
-    pub async fn stored(mut self) -> Result<(), TaskError> {
+    pub async fn stored(mut self) -> Result<(), DownloadError> {
         loop {
             self.changes.mark_unchanged();
             match &self.shared.view().phase {
                 SharedDownloadPhase::Stored(_) => return Ok(()),
-                SharedDownloadPhase::Failed(ended) => return Err(TaskError::Ended(*ended)),
+                SharedDownloadPhase::Failed(ended) => return Err(DownloadError::Ended(*ended)),
                 SharedDownloadPhase::Arriving | SharedDownloadPhase::Verified => {}
             }
             let _ = self.changes.changed().await;
@@ -118,7 +118,7 @@ impl DownloadFollower {
 
     /// Waits until the first byte of `range` is available, or until a slow source shows progress, and returns the
     /// source. The caller sets the timeout.
-    pub async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, TaskError> {
+    pub async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, DownloadError> {
         let piece = self.shared.geometry.piece_at(range.start);
         self.cursor.move_to(piece);
         self.shared.view().awaited.insert(piece);
@@ -134,7 +134,7 @@ impl DownloadFollower {
                     return Ok(ServedFrom::Upstream);
                 }
                 NextReadable::NotYet { .. } => {}
-                NextReadable::Failed(ended) => return Err(TaskError::Ended(ended)),
+                NextReadable::Failed(ended) => return Err(DownloadError::Ended(ended)),
             }
             tokio::select! {
                 _ = self.changes.changed() => {}
@@ -157,7 +157,7 @@ impl DownloadFollower {
                     continue;
                 }
                 NextReadable::Failed(ended) => {
-                    return Err(io::Error::other(TaskError::Ended(ended)));
+                    return Err(io::Error::other(DownloadError::Ended(ended)));
                 }
             };
             let span = span.map_err(io::Error::other)?;
@@ -173,7 +173,7 @@ impl DownloadFollower {
         // Before `has_untrusted_hashes`, which is set before any untrusted piece is written.
         let readable = self.shared.partial.readable(piece);
         let is_at_risk = self.client == ClientKind::Trusting
-            && self.shared.task.is_of_content()
+            && self.shared.digest.is_of_content()
             && matches!(view.phase, SharedDownloadPhase::Arriving);
         let limit = match &view.phase {
             SharedDownloadPhase::Stored(content) => return NextReadable::Stored(content.clone()),
@@ -183,7 +183,7 @@ impl DownloadFollower {
             SharedDownloadPhase::Arriving if is_at_risk && self.shared.partial.holds_all() => 0,
             SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
-                match self.shared.task.is_of_content() && range.start <= held_back {
+                match self.shared.digest.is_of_content() && range.start <= held_back {
                     true => held_back,
                     false => size,
                 }

@@ -11,7 +11,7 @@ use super::ServedFrom;
 
 /// Counters of all downloads. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct TaskMetrics {
+pub struct DownloadMetrics {
     fetched_bytes: Family<FromLabel, Counter>,
     pieces: Family<FromLabel, Counter>,
     piece_failures: Family<FailureLabel, Counter>,
@@ -34,7 +34,7 @@ struct OutcomeLabel {
     outcome: &'static str,
 }
 
-impl TaskMetrics {
+impl DownloadMetrics {
     pub fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {

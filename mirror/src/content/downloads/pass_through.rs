@@ -13,7 +13,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
@@ -40,9 +40,9 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// One pass-through transfer.
 pub(crate) struct PeerPassThrough {
-    tasks: Downloads,
-    task: Digest,
-    source: Source,
+    downloads: Downloads,
+    digest: Digest,
+    repository: Repository,
     geometry: Geometry,
     /// The pieces whose hashes are of interest.
     wanted: Range<u32>,
@@ -66,23 +66,23 @@ impl Downloads {
     /// Finds other nodes that can serve the range `bytes` of content of `size` bytes.
     pub(crate) async fn passing(
         &self,
-        task: &Digest,
-        source: &Source,
+        digest: &Digest,
+        repository: &Repository,
         size: u64,
         bytes: Range<u64>,
     ) -> PeerPassThrough {
         // Never closed.
         let permit = self.inner.passing.clone().acquire_owned().await.ok();
         let swarm = &self.parts().swarm;
-        let (holders, owners) = (swarm.find(task).await, swarm.owners());
+        let (holders, owners) = (swarm.find(digest).await, swarm.owners());
         let signers = signers(&owners, &holders);
-        let mut hosts = candidates(task, &owners, holders);
+        let mut hosts = candidates(digest, &owners, holders);
         hosts.retain(|host| host.id != swarm.me().id);
         let geometry = Geometry::of(size);
         PeerPassThrough {
-            tasks: self.clone(),
-            task: *task,
-            source: source.clone(),
+            downloads: self.clone(),
+            digest: *digest,
+            repository: repository.clone(),
             geometry,
             wanted: geometry.piece_at(bytes.start)..geometry.piece_at(bytes.end) + 1,
             signers,
@@ -102,9 +102,9 @@ fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
 }
 
 /// The nodes to try, in order. `holders` come from the scheduler, nearest first.
-fn candidates(task: &Digest, owners: &[Host], mut holders: Vec<Host>) -> Vec<Host> {
+fn candidates(digest: &Digest, owners: &[Host], mut holders: Vec<Host>) -> Vec<Host> {
     holders.sort_by_key(|host| host.role != Role::Seed);
-    let downloaders = rendezvous::order_by_weight(task, owners, |host| host);
+    let downloaders = rendezvous::order_by_weight(digest, owners, |host| host);
     let downloaders = downloaders
         .into_iter()
         .filter(|host| holders.iter().all(|holder| holder.id != host.id));
@@ -125,19 +125,19 @@ impl PeerPassThrough {
                     let part = (range.start - bytes.start) as usize..(end - bytes.start) as usize;
                     let from = ServedFrom::of(&host);
                     let length = piece.len() as u64;
-                    self.tasks.parts().metrics.piece(from, length);
+                    self.downloads.parts().metrics.piece(from, length);
                     return Some((piece.slice(part), from));
                 }
                 Err(error) => error,
             };
             let kind = error.kind();
-            self.tasks.parts().metrics.piece_failed(kind);
-            tracing::debug!(task = %self.task, host = %host.id, index, ?error, "a node failed to serve a pass-through piece");
+            self.downloads.parts().metrics.piece_failed(kind);
+            tracing::debug!(task = %self.digest, host = %host.id, index, ?error, "a node failed to serve a pass-through piece");
             if kind == FailureKind::WrongBytes {
-                self.tasks
+                self.downloads
                     .parts()
                     .peers
-                    .report_corrupt(&host, &self.task)
+                    .report_corrupt(&host, &self.digest)
                     .await;
             }
             self.hosts.pop_front();
@@ -148,9 +148,9 @@ impl PeerPassThrough {
 
     fn client<'a>(&'a self, parent: &'a Host) -> ParentClient<'a> {
         ParentClient {
-            peers: &self.tasks.parts().peers,
+            peers: &self.downloads.parts().peers,
             parent,
-            digest: &self.task,
+            digest: &self.digest,
             geometry: self.geometry,
         }
     }
@@ -159,7 +159,7 @@ impl PeerPassThrough {
         let hash = self.offered(host, index).await?;
         let mut body = request_piece(self.client(host), index).await?;
         let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
-        let bandwidth = &self.tasks.parts().bandwidth;
+        let bandwidth = &self.downloads.parts().bandwidth;
         // Not a pooled buffer: a slow client would withhold it from downloads.
         let mut piece = BytesMut::with_capacity(length);
         let mut throughput = MinThroughputGuard::begin();
@@ -181,9 +181,9 @@ impl PeerPassThrough {
         let mut offer = match self.offer.take() {
             Some(offer) => offer,
             None => {
-                let sources = [self.source.clone().into()];
+                let origins = [self.repository.clone().into()];
                 PassThroughOffer {
-                    frames: self.client(host).availability(&sources).await?,
+                    frames: self.client(host).availability(&origins).await?,
                     has: PieceSet::empty(self.geometry.pieces()),
                     received_bytes: 0,
                 }
@@ -226,7 +226,7 @@ impl PeerPassThrough {
             }
             // Verifying many signatures is slow, so let other tasks run.
             tokio::task::consume_budget().await;
-            if self.signers.verify(&self.task, size, &run) {
+            if self.signers.verify(&self.digest, size, &run) {
                 let skipped = covered.start - run.first as usize;
                 for (slot, hash) in trusted_hashes
                     .iter_mut()
@@ -261,19 +261,19 @@ mod tests {
 
     #[test]
     fn holders_are_tried_first_and_seeds_before_mirrors() {
-        let task = Digest::sha256(b"x");
+        let digest = Digest::sha256(b"x");
         let owners: Vec<_> = (0..4)
             .map(|number| host(&format!("seed-{number}"), Role::Seed))
             .collect();
-        let downloaders: Vec<_> = rendezvous::order_by_weight(&task, &owners, |host| host);
+        let downloaders: Vec<_> = rendezvous::order_by_weight(&digest, &owners, |host| host);
         let holder = downloaders[0].clone();
         let (near, far) = (host("near", Role::Mirror), host("far", Role::Mirror));
         let holders = vec![near.clone(), far.clone(), holder.clone()];
-        let order = candidates(&task, &owners, holders);
+        let order = candidates(&digest, &owners, holders);
         let expected = [&holder, &near, &far, downloaders[1], downloaders[2]];
         assert_eq!(order.iter().collect::<Vec<_>>(), expected);
         assert_eq!(
-            candidates(&task, &owners, Vec::new()).len(),
+            candidates(&digest, &owners, Vec::new()).len(),
             MAX_OWNERS_ASKED
         );
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::scheduler::ReturnReason;
@@ -46,37 +46,37 @@ const YIELDS: u32 = 2;
 /// Resumes without a single new byte before a source is given up.
 const MAX_EMPTY_RESUMES: u32 = 5;
 
-/// Reads `pieces`, trying each source in turn. An additional read (`beside`) does not wait for a connection slot.
+/// Reads `pieces`, trying each origin in turn. An additional read (`is_additional`) does not wait for a connection slot.
 pub(super) async fn read(
     context: Arc<DownloadContext>,
     read: u64,
     pieces: Range<u32>,
-    sources: Vec<ContentOrigin>,
-    beside: bool,
+    origins: Vec<ContentOrigin>,
+    is_additional: bool,
 ) {
-    let mut rooms = sources
+    let mut rooms = origins
         .iter()
-        .map(|source| context.upstreams.has_room(source));
-    if beside && !rooms.any(|room| room) {
+        .map(|origin| context.upstreams.has_room(origin));
+    if is_additional && !rooms.any(|room| room) {
         return context.send(DownloadEvent::NoRoom { read }).await;
     }
     let _reading = context.intake.begin();
     let mut reader = UpstreamRangeReader::new(context, read, pieces);
     let mut result = Err(ReturnReason::Unavailable);
-    for source in &sources {
+    for origin in &origins {
         // Retry only the last source: the next one may answer at once.
-        let retry_outages = !beside && sources.last() == Some(source);
-        reader.span = read_span(source, reader.offset);
-        result = match reader.read_source(source, retry_outages).await {
+        let retry_outages = !is_additional && origins.last() == Some(origin);
+        reader.span = read_span(origin, reader.offset);
+        result = match reader.read_origin(origin, retry_outages).await {
             Ok(()) => Ok(()),
             Err(ReadError::Store) => return reader.context.stop(DownloadFailure::Store).await,
             Err(ReadError::Upstream(error)) => {
-                tracing::warn!(task = %reader.context.shared.task, %source, error = %with_causes(&error), "upstream cannot be read");
+                tracing::warn!(task = %reader.context.shared.digest, source = %origin, error = %with_causes(&error), "upstream cannot be read");
                 Err(reason_of(&error))
             }
             Err(ReadError::NoCredential) => Err(ReturnReason::Refused),
             Err(ReadError::NoProgress) => {
-                tracing::warn!(task = %reader.context.shared.task, %source, "upstream keeps closing the connection without sending data");
+                tracing::warn!(task = %reader.context.shared.digest, source = %origin, "upstream keeps closing the connection without sending data");
                 Err(ReturnReason::Unavailable)
             }
         };
@@ -100,21 +100,21 @@ pub(super) async fn read(
 pub(crate) async fn open_blob(
     upstreams: &Upstreams,
     credentials: Option<&CredentialCache>,
-    source: &Source,
+    repository: &Repository,
     digest: &Digest,
     (range, size): (Range<u64>, u64),
 ) -> Result<BlobBody, ReadError> {
-    let upstream = upstreams.get(&source.registry);
-    let upstream =
-        upstream.ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&source.registry)))?;
+    let upstream = upstreams.get(&repository.registry);
+    let upstream = upstream
+        .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&repository.registry)))?;
     let opened = match credentials {
-        None => upstream.blob(&source.repository, digest, range, size).await,
+        None => upstream.blob(&repository.name, digest, range, size).await,
         Some(credentials) => {
-            let credential = credentials.get(source).ok_or(ReadError::NoCredential)?;
+            let credential = credentials.get(repository).ok_or(ReadError::NoCredential)?;
             let caller = upstream.as_caller(credential.clone());
-            let opened = caller.blob(&source.repository, digest, range, size).await;
+            let opened = caller.blob(&repository.name, digest, range, size).await;
             if matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied) {
-                credentials.drop_refused(source, &credential);
+                credentials.drop_refused(repository, &credential);
             }
             opened
         }
@@ -122,11 +122,11 @@ pub(crate) async fn open_blob(
     opened.map_err(ReadError::Upstream)
 }
 
-/// The span for reading `source` from `offset` on. It has no file's URL, which may be signed.
-fn read_span(source: &ContentOrigin, offset: u64) -> TraceSpan {
+/// The span for reading `origin` from `offset` on. It has no file's URL, which may be signed.
+fn read_span(origin: &ContentOrigin, offset: u64) -> TraceSpan {
     let span = TraceSpan::start("read upstream");
     span.count("darner.offset", offset);
-    if let Some(repository) = source.repository() {
+    if let Some(repository) = origin.repository() {
         span.text("darner.repository", repository);
     }
     span
@@ -202,16 +202,16 @@ impl UpstreamRangeReader {
     }
 
     /// With `retry_outages`, a temporarily unavailable source is retried.
-    async fn read_source(
+    async fn read_origin(
         &mut self,
-        source: &ContentOrigin,
+        origin: &ContentOrigin,
         retry_outages: bool,
     ) -> Result<(), ReadError> {
         let mut empty_resumes = 0;
         let mut outage = ReadOutage::default();
         while self.offset < self.end {
             let before = self.offset;
-            let broke = match self.one_connection(source).await {
+            let broke = match self.one_connection(origin).await {
                 Ok(broke) => broke,
                 Err(ReadError::Upstream(error))
                     if retry_outages && self.may_wait_out(&error, &outage) =>
@@ -235,7 +235,7 @@ impl UpstreamRangeReader {
             if empty_resumes > MAX_EMPTY_RESUMES {
                 return Err(ReadError::NoProgress);
             }
-            tracing::debug!(task = %self.context.shared.task, offset = self.offset, broke, "resuming an upstream read");
+            tracing::debug!(task = %self.context.shared.digest, offset = self.offset, broke, "resuming an upstream read");
         }
         Ok(())
     }
@@ -255,11 +255,11 @@ impl UpstreamRangeReader {
     }
 
     /// Reads until the connection ends, and returns why it ended.
-    async fn one_connection(&mut self, source: &ContentOrigin) -> Result<String, ReadError> {
-        let body = self.open(source).await?;
+    async fn one_connection(&mut self, origin: &ContentOrigin) -> Result<String, ReadError> {
+        let body = self.open(origin).await?;
         self.context.shared.change(|view| {
-            if !view.read_at.contains(source) {
-                view.read_at.push(source.clone());
+            if !view.read_at.contains(origin) {
+                view.read_at.push(origin.clone());
             }
         });
         if !self.start_reported || !body.ranged {
@@ -329,13 +329,13 @@ impl UpstreamRangeReader {
 
     /// Opens the rest of the range upstream. While it waits for a connection slot or a response, it reports
     /// periodically that it has not stalled.
-    async fn open(&self, source: &ContentOrigin) -> Result<BlobBody, ReadError> {
-        let opening = self.opened(source);
+    async fn open(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
+        let opening = self.opened(origin);
         tokio::pin!(opening);
         loop {
             match tokio::time::timeout(WAITING_REPORT_INTERVAL, &mut opening).await {
                 Ok(opened) => return opened,
-                Err(_) if self.context.upstreams.has_room(source) => {
+                Err(_) if self.context.upstreams.has_room(origin) => {
                     self.context.report_waiting(Waiting::Answer).await;
                 }
                 Err(_) => self.context.report_waiting(Waiting::Slot).await,
@@ -345,7 +345,7 @@ impl UpstreamRangeReader {
 
     /// Sends the request with the operator's credential or, for private content, with a client's credential that
     /// upstream recently accepted.
-    async fn opened(&self, source: &ContentOrigin) -> Result<BlobBody, ReadError> {
+    async fn opened(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
         let DownloadContext {
             upstreams,
             shared,
@@ -353,21 +353,27 @@ impl UpstreamRangeReader {
             ..
         } = &*self.context;
         let (range, size) = (self.offset..self.end, shared.geometry.size());
-        let opened = match source {
+        let opened = match origin {
             ContentOrigin::File(located) => match credentials {
                 None => upstreams.files().read(located, range, size).await,
                 Some(credentials) => {
                     let credential = credentials
-                        .file(&shared.task)
+                        .file(&shared.digest)
                         .ok_or(ReadError::NoCredential)?;
                     let part = (range, size);
                     upstreams.files().read_as(located, part, &credential).await
                 }
             },
-            ContentOrigin::Repository(source) => {
+            ContentOrigin::Repository(repository) => {
                 let part = (range, size);
-                return open_blob(upstreams, credentials.as_ref(), source, &shared.task, part)
-                    .await;
+                return open_blob(
+                    upstreams,
+                    credentials.as_ref(),
+                    repository,
+                    &shared.digest,
+                    part,
+                )
+                .await;
             }
         };
         opened.map_err(ReadError::Upstream)
@@ -465,7 +471,7 @@ fn sign(
     context: &DownloadContext,
 ) -> impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + use<> {
     let size = context.shared.geometry.size();
-    let (signer, task) = (context.signer.clone(), context.shared.task);
+    let (signer, task) = (context.signer.clone(), context.shared.digest);
     move |index, piece| {
         let run = signer.sign(&task, size, index, vec![piece_map::hash(piece)]);
         Ok(Arc::new(run))

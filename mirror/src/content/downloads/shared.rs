@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Instant;
 
+use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
-use darner_proto::id::TaskId;
 use darner_proto::peer::Waiting;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -23,7 +23,7 @@ use crate::content::store::{PartialContent, StoredContent};
 /// The shared progress of one download.
 #[derive(Debug)]
 pub struct SharedDownload {
-    pub task: TaskId,
+    pub digest: Digest,
     /// How it is cut into pieces.
     pub geometry: Geometry,
     /// Where it is written.
@@ -82,12 +82,12 @@ pub enum DownloadFailure {
 
 impl SharedDownload {
     /// A download into `partial`, with what that already holds.
-    pub fn new(task: TaskId, partial: PartialContent) -> Self {
+    pub fn new(digest: Digest, partial: PartialContent) -> Self {
         let geometry = partial.geometry();
         let held = partial.held();
         let pieces = geometry.pieces() as usize;
         Self {
-            task,
+            digest,
             geometry,
             view: Mutex::new(DownloadView {
                 received_bytes: held

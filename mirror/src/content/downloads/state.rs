@@ -78,14 +78,14 @@ impl DownloadCore {
 }
 
 impl DownloadState {
-    /// A download of `id` that already holds `held`, whose pieces may be read from `sources`.
+    /// A download of `id` that already holds `held`, whose pieces may be read from `origins`.
     pub fn new(
         now: Duration,
         id: TaskId,
         me: HostId,
         held: PieceSet,
         geometry: Geometry,
-        sources: Vec<ContentOrigin>,
+        origins: Vec<ContentOrigin>,
     ) -> Self {
         let core = DownloadCore {
             id,
@@ -99,7 +99,7 @@ impl DownloadState {
         };
         Self {
             exchange: PeerExchange::new(&core),
-            upstream: UpstreamReader::new(&core, sources),
+            upstream: UpstreamReader::new(&core, origins),
             stalls: StallTimers::new(now),
             fallback: None,
             reporter: ProgressReporter::new(&core),
@@ -124,8 +124,8 @@ impl DownloadState {
     }
 
     /// Where its pieces may be read from.
-    pub fn sources(&self) -> &[ContentOrigin] {
-        self.upstream.sources()
+    pub fn origins(&self) -> &[ContentOrigin] {
+        self.upstream.origins()
     }
 
     /// Whether clients of this node read along.
@@ -220,7 +220,7 @@ impl DownloadState {
                     self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
                 }
             }
-            DownloadEvent::Supplied(source) => self.upstream.add_source(core, source),
+            DownloadEvent::Supplied(origin) => self.upstream.add_origin(core, origin),
             DownloadEvent::Copied { pieces } => self.upstream.lead.copied(now, pieces),
             DownloadEvent::Followed { children } => self.upstream.lead.followed(children),
             DownloadEvent::Wanted => core.demand.child_asked(now),

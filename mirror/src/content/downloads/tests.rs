@@ -11,7 +11,7 @@ use crate::sources::swarm::testing::host;
 use crate::sources::swarm::{InventoryCallbacks, Schedulers};
 
 /// The downloads of a node without peers, with a 1 GiB store.
-pub(super) fn tasks(directory: &std::path::Path) -> Downloads {
+pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
     let (metrics, shutdown) = (MetricsRegistry::default(), ProcessShutdown::default());
     let options = StoreOptions::new(directory.join("store"), Some(1 << 30));
     let me = host("me", Role::Mirror);
@@ -35,7 +35,7 @@ pub(super) fn tasks(directory: &std::path::Path) -> Downloads {
         bandwidth: Bandwidth::default(),
         credentials: None,
         signer: Arc::new(PieceSigner::from_pkcs8(me.id.clone(), &key).unwrap()),
-        metrics: TaskMetrics::new(&metrics),
+        metrics: DownloadMetrics::new(&metrics),
         shutdown,
     })
 }
@@ -43,17 +43,17 @@ pub(super) fn tasks(directory: &std::path::Path) -> Downloads {
 #[tokio::test]
 async fn a_failed_start_does_not_hide_the_next_download() {
     let directory = tempfile::tempdir().unwrap();
-    let tasks = tasks(directory.path());
+    let downloads = downloads(directory.path());
     let digest = Digest::sha256(b"x");
-    let open = |size| tasks.find_or_start(&digest, size, Vec::new(), None);
+    let open = |size| downloads.find_or_start(&digest, size, Vec::new(), None);
     // One manifest claims a size larger than the store.
     let (too_large, first) = tokio::join!(open(2 << 30), open(1 << 20));
     assert!(matches!(too_large, Ok(OpenedContent::Bypass)));
     assert!(matches!(first, Ok(OpenedContent::Arriving(_))));
-    assert!(tasks.running(&digest).is_some());
+    assert!(downloads.running(&digest).is_some());
     assert!(matches!(
         open(1 << 20).await,
         Ok(OpenedContent::Arriving(_))
     ));
-    assert_eq!(tasks.inner.parts.metrics.running(), 1);
+    assert_eq!(downloads.inner.parts.metrics.running(), 1);
 }

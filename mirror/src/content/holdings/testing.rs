@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::metrics::MetricsRegistry;
 use serde_json::json;
 
@@ -33,10 +33,10 @@ pub(crate) fn digest(text: &str) -> Digest {
     Digest::sha256(text.as_bytes())
 }
 
-pub(crate) fn source(repository: &str) -> Source {
-    Source {
+pub(crate) fn repository_named(repository: &str) -> Repository {
+    Repository {
         registry: "docker.io".parse().unwrap(),
-        repository: repository.parse().unwrap(),
+        name: repository.parse().unwrap(),
     }
 }
 

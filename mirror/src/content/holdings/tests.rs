@@ -1,30 +1,30 @@
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use serde_json::json;
 
-use super::testing::{Fixture, entry, fixture, source};
+use super::testing::{Fixture, entry, fixture, repository_named};
 use super::*;
 use crate::content::store::{LinkRecord, TagRecord};
 
 impl Fixture {
     /// Stores a manifest as the resolver does.
-    async fn manifest(&self, source: &Source, text: &str) -> Digest {
+    async fn manifest(&self, repository: &Repository, text: &str) -> Digest {
         let digest = self.put(text).await;
         let link = LinkRecord {
             manifest: true,
             media_type: String::new(),
             size: text.len() as u64,
         };
-        self.store.add_links(source, &[(digest, link)]).unwrap();
+        self.store.add_links(repository, &[(digest, link)]).unwrap();
         digest
     }
 
-    fn tag(&self, source: &Source, tag: &str, digest: Digest) {
+    fn tag(&self, repository: &Repository, tag: &str, digest: Digest) {
         let record = TagRecord {
             digest,
             checked_ms: 7,
         };
         let tag = tag.parse().unwrap();
-        self.store.set_tag(source, &tag, &record).unwrap();
+        self.store.set_tag(repository, &tag, &record).unwrap();
     }
 
     fn scan_stores(&self) -> HoldingsSnapshot {
@@ -43,7 +43,7 @@ const CONFIG: &str = r#"{"os":"linux","architecture":"amd64"}"#;
 #[tokio::test]
 async fn an_image_is_reported_with_tags_platform_and_held_blobs() {
     let fixture = fixture();
-    let debian = source("library/debian");
+    let debian = repository_named("library/debian");
     let manifest = fixture.manifest(&debian, &image(&["one", "two"])).await;
     fixture.tag(&debian, "12", manifest);
     fixture.put("one").await;
@@ -75,7 +75,7 @@ async fn an_image_is_reported_with_tags_platform_and_held_blobs() {
 #[tokio::test]
 async fn an_index_is_reported_through_its_images() {
     let fixture = fixture();
-    let repository = source("a/b");
+    let repository = repository_named("a/b");
     let held = image(&["one"]);
     let mut listed = entry(&held);
     listed["platform"] = json!({ "os": "linux", "architecture": "arm64" });
@@ -90,13 +90,13 @@ async fn an_index_is_reported_through_its_images() {
     let manifest = fixture.manifest(&repository, &held).await;
     fixture.tag(&repository, "arm", manifest);
     // The same image in another repository, without tags.
-    fixture.manifest(&source("c"), &held).await;
+    fixture.manifest(&repository_named("c"), &held).await;
     let snapshot = fixture.scan_stores();
     assert_eq!(snapshot.images.len(), 1, "{snapshot:?}");
     let image = snapshot.images.values().next().unwrap();
     let names = image.names.iter().map(|name| {
         let tags = name.tags.iter().map(|tag| tag.tag.to_string());
-        (name.source.repository.to_string(), tags.collect::<Vec<_>>())
+        (name.repository.name.to_string(), tags.collect::<Vec<_>>())
     });
     let names: BTreeMap<_, _> = names.collect();
     assert_eq!(names["a/b"], ["arm", "latest"]);
@@ -124,7 +124,7 @@ async fn the_report_is_bounded() {
     let fixture = fixture();
     for n in 0..MAX_IMAGES + 3 {
         let layer = n.to_string();
-        let repository = source(&format!("a/r{n}"));
+        let repository = repository_named(&format!("a/r{n}"));
         fixture.manifest(&repository, &image(&[&layer])).await;
     }
     let snapshot = fixture.scan_stores();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
-use darner_proto::name::{Reference, Source, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
@@ -23,14 +23,14 @@ impl Resolver {
     /// The last known answer, from this node or another.
     pub(super) async fn last_known(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
         if digest_of(target).is_none() && !self.has_seeds() {
             // No owner was asked about the tag, and one may know that it is withdrawn.
             let swarm = &self.inner.swarm;
-            let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
-            let request = self.request(source, target, ResolveMode::Held);
+            let owners = plan::owners(repository, &swarm.owners(), &swarm.me().id);
+            let request = self.request(repository, target, ResolveMode::Held);
             join_all(
                 owners
                     .iter()
@@ -38,10 +38,13 @@ impl Resolver {
             )
             .await;
         }
-        match self.held(source, target, StalenessLimit::Stretched).await {
+        match self
+            .held(repository, target, StalenessLimit::Stretched)
+            .await
+        {
             Some(found) => Some(found),
             None => {
-                self.ask_holders(source, target, StalenessLimit::Stretched)
+                self.ask_holders(repository, target, StalenessLimit::Stretched)
                     .await
             }
         }
@@ -50,20 +53,20 @@ impl Resolver {
     /// The last known answer for content that upstream has removed; `None` without `keep_removed`.
     pub(super) async fn removed(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
-        let upstream = self.inner.upstreams.get(&source.registry)?;
+        let upstream = self.inner.upstreams.get(&repository.registry)?;
         if upstream.keep_removed().is_zero() {
             return None;
         }
-        let held = self.held(source, target, StalenessLimit::Removed).await;
+        let held = self.held(repository, target, StalenessLimit::Removed).await;
         if held.is_some() && digest_of(target).is_some() {
             return held;
         }
         // A tag may have moved since this node heard of it.
         let from_holders = self
-            .ask_holders(source, target, StalenessLimit::Removed)
+            .ask_holders(repository, target, StalenessLimit::Removed)
             .await;
         held.into_iter()
             .chain(from_holders)
@@ -74,14 +77,14 @@ impl Resolver {
     /// themselves.
     pub(super) async fn manifest_from_mirror(
         &self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
     ) -> Option<PublicContent> {
         let swarm = &self.inner.swarm;
-        let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
+        let owners = plan::owners(repository, &swarm.owners(), &swarm.me().id);
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
-        let request = self.request(source, &target, ResolveMode::Owner);
+        let request = self.request(repository, &target, ResolveMode::Owner);
         match self
             .ask_node(&mirror, &request, timeouts::PEER_MANIFEST.get())
             .await
@@ -92,17 +95,17 @@ impl Resolver {
     }
 
     /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
-    pub(super) fn replicate_to_next_seed(&self, source: &Source, target: &ResolveTarget) {
+    pub(super) fn replicate_to_next_seed(&self, repository: &Repository, target: &ResolveTarget) {
         let swarm = &self.inner.swarm;
         if swarm.me().role != Role::Seed {
             return;
         }
-        let Some(seed) = plan::next_seed(source, &swarm.owners(), &swarm.me().id) else {
+        let Some(seed) = plan::next_seed(repository, &swarm.owners(), &swarm.me().id) else {
             return;
         };
         let (resolver, request) = (
             self.clone(),
-            self.request(source, target, ResolveMode::Learn),
+            self.request(repository, target, ResolveMode::Learn),
         );
         self.inner.shutdown.spawn(async move {
             resolver
@@ -118,15 +121,17 @@ impl Resolver {
         request: &ResolveRequest,
         time_limit: Duration,
     ) -> Option<ResolveReply> {
-        let ResolveRequest { source, target, .. } = request;
+        let ResolveRequest {
+            repository, target, ..
+        } = request;
         let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => {
-                tracing::debug!(host = %host.id, %source, %error, "a look-up at another node failed");
+                tracing::debug!(host = %host.id, source = %repository, %error, "a look-up at another node failed");
                 return None;
             }
             Err(_) => {
-                tracing::debug!(host = %host.id, %source, "a node does not answer in time");
+                tracing::debug!(host = %host.id, source = %repository, "a node does not answer in time");
                 return None;
             }
         };
@@ -137,12 +142,12 @@ impl Resolver {
         } = &reply
         {
             let is_seed = host.role == Role::Seed;
-            if is_seed && let Some(upstream) = self.inner.upstreams.get(&source.registry) {
+            if is_seed && let Some(upstream) = self.inner.upstreams.get(&repository.registry) {
                 // The registry's rate limit applies to the whole cluster.
                 upstream.record_peer_rate_limit(*backoff);
             }
             if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds()) {
-                self.record_withdrawal(source, target, withdrawal).await;
+                self.record_withdrawal(repository, target, withdrawal).await;
             }
         }
         Some(reply)
@@ -155,11 +160,13 @@ impl Resolver {
         request: &ResolveRequest,
         time_limit: Duration,
     ) -> Option<LookupAnswer> {
-        let ResolveRequest { source, target, .. } = request;
+        let ResolveRequest {
+            repository, target, ..
+        } = request;
         let requested_ms = now_ms();
         let reply = self.exchange(host, request, time_limit).await?;
         let Some(answer) = accept(reply, target, host) else {
-            tracing::warn!(host = %host.id, %source, "a node's answer does not match the request");
+            tracing::warn!(host = %host.id, source = %repository, "a node's answer does not match the request");
             return None;
         };
         match &answer {
@@ -173,9 +180,9 @@ impl Resolver {
             }
             // The seed may not know that the repository was public, so this node checks for an outage itself.
             LookupAnswer::NotPublic => {
-                return Some(self.denied(source, target, requested_ms).await.0);
+                return Some(self.denied(repository, target, requested_ms).await.0);
             }
-            LookupAnswer::NotFound => drop(self.withdraw(source, target, requested_ms).await),
+            LookupAnswer::NotFound => drop(self.withdraw(repository, target, requested_ms).await),
             LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => {}
         }
         Some(answer)
@@ -190,7 +197,7 @@ impl Resolver {
         requested_ms: u64,
     ) -> bool {
         let ResolveRequest {
-            source,
+            repository,
             target,
             mode,
             ..
@@ -198,13 +205,13 @@ impl Resolver {
         if *mode == ResolveMode::Owner && found.from == ServedFrom::Seed && !found.stale {
             return false;
         }
-        let refused = self.inner.records.store.withdrawn_at(source, None);
+        let refused = self.inner.records.store.withdrawn_at(repository, None);
         // The age of an answer about a digest is that of the repository, which may have lost just this content.
         let checked_ms = digest_of(target)
             .is_none()
             .then(|| requested_ms.saturating_sub(found.age_ms));
         refused.is_some_and(|refused| public_since(*mode, found, requested_ms) <= refused)
-            || self.is_withdrawn(source, target, &found.digest, checked_ms)
+            || self.is_withdrawn(repository, target, &found.digest, checked_ms)
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
@@ -215,23 +222,23 @@ impl Resolver {
         requested_ms: u64,
     ) {
         let records = &self.inner.records;
-        let source = &request.source;
-        self.reinstate(source, &request.target, &found.digest, requested_ms);
-        self.keep_public(source, public_since(request.mode, found, requested_ms));
+        let repository = &request.repository;
+        self.reinstate(repository, &request.target, &found.digest, requested_ms);
+        self.keep_public(repository, public_since(request.mode, found, requested_ms));
         match &request.target {
-            ResolveTarget::Blob(digest) => records.keep_blob(source, digest, found.size),
+            ResolveTarget::Blob(digest) => records.keep_blob(repository, digest, found.size),
             ResolveTarget::Manifest(reference) => {
                 records
-                    .keep_manifest(source, &found.digest, &found.media_type, &found.content)
+                    .keep_manifest(repository, &found.digest, &found.media_type, &found.content)
                     .await;
                 if let Reference::Tag(tag) = reference {
                     let mut checked = requested_ms.saturating_sub(found.age_ms);
                     if found.from != ServedFrom::Seed {
                         // Mirrors pass tags on to each other during an outage; such a tag must never be fresh.
                         checked =
-                            checked.min(requested_ms.saturating_sub(self.fresh_for_ms(source)));
+                            checked.min(requested_ms.saturating_sub(self.fresh_for_ms(repository)));
                     }
-                    records.keep_tag(source, tag, found.digest, checked);
+                    records.keep_tag(repository, tag, found.digest, checked);
                 }
             }
         }
@@ -239,13 +246,13 @@ impl Resolver {
 
     /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
     /// differing record is just marked stale, and the next look-up asks them.
-    pub fn mark_tag_stale(&self, source: &Source, tag: &Tag, digest: &Digest) {
-        let latest = now_ms().saturating_sub(self.fresh_for_ms(source));
-        self.inner.records.age_tag(source, tag, digest, latest);
+    pub fn mark_tag_stale(&self, repository: &Repository, tag: &Tag, digest: &Digest) {
+        let latest = now_ms().saturating_sub(self.fresh_for_ms(repository));
+        self.inner.records.age_tag(repository, tag, digest, latest);
     }
 
-    fn fresh_for_ms(&self, source: &Source) -> u64 {
-        let upstream = self.inner.upstreams.get(&source.registry);
+    fn fresh_for_ms(&self, repository: &Repository) -> u64 {
+        let upstream = self.inner.upstreams.get(&repository.registry);
         let fresh = upstream.map_or(Duration::ZERO, |upstream| upstream.tag_ttl());
         u64::try_from(fresh.as_millis()).unwrap_or(u64::MAX)
     }
@@ -257,19 +264,19 @@ impl Resolver {
     }
 
     /// Whether there is no seed and upstream is unreachable. Only then is a mirror's answer about a tag used.
-    fn is_left_to_mirrors(&self, source: &Source) -> bool {
-        !self.has_seeds() && self.all_endpoints_down(source)
+    fn is_left_to_mirrors(&self, repository: &Repository) -> bool {
+        !self.has_seeds() && self.all_endpoints_down(repository)
     }
 
     /// Asks nodes that hold the repository's records or the content.
     async fn ask_holders(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
         let swarm = &self.inner.swarm;
-        let of_records = async { swarm.find(&repository_key(source)).await };
+        let of_records = async { swarm.find(&repository_key(repository)).await };
         let of_content = async {
             match digest_of(target) {
                 Some(digest) => swarm.find(digest).await,
@@ -277,26 +284,26 @@ impl Resolver {
             }
         };
         let (mut of_records, of_content) = tokio::join!(of_records, of_content);
-        if !self.is_left_to_mirrors(source) {
+        if !self.is_left_to_mirrors(repository) {
             of_records = plan::trusted(target, of_records);
         }
         let holders = plan::holders(of_content, of_records, &swarm.me().id);
-        self.newest(&holders, source, target, limit).await
+        self.newest(&holders, repository, target, limit).await
     }
 
     /// The newest answer of these nodes. For a digest, whose content cannot change, the first answer.
     pub(super) async fn newest(
         &self,
         holders: &[Host],
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
-        let ask = match limit {
+        let mode = match limit {
             StalenessLimit::Removed => ResolveMode::Removed,
             StalenessLimit::Fresh | StalenessLimit::Stretched => ResolveMode::Held,
         };
-        let request = self.request(source, target, ask);
+        let request = self.request(repository, target, mode);
         let mut requests: FuturesUnordered<_> = holders
             .iter()
             .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD.get()))
@@ -321,15 +328,15 @@ impl Resolver {
 
     pub(super) fn request(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
-        ask: ResolveMode,
+        mode: ResolveMode,
     ) -> ResolveRequest {
-        let upstream = self.inner.upstreams.get(&source.registry);
+        let upstream = self.inner.upstreams.get(&repository.registry);
         ResolveRequest {
-            source: source.clone(),
+            repository: repository.clone(),
             target: target.clone(),
-            mode: ask,
+            mode,
             backoff: upstream.map_or(Duration::ZERO, |upstream| upstream.rate_limit_left()),
         }
     }

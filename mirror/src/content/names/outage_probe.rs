@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use darner_proto::name::{RegistryName, Source};
+use darner_proto::name::{RegistryName, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use tokio::time::timeout;
@@ -31,33 +31,33 @@ pub(super) fn outages() -> RegistryOutages {
 }
 
 impl Resolver {
-    /// Handles an anonymous request of `requested_ms` that was refused: `source` is no longer public, unless its registry
+    /// Handles an anonymous request of `requested_ms` that was refused: `repository` is no longer public, unless its registry
     /// has an outage. Also returns whether that outdates a record of this node.
     pub(super) async fn denied(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         requested_ms: u64,
     ) -> (LookupAnswer, bool) {
-        if self.refuses_all(source).await {
+        if self.refuses_all(repository).await {
             return (FailureCause::RefusesAll.into(), false);
         }
-        let was_public = self.inner.records.store.public_since(source).is_some();
-        let upstream = self.inner.upstreams.get(&source.registry);
+        let was_public = self.inner.records.store.public_since(repository).is_some();
+        let upstream = self.inner.upstreams.get(&repository.registry);
         // Without a record there was no probe, so the refusal must not outrank the records of other nodes.
         if !was_public && upstream.is_some_and(|upstream| upstream.is_public()) {
             return (LookupAnswer::NotPublic, false);
         }
         if was_public {
             // Some registries refuse single tags, and another tag may make the repository public again.
-            self.withdraw(source, target, requested_ms).await;
+            self.withdraw(repository, target, requested_ms).await;
         }
-        let outdates = self.withdraw_repository(source, requested_ms).await;
+        let outdates = self.withdraw_repository(repository, requested_ms).await;
         (LookupAnswer::NotPublic, outdates)
     }
 
-    async fn refuses_all(&self, source: &Source) -> bool {
-        let registry = &source.registry;
+    async fn refuses_all(&self, repository: &Repository) -> bool {
+        let registry = &repository.registry;
         let upstream = self.inner.upstreams.get(registry);
         let Some(upstream) = upstream.filter(|upstream| upstream.is_public()) else {
             return false;
@@ -68,15 +68,15 @@ impl Resolver {
         known.retain(|(_, since)| {
             freshness::classify(*since, now, (PUBLIC_FOR, lasts)).state != RecordFreshness::Expired
         });
-        let Some(witness) = probe_target(source, &known) else {
+        let Some(witness) = probe_target(repository, &known) else {
             return false;
         };
         let refused = async {
-            let probe = upstream.allows_anonymous_reads(&witness.repository);
+            let probe = upstream.allows_anonymous_reads(&witness.name);
             if timeout(PROBE_TIMEOUT, probe).await == Ok(true) {
                 return Err(());
             }
-            tracing::warn!(%registry, %source, %witness, "the registry refuses access to public repositories; treating it as an outage");
+            tracing::warn!(%registry, source = %repository, %witness, "the registry refuses access to public repositories; treating it as an outage");
             Ok(())
         };
         let outages = &self.inner.outages;
@@ -87,7 +87,10 @@ impl Resolver {
 
 /// Picks a repository to probe when `refused` is denied: in another namespace if possible, the most recently public
 /// first. `None` if `refused` is not among the `known` public repositories.
-fn probe_target<'a>(refused: &Source, known: &'a [(Source, u64)]) -> Option<&'a Source> {
+fn probe_target<'a>(
+    refused: &Repository,
+    known: &'a [(Repository, u64)],
+) -> Option<&'a Repository> {
     if known.iter().all(|(known, _)| known != refused) {
         return None;
     }
@@ -97,8 +100,8 @@ fn probe_target<'a>(refused: &Source, known: &'a [(Source, u64)]) -> Option<&'a 
     chosen.map(|(witness, _)| witness)
 }
 
-fn namespace(source: &Source) -> Option<&str> {
-    source.repository.as_str().split('/').next()
+fn namespace(repository: &Repository) -> Option<&str> {
+    repository.name.as_str().split('/').next()
 }
 
 #[cfg(test)]
@@ -107,13 +110,15 @@ mod tests {
 
     #[test]
     fn the_probe_prefers_another_namespace() {
-        let source = |repository: &str| Source {
+        let repository = |name: &str| Repository {
             registry: "docker.io".parse().unwrap(),
-            repository: repository.parse().unwrap(),
+            name: name.parse().unwrap(),
         };
         let known = |names: &[&str]| -> Vec<_> {
             let names = names.iter().zip(1..);
-            names.map(|(name, since)| (source(name), since)).collect()
+            names
+                .map(|(name, since)| (repository(name), since))
+                .collect()
         };
         for (names, expected) in [
             (&["a/1", "b/1", "c/1", "a/2"][..], Some("c/1")),
@@ -123,8 +128,8 @@ mod tests {
             (&["b/1", "c/1"], None),
         ] {
             let known = known(names);
-            let chosen = probe_target(&source("a/1"), &known);
-            assert_eq!(chosen, expected.map(source).as_ref(), "{names:?}");
+            let chosen = probe_target(&repository("a/1"), &known);
+            assert_eq!(chosen, expected.map(repository).as_ref(), "{names:?}");
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use darner_proto::id::{Host, HostId, Role, repository_key};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::rendezvous;
 
@@ -86,8 +86,8 @@ pub(super) fn trusted(target: &ResolveTarget, mut hosts: Vec<Host>) -> Vec<Host>
 }
 
 /// The repository's owners that come before this node, in rendezvous order.
-pub(super) fn owners(source: &Source, owners: &[Host], me: &HostId) -> Vec<Host> {
-    let key = repository_key(source);
+pub(super) fn owners(repository: &Repository, owners: &[Host], me: &HostId) -> Vec<Host> {
+    let key = repository_key(repository);
     rendezvous::order_by_weight(&key, owners, |host| host)
         .into_iter()
         .take(MAX_OWNERS)
@@ -97,8 +97,8 @@ pub(super) fn owners(source: &Source, owners: &[Host], me: &HostId) -> Vec<Host>
 }
 
 /// The seed that is asked for the repository's tags when this one is gone.
-pub(super) fn next_seed(source: &Source, owners: &[Host], me: &HostId) -> Option<Host> {
-    let key = repository_key(source);
+pub(super) fn next_seed(repository: &Repository, owners: &[Host], me: &HostId) -> Option<Host> {
+    let key = repository_key(repository);
     let seeds = owners.iter().filter(|host| host.role == Role::Seed);
     let mut seeds = rendezvous::order_by_weight(&key, seeds, |host| host).into_iter();
     seeds.find(|host| host.id != *me).cloned()
@@ -132,10 +132,10 @@ mod tests {
         ResolveTarget::Manifest("v1".parse().unwrap())
     }
 
-    fn source(name: &str) -> Source {
-        Source {
+    fn repository(name: &str) -> Repository {
+        Repository {
             registry: "docker.io".parse().unwrap(),
-            repository: name.parse().unwrap(),
+            name: name.parse().unwrap(),
         }
     }
 
@@ -211,18 +211,18 @@ mod tests {
         hosts[4].role = Role::Mirror;
         let first = |hosts: &[Host]| {
             owners(
-                &source("a"),
+                &repository("a"),
                 &trusted(&tag(), hosts.to_vec()),
                 &host("me").id,
             )[0]
             .clone()
         };
         let owner = first(&hosts);
-        let next = next_seed(&source("a"), &hosts, &owner.id).unwrap();
+        let next = next_seed(&repository("a"), &hosts, &owner.id).unwrap();
         hosts.retain(|host| host.id != owner.id);
         assert_eq!(first(&hosts), next);
         assert_eq!(
-            next_seed(&source("a"), std::slice::from_ref(&owner), &owner.id),
+            next_seed(&repository("a"), std::slice::from_ref(&owner), &owner.id),
             None
         );
     }
@@ -253,7 +253,7 @@ mod tests {
         #[test]
         fn every_node_names_the_same_owner(name in "[a-z]{1,12}", count in 1usize..7) {
             let seeds: Vec<_> = (0..count).map(|n| host(&format!("seed-{n}"))).collect();
-            let first = |me: &Host| match owners(&source(&name), &seeds, &me.id).first() {
+            let first = |me: &Host| match owners(&repository(&name), &seeds, &me.id).first() {
                 Some(owner) => owner.id.clone(),
                 None => me.id.clone(),
             };
@@ -266,9 +266,9 @@ mod tests {
         #[test]
         fn an_owner_never_asks_those_behind_it(name in "[a-z]{1,12}") {
             let seeds: Vec<_> = (0..5).map(|n| host(&format!("seed-{n}"))).collect();
-            let all = owners(&source(&name), &seeds, &host("mirror").id);
+            let all = owners(&repository(&name), &seeds, &host("mirror").id);
             prop_assert_eq!(all.len(), MAX_OWNERS);
-            let its = owners(&source(&name), &seeds, &all[1].id);
+            let its = owners(&repository(&name), &seeds, &all[1].id);
             prop_assert_eq!(&its[..], &all[..1]);
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, RegistryName, Source, Tag};
+use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::peer::ResolveTarget;
 use darner_service::clock::now_ms;
 
@@ -60,31 +60,32 @@ impl Records {
     /// Answers from the records, if possible.
     pub(super) async fn look_up_record(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
         lifetimes: RecordLifetimes,
     ) -> Option<PublicContent> {
         let now = now_ms();
-        let public = freshness::classify(self.store.public_since(source)?, now, lifetimes.public);
+        let public =
+            freshness::classify(self.store.public_since(repository)?, now, lifetimes.public);
         if !limit.admits(public.state) {
             return None;
         }
         match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                let record = self.store.tag(source, tag)?;
+                let record = self.store.tag(repository, tag)?;
                 let record_age = freshness::classify(record.checked_ms, now, lifetimes.tag);
                 if !limit.admits(record_age.state) {
                     return None;
                 }
-                self.manifest(source, &record.digest, record_age, public)
+                self.manifest(repository, &record.digest, record_age, public)
                     .await
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
-                self.manifest(source, digest, public, public).await
+                self.manifest(repository, digest, public, public).await
             }
             ResolveTarget::Blob(digest) => {
-                let link = self.store.link(source, digest)?;
+                let link = self.store.link(repository, digest)?;
                 // A manifest may be wrong about a size; the size of held content is certain.
                 let size = self.store.size_of(digest).unwrap_or(link.size);
                 let known = !link.manifest;
@@ -95,12 +96,12 @@ impl Records {
 
     async fn manifest(
         &self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
         record_age: RecordAge,
         public: RecordAge,
     ) -> Option<PublicContent> {
-        let link = self.store.link(source, digest)?;
+        let link = self.store.link(repository, digest)?;
         if !link.manifest {
             return None;
         }
@@ -137,22 +138,22 @@ impl Records {
     }
 
     /// Whether `digest` is known to be part of the repository.
-    pub(super) fn linked(&self, source: &Source, digest: &Digest) -> Option<LinkRecord> {
-        self.store.link(source, digest)
+    pub(super) fn linked(&self, repository: &Repository, digest: &Digest) -> Option<LinkRecord> {
+        self.store.link(repository, digest)
     }
 
     /// Stores a manifest and its links. A full store keeps what it can: the answer does not depend on it.
     pub(super) async fn keep_manifest(
         &self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
         media_type: &str,
         bytes: &Bytes,
     ) {
         if self.store.size_of(digest).is_none() {
-            log_failure(source, self.store.put(digest, bytes.clone()).await);
+            log_failure(repository, self.store.put(digest, bytes.clone()).await);
         }
-        let mut links = self.merged_links(source, bytes);
+        let mut links = self.merged_links(repository, bytes);
         let longest = darner_proto::oci::media_type::MAX_LENGTH.min(media_type.len());
         let itself = LinkRecord {
             manifest: true,
@@ -160,83 +161,98 @@ impl Records {
             size: bytes.len() as u64,
         };
         links.push((*digest, itself));
-        log_failure(source, self.store.add_links(source, &links));
+        log_failure(repository, self.store.add_links(repository, &links));
     }
 
     /// A manifest's links; existing records take precedence. If two manifests disagree about a size, the link is
     /// forgotten so that upstream is asked.
-    fn merged_links(&self, source: &Source, bytes: &Bytes) -> Vec<(Digest, LinkRecord)> {
+    fn merged_links(&self, repository: &Repository, bytes: &Bytes) -> Vec<(Digest, LinkRecord)> {
         let mut links = children::links(bytes);
         let mut forgotten = RecordsToRemove::default();
         links.retain_mut(|(digest, link)| {
-            let Some(known) = self.store.link(source, digest) else {
+            let Some(known) = self.store.link(repository, digest) else {
                 // Clients ask for a blob before they push it.
                 let blob = ResolveTarget::Blob(*digest);
-                self.store.reinstate(source, Some(&blob), now_ms());
+                self.store.reinstate(repository, Some(&blob), now_ms());
                 return true;
             };
             let differ = known.size != link.size && self.store.size_of(digest).is_none();
             if differ {
-                forgotten.links.push((source.clone(), *digest));
+                forgotten.links.push((repository.clone(), *digest));
             }
             *link = known;
             !differ
         });
         if !forgotten.links.is_empty() {
-            log_failure(source, self.store.forget(&forgotten));
+            log_failure(repository, self.store.forget(&forgotten));
         }
         links
     }
 
     /// Records that a blob of this size is part of the repository.
-    pub(super) fn keep_blob(&self, source: &Source, digest: &Digest, size: u64) {
+    pub(super) fn keep_blob(&self, repository: &Repository, digest: &Digest, size: u64) {
         let link = LinkRecord {
             manifest: false,
             media_type: String::new(),
             size,
         };
-        log_failure(source, self.store.add_links(source, &[(*digest, link)]));
+        log_failure(
+            repository,
+            self.store.add_links(repository, &[(*digest, link)]),
+        );
     }
 
     /// Records what a tag means, unless a newer record exists.
-    pub(super) fn keep_tag(&self, source: &Source, tag: &Tag, digest: Digest, checked_ms: u64) {
-        let (known, now) = (self.store.tag(source, tag), now_ms());
+    pub(super) fn keep_tag(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        digest: Digest,
+        checked_ms: u64,
+    ) {
+        let (known, now) = (self.store.tag(repository, tag), now_ms());
         if known.is_none_or(|known| freshness::replaces(checked_ms, known.checked_ms, now)) {
             let record = TagRecord { digest, checked_ms };
-            log_failure(source, self.store.set_tag(source, tag, &record));
+            log_failure(repository, self.store.set_tag(repository, tag, &record));
         }
     }
 
     /// Backdates a tag's record to `latest_ms` at the latest, unless it already points to `digest`.
-    pub(super) fn age_tag(&self, source: &Source, tag: &Tag, digest: &Digest, latest_ms: u64) {
-        let known = self.store.tag(source, tag);
+    pub(super) fn age_tag(
+        &self,
+        repository: &Repository,
+        tag: &Tag,
+        digest: &Digest,
+        latest_ms: u64,
+    ) {
+        let known = self.store.tag(repository, tag);
         if let Some(known) = known.filter(|known| known.digest != *digest) {
             let record = TagRecord {
                 checked_ms: known.checked_ms.min(latest_ms),
                 ..known
             };
-            log_failure(source, self.store.set_tag(source, tag, &record));
+            log_failure(repository, self.store.set_tag(repository, tag, &record));
         }
     }
 
     /// Records that the repository was public at `since_ms`. Returns whether that is the first such record.
-    pub(super) fn keep_public(&self, source: &Source, since_ms: u64) -> bool {
-        let (known, now) = (self.store.public_since(source), now_ms());
+    pub(super) fn keep_public(&self, repository: &Repository, since_ms: u64) -> bool {
+        let (known, now) = (self.store.public_since(repository), now_ms());
         if known.is_none_or(|known| freshness::replaces(since_ms, known, now)) {
-            log_failure(source, self.store.set_public(source, since_ms));
+            log_failure(repository, self.store.set_public(repository, since_ms));
         }
         known.is_none()
     }
 
     /// For how many more milliseconds the verdict that the repository is public stays fresh.
-    pub(super) fn public_left(&self, source: &Source) -> u64 {
-        let since = self.store.public_since(source).unwrap_or(0);
+    pub(super) fn public_left(&self, repository: &Repository) -> u64 {
+        let since = self.store.public_since(repository).unwrap_or(0);
         let age = now_ms().saturating_sub(since);
         freshness::public_left(age, false)
     }
 
     /// The registry's public repositories, and when each was last confirmed as public.
-    pub(super) fn public(&self, registry: &RegistryName) -> Vec<(Source, u64)> {
+    pub(super) fn public(&self, registry: &RegistryName) -> Vec<(Repository, u64)> {
         self.store.public_repositories(registry)
     }
 }
@@ -262,12 +278,12 @@ fn found(
     }
 }
 
-fn log_failure(source: &Source, result: Result<(), StoreError>) {
+fn log_failure(repository: &Repository, result: Result<(), StoreError>) {
     match result {
         Ok(()) => {}
         Err(StoreError::Full { .. }) => {
-            tracing::debug!(%source, "the store has no room for a record")
+            tracing::debug!(source = %repository, "the store has no room for a record")
         }
-        Err(error) => tracing::warn!(%source, %error, "cannot store a record"),
+        Err(error) => tracing::warn!(source = %repository, %error, "cannot store a record"),
     }
 }

@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use axum::routing::post;
 use darner_mock::{MANIFEST, MockRegistry};
 use darner_proto::id::{Host, Role};
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
     PATH_PREFIX, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
 };
@@ -131,13 +131,13 @@ impl ResolverTestNode {
     async fn tag(&self, repository: &str, tag: &str) -> ResolveReply {
         let reference = Reference::Tag(tag.parse().unwrap());
         self.resolver
-            .manifest(&source(repository), &reference)
+            .manifest(&repository_named(repository), &reference)
             .await
     }
 
-    async fn held(&self, repository: &str, target: ResolveTarget) -> ResolveReply {
+    async fn held(&self, name: &str, target: ResolveTarget) -> ResolveReply {
         let request = ResolveRequest {
-            source: source(repository),
+            repository: repository_named(name),
             target,
             mode: ResolveMode::Held,
             backoff: Duration::ZERO,
@@ -148,14 +148,14 @@ impl ResolverTestNode {
 
 /// Look-ups, with answers that can be compared.
 impl Resolver {
-    async fn manifest(&self, source: &Source, reference: &Reference) -> ResolveReply {
+    async fn manifest(&self, repository: &Repository, reference: &Reference) -> ResolveReply {
         let target = ResolveTarget::Manifest(reference.clone());
-        self.look_up(source, target).await.into()
+        self.look_up(repository, target).await.into()
     }
 
-    async fn blob(&self, source: &Source, digest: &Digest) -> ResolveReply {
+    async fn blob(&self, repository: &Repository, digest: &Digest) -> ResolveReply {
         let target = ResolveTarget::Blob(*digest);
-        self.look_up(source, target).await.into()
+        self.look_up(repository, target).await.into()
     }
 }
 
@@ -165,10 +165,10 @@ async fn answer(State(resolver): State<Resolver>, body: Bytes) -> Vec<u8> {
     wire::ResolveReply::from(&reply).encode_to_vec()
 }
 
-fn source(repository: &str) -> Source {
-    Source {
+fn repository_named(repository: &str) -> Repository {
+    Repository {
         registry: "reg.test".parse().unwrap(),
-        repository: repository.parse().unwrap(),
+        name: repository.parse().unwrap(),
     }
 }
 
@@ -209,9 +209,17 @@ async fn a_pull_costs_one_head_and_one_get_and_the_next_nothing() {
         assert!(image.manifest.matches(&tag.content) && !tag.stale);
         assert!(tag.age_ms < 5000 && tag.public_ms > 590_000);
         let by_digest = Reference::Digest(image.manifest);
-        let by_digest = found(node.resolver.manifest(&source("a/b"), &by_digest).await);
+        let by_digest = found(
+            node.resolver
+                .manifest(&repository_named("a/b"), &by_digest)
+                .await,
+        );
         assert_eq!(by_digest.content, tag.content);
-        let layer = found(node.resolver.blob(&source("a/b"), &image.layer).await);
+        let layer = found(
+            node.resolver
+                .blob(&repository_named("a/b"), &image.layer)
+                .await,
+        );
         assert_eq!(layer.size, 1000);
     }
     assert_eq!(fake.asked("HEAD "), 1);
@@ -237,7 +245,10 @@ async fn private_content_is_neither_resolved_nor_recorded() {
     fake.make_private("a");
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     assert_eq!(node.tag("a", "v1").await, ResolveReply::NotPublic);
-    let blob = node.resolver.blob(&source("a"), &image.layer).await;
+    let blob = node
+        .resolver
+        .blob(&repository_named("a"), &image.layer)
+        .await;
     assert_eq!(blob, ResolveReply::NotPublic);
     for target in [v1(), ResolveTarget::Blob(image.layer)] {
         let held = node.held("a", target).await;
@@ -266,9 +277,15 @@ async fn content_of_one_repository_is_not_answered_for_another() {
     found(node.tag("a", "v1").await);
     found(node.tag("other", "v1").await);
     let reference = Reference::Digest(image.manifest);
-    let reply = node.resolver.manifest(&source("other"), &reference).await;
+    let reply = node
+        .resolver
+        .manifest(&repository_named("other"), &reference)
+        .await;
     assert_eq!(reply, ResolveReply::NotFound);
-    let reply = node.resolver.blob(&source("other"), &image.layer).await;
+    let reply = node
+        .resolver
+        .blob(&repository_named("other"), &image.layer)
+        .await;
     assert_eq!(reply, ResolveReply::NotFound);
 }
 
@@ -285,7 +302,7 @@ async fn old_registries_and_old_manifests_are_understood() {
     let tag = found(node.tag("a", "v1").await);
     assert_eq!((tag.digest, tag.content), (digest, schema1.into_bytes()));
     for _ in 0..2 {
-        let blob = found(node.resolver.blob(&source("a"), &layer).await);
+        let blob = found(node.resolver.blob(&repository_named("a"), &layer).await);
         assert_eq!(blob.size, 5);
     }
     assert_eq!(fake.asked("HEAD /v2/a/blobs/"), 1);
@@ -369,13 +386,21 @@ async fn a_verdict_that_ran_out_is_renewed_by_one_request() {
     found(node.tag("a", "v1").await);
     let eleven_minutes_ago = now_ms() - 11 * 60_000;
     node.store
-        .set_public(&source("a"), eleven_minutes_ago)
+        .set_public(&repository_named("a"), eleven_minutes_ago)
         .unwrap();
     for _ in 0..2 {
-        let layer = found(node.resolver.blob(&source("a"), &image.layer).await);
+        let layer = found(
+            node.resolver
+                .blob(&repository_named("a"), &image.layer)
+                .await,
+        );
         assert_eq!((layer.size, layer.stale), (1000, false));
         let by_digest = Reference::Digest(image.manifest);
-        found(node.resolver.manifest(&source("a"), &by_digest).await);
+        found(
+            node.resolver
+                .manifest(&repository_named("a"), &by_digest)
+                .await,
+        );
     }
     assert_eq!(fake.asked("HEAD /v2/a/blobs/"), 1);
     assert_eq!((fake.asked("HEAD "), fake.asked("GET ")), (2, 1));
@@ -394,7 +419,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     let v1_tag = "v1".parse().unwrap();
     older
         .store
-        .set_tag(&source("a"), &v1_tag, &old_record)
+        .set_tag(&repository_named("a"), &v1_tag, &old_record)
         .unwrap();
     let moved = fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#);
     fake.tag("a", "v1", moved);
@@ -406,17 +431,31 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     let holders = [older.host.clone(), younger.host.clone()];
     let answer = node
         .resolver
-        .newest(&holders, &source("a"), &v1(), StalenessLimit::Stretched)
+        .newest(
+            &holders,
+            &repository_named("a"),
+            &v1(),
+            StalenessLimit::Stretched,
+        )
         .await;
     assert_eq!(answer.map(|found| found.digest), Some(moved));
     assert_eq!(found(node.held("a", v1()).await).digest, moved);
     let layer = ResolveTarget::Blob(image.layer);
     let answer = node
         .resolver
-        .newest(&holders, &source("a"), &layer, StalenessLimit::Stretched)
+        .newest(
+            &holders,
+            &repository_named("a"),
+            &layer,
+            StalenessLimit::Stretched,
+        )
         .await;
     assert_eq!(answer.map(|found| found.size), Some(1000));
-    let kept = found(node.resolver.blob(&source("a"), &image.layer).await);
+    let kept = found(
+        node.resolver
+            .blob(&repository_named("a"), &image.layer)
+            .await,
+    );
     assert_eq!(kept.size, 1000);
 }
 
@@ -439,7 +478,7 @@ async fn a_rate_limit_on_one_node_applies_to_all() {
     }
     assert_eq!(fake.asked(""), 2);
     let reply = owner.resolver.answer(ResolveRequest {
-        source: source("a"),
+        repository: repository_named("a"),
         target: v1(),
         mode: ResolveMode::Held,
         backoff: Duration::ZERO,
@@ -459,7 +498,7 @@ async fn owner_learns_of_another_nodes_rate_limit() {
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let request = ResolveRequest {
-        source: source("a"),
+        repository: repository_named("a"),
         target: v1(),
         mode: ResolveMode::Owner,
         backoff: Duration::from_secs(20),
@@ -479,17 +518,25 @@ async fn records_from_the_future_are_replaced() {
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(node.tag("a", "v1").await);
     let ahead = now_ms() + 3 * 3_600_000;
-    node.store.set_public(&source("a"), ahead).unwrap();
+    node.store
+        .set_public(&repository_named("a"), ahead)
+        .unwrap();
     let record = crate::content::store::TagRecord {
         digest: image.manifest,
         checked_ms: ahead,
     };
     let tag = "v1".parse().unwrap();
-    node.store.set_tag(&source("a"), &tag, &record).unwrap();
+    node.store
+        .set_tag(&repository_named("a"), &tag, &record)
+        .unwrap();
     found(node.tag("a", "v1").await);
     let request_count = fake.asked("");
     found(node.tag("a", "v1").await);
-    found(node.resolver.blob(&source("a"), &image.layer).await);
+    found(
+        node.resolver
+            .blob(&repository_named("a"), &image.layer)
+            .await,
+    );
     assert_eq!(fake.asked(""), request_count);
     fake.fail(Some(StatusCode::SERVICE_UNAVAILABLE));
     found(node.tag("a", "v1").await);

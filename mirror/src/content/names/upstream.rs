@@ -3,7 +3,7 @@
 //! Any successful anonymous request for content also confirms that the repository is public.
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
@@ -20,11 +20,11 @@ use crate::sources::upstream::{
 /// Asks upstream about `target`, even if a fresh record exists.
 pub(super) async fn ask(
     resolver: &Resolver,
-    source: &Source,
+    repository: &Repository,
     target: &ResolveTarget,
 ) -> LookupAnswer {
-    let Some(lookup) = UpstreamLookup::of(resolver, source) else {
-        let registry = &source.registry;
+    let Some(lookup) = UpstreamLookup::of(resolver, repository) else {
+        let registry = &repository.registry;
         let detail = format!("{registry} is not configured on the node that was asked");
         return LookupAnswer::Unavailable(FailureCause::Other.with_detail(detail));
     };
@@ -34,7 +34,7 @@ pub(super) async fn ask(
     let requested_ms = now_ms();
     match lookup.ask(target).await {
         Ok(LookupAnswer::Found(found)) => {
-            resolver.reinstate(source, target, &found.digest, requested_ms);
+            resolver.reinstate(repository, target, &found.digest, requested_ms);
             LookupAnswer::Found(found)
         }
         Ok(answer) => answer,
@@ -45,16 +45,16 @@ pub(super) async fn ask(
 struct UpstreamLookup<'a> {
     resolver: &'a Resolver,
     upstream: Upstream,
-    source: &'a Source,
+    repository: &'a Repository,
 }
 
 impl<'a> UpstreamLookup<'a> {
     /// `None` if the registry is not configured on this node.
-    fn of(resolver: &'a Resolver, source: &'a Source) -> Option<Self> {
+    fn of(resolver: &'a Resolver, repository: &'a Repository) -> Option<Self> {
         Some(Self {
             resolver,
-            upstream: resolver.inner.upstreams.get(&source.registry)?,
-            source,
+            upstream: resolver.inner.upstreams.get(&repository.registry)?,
+            repository,
         })
     }
 
@@ -64,14 +64,16 @@ impl<'a> UpstreamLookup<'a> {
         let keeps = !self.upstream.keep_removed().is_zero();
         let held = self
             .resolver
-            .held(self.source, target, StalenessLimit::Removed);
+            .held(self.repository, target, StalenessLimit::Removed);
         keeps && (digest_of(target).is_some() || held.await.is_some())
     }
 
     /// Whether a "not found" for `target` is cached.
     async fn is_missing(&self, target: &ResolveTarget) -> bool {
         let missing = &self.resolver.inner.missing;
-        let missed = missing.get(&(self.source.clone(), target.clone())).await;
+        let missed = missing
+            .get(&(self.repository.clone(), target.clone()))
+            .await;
         missed.is_some_and(|missed| missed.elapsed() < self.upstream.tag_ttl())
     }
 
@@ -91,25 +93,25 @@ impl<'a> UpstreamLookup<'a> {
         error: &UpstreamError,
         requested_ms: u64,
     ) -> LookupAnswer {
-        let (resolver, source) = (self.resolver, self.source);
+        let (resolver, repository) = (self.resolver, self.repository);
         let (answer, outdates) = match error.kind() {
-            UpstreamErrorKind::Denied => resolver.denied(source, target, requested_ms).await,
+            UpstreamErrorKind::Denied => resolver.denied(repository, target, requested_ms).await,
             UpstreamErrorKind::NotFound => {
                 if self.is_kept(target).await {
-                    let key = (source.clone(), target.clone());
+                    let key = (repository.clone(), target.clone());
                     resolver.inner.missing.insert(key, Instant::now()).await;
                 }
-                let outdates = resolver.withdraw(source, target, requested_ms).await;
+                let outdates = resolver.withdraw(repository, target, requested_ms).await;
                 (LookupAnswer::NotFound, outdates)
             }
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid => {
-                tracing::warn!(%source, error = %with_causes(error), "upstream cannot be asked about a repository");
+                tracing::warn!(source = %repository, error = %with_causes(error), "upstream cannot be asked about a repository");
                 let failure = error.failure_cause().with_detail(error.to_string());
                 (LookupAnswer::Unavailable(failure), false)
             }
         };
         if outdates {
-            resolver.announce_withdrawal(source, target).await;
+            resolver.announce_withdrawal(repository, target).await;
         }
         answer
     }
@@ -118,7 +120,7 @@ impl<'a> UpstreamLookup<'a> {
     async fn tag(&self, tag: &Tag) -> Result<LookupAnswer, UpstreamError> {
         let requested_ms = now_ms();
         let reference = Reference::Tag(tag.clone());
-        let repository = &self.source.repository;
+        let repository = &self.repository.name;
         let head = self
             .upstream
             .head_manifest(repository, &reference, Access::Anonymous)
@@ -146,9 +148,10 @@ impl<'a> UpstreamLookup<'a> {
             return Ok(answer);
         };
         let records = &self.resolver.inner.records;
-        records.keep_tag(self.source, tag, found.digest, requested_ms);
+        records.keep_tag(self.repository, tag, found.digest, requested_ms);
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
-        self.resolver.replicate_to_next_seed(self.source, &target);
+        self.resolver
+            .replicate_to_next_seed(self.repository, &target);
         let age_ms = now_ms().saturating_sub(requested_ms);
         Ok(LookupAnswer::Found(PublicContent { age_ms, ..found }))
     }
@@ -160,21 +163,21 @@ impl<'a> UpstreamLookup<'a> {
         }
         if let Some(found) = self
             .resolver
-            .manifest_from_mirror(self.source, digest)
+            .manifest_from_mirror(self.repository, digest)
             .await
         {
             return LookupAnswer::Found(found);
         }
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         self.resolver
-            .join(self.source, &target, LookupKind::Upstream)
+            .join(self.repository, &target, LookupKind::Upstream)
             .await
     }
 
     async fn manifest(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {
         let requested_ms = now_ms();
         let reference = Reference::Digest(*digest);
-        let repository = &self.source.repository;
+        let repository = &self.repository.name;
         // The bytes are held; upstream only has to confirm that they belong to this repository.
         if self.resolver.inner.records.holds_manifest(digest) {
             let head = self
@@ -197,15 +200,15 @@ impl<'a> UpstreamLookup<'a> {
         let requested_ms = now_ms();
         let size = self
             .upstream
-            .head_blob(&self.source.repository, digest, Access::Anonymous)
+            .head_blob(&self.repository.name, digest, Access::Anonymous)
             .await?;
         self.public(requested_ms);
         let records = &self.resolver.inner.records;
         if records
-            .linked(self.source, digest)
+            .linked(self.repository, digest)
             .is_none_or(|link| link.size != size)
         {
-            records.keep_blob(self.source, digest, size);
+            records.keep_blob(self.repository, digest, size);
         }
         Ok(PublicContent {
             digest: *digest,
@@ -225,7 +228,7 @@ impl<'a> UpstreamLookup<'a> {
         let content = records.bytes(digest).await?;
         let media_type = declared_media_type(&content).unwrap_or_else(|| media_type.to_owned());
         records
-            .keep_manifest(self.source, digest, &media_type, &content)
+            .keep_manifest(self.repository, digest, &media_type, &content)
             .await;
         Some(PublicContent {
             digest: *digest,
@@ -234,7 +237,7 @@ impl<'a> UpstreamLookup<'a> {
             content,
             from: ServedFrom::Store,
             age_ms: 0,
-            public_ms: records.public_left(self.source),
+            public_ms: records.public_left(self.repository),
             stale: false,
         })
     }
@@ -245,7 +248,7 @@ impl<'a> UpstreamLookup<'a> {
         let records = &self.resolver.inner.records;
         records
             .keep_manifest(
-                self.source,
+                self.repository,
                 &manifest.digest,
                 &manifest.media_type,
                 &manifest.bytes,
@@ -265,6 +268,6 @@ impl<'a> UpstreamLookup<'a> {
     }
 
     fn public(&self, requested_ms: u64) {
-        self.resolver.keep_public(self.source, requested_ms);
+        self.resolver.keep_public(self.repository, requested_ms);
     }
 }

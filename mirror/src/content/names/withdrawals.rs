@@ -10,7 +10,7 @@
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
 use darner_proto::id::Role;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{RESOLVE_TIMEOUT, ResolveMode, ResolveTarget, Withdrawal};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
@@ -20,42 +20,47 @@ use super::{Resolver, freshness, plan};
 
 impl Resolver {
     /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
-    pub fn withdrawn_at(&self, source: &Source, target: Option<&ResolveTarget>) -> Option<u64> {
-        let at_ms = self.inner.records.store.withdrawn_at(source, target);
-        at_ms.filter(|_| target.is_none() || !self.keeps_removed(source))
+    pub fn withdrawn_at(
+        &self,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+    ) -> Option<u64> {
+        let at_ms = self.inner.records.store.withdrawn_at(repository, target);
+        at_ms.filter(|_| target.is_none() || !self.keeps_removed(repository))
     }
 
     /// Records that upstream refused `target` at `at_ms`, unless this node has a later answer. Returns whether that
     /// outdates a record of this node.
     pub(super) async fn withdraw(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         at_ms: u64,
     ) -> bool {
         let store = &self.inner.records.store;
         let confirmed = match target {
-            ResolveTarget::Manifest(Reference::Tag(tag)) => store.tag(source, tag),
+            ResolveTarget::Manifest(Reference::Tag(tag)) => store.tag(repository, tag),
             _ => None,
         };
         is_latest(at_ms, confirmed.map(|record| record.checked_ms))
-            && store.withdraw(source, Some(target), at_ms).await
+            && store.withdraw(repository, Some(target), at_ms).await
     }
 
     /// As [`Resolver::withdraw`], for a repository that is no longer public.
-    pub(super) async fn withdraw_repository(&self, source: &Source, at_ms: u64) -> bool {
+    pub(super) async fn withdraw_repository(&self, repository: &Repository, at_ms: u64) -> bool {
         let store = &self.inner.records.store;
-        let mut refused = vec![source.clone()];
-        if let Some(revision) = Revision::of_source(source) {
-            let public = store.public_repositories(&source.registry).into_iter();
+        let mut refused = vec![repository.clone()];
+        if let Some(revision) = Revision::of_repository(repository) {
+            let public = store.public_repositories(&repository.registry).into_iter();
             refused.extend(public.map(|(other, _)| other).filter(|other| {
-                Revision::of_source(other).is_some_and(|other| is_refused_too(&revision, &other))
+                Revision::of_repository(other)
+                    .is_some_and(|other| is_refused_too(&revision, &other))
             }));
         }
         let mut outdates = false;
-        for source in &refused {
-            if is_latest(at_ms, store.public_since(source)) {
-                outdates |= store.withdraw(source, None, at_ms).await;
+        for repository in &refused {
+            if is_latest(at_ms, store.public_since(repository)) {
+                outdates |= store.withdraw(repository, None, at_ms).await;
             }
         }
         outdates
@@ -64,22 +69,22 @@ impl Resolver {
     /// Records that upstream answered `target` with `digest` at `at_ms`.
     pub(super) fn reinstate(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         digest: &Digest,
         at_ms: u64,
     ) {
         let store = &self.inner.records.store;
-        store.reinstate(source, None, at_ms);
-        store.reinstate(source, Some(target), at_ms);
-        store.reinstate(source, Some(&target.by_digest(*digest)), at_ms);
+        store.reinstate(repository, None, at_ms);
+        store.reinstate(repository, Some(target), at_ms);
+        store.reinstate(repository, Some(&target.by_digest(*digest)), at_ms);
     }
 
     /// Whether upstream has withdrawn `target`, or the content that it stands for. `checked_ms` is the time of an
     /// answer about a tag that may be later than this node's withdrawal.
     pub(super) fn is_withdrawn(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         digest: &Digest,
         checked_ms: Option<u64>,
@@ -87,18 +92,22 @@ impl Resolver {
         [target, &target.by_digest(*digest)]
             .into_iter()
             .any(|target| {
-                let at_ms = self.withdrawn_at(source, Some(target));
+                let at_ms = self.withdrawn_at(repository, Some(target));
                 at_ms.is_some_and(|at_ms| checked_ms.is_none_or(|checked| checked <= at_ms))
             })
     }
 
     /// What this node reports to a node that asks about `target` in an outage.
-    pub(super) fn withdrawal(&self, source: &Source, target: &ResolveTarget) -> Option<Withdrawal> {
+    pub(super) fn withdrawal(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<Withdrawal> {
         let store = &self.inner.records.store;
         [None, Some(target)].into_iter().find_map(|target| {
             Some(Withdrawal {
                 whole_repository: target.is_none(),
-                age_ms: now_ms().saturating_sub(store.withdrawn_at(source, target)?),
+                age_ms: now_ms().saturating_sub(store.withdrawn_at(repository, target)?),
             })
         })
     }
@@ -106,28 +115,32 @@ impl Resolver {
     /// Records a withdrawal that a trusted node reports.
     pub(super) async fn record_withdrawal(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         withdrawal: Withdrawal,
     ) {
         let at_ms = now_ms().saturating_sub(withdrawal.age_ms);
         match withdrawal.whole_repository {
-            true => self.withdraw_repository(source, at_ms).await,
-            false => self.withdraw(source, target, at_ms).await,
+            true => self.withdraw_repository(repository, at_ms).await,
+            false => self.withdraw(repository, target, at_ms).await,
         };
     }
 
     /// Has the other owners look `target` up again.
-    pub(super) async fn announce_withdrawal(&self, source: &Source, target: &ResolveTarget) {
+    pub(super) async fn announce_withdrawal(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) {
         let swarm = &self.inner.swarm;
-        let request = self.request(source, target, ResolveMode::Recheck);
+        let request = self.request(repository, target, ResolveMode::Recheck);
         if swarm.me().role != Role::Seed {
-            let owners = plan::owners(source, &swarm.owners(), &swarm.me().id);
+            let owners = plan::owners(repository, &swarm.owners(), &swarm.me().id);
             let asked = owners
                 .iter()
                 .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get()));
             join_all(asked).await;
-        } else if let Some(seed) = plan::next_seed(source, &swarm.owners(), &swarm.me().id) {
+        } else if let Some(seed) = plan::next_seed(repository, &swarm.owners(), &swarm.me().id) {
             // That seed may ask this one, and would wait for the look-up that is still running here.
             let resolver = self.clone();
             self.inner.shutdown.spawn(async move {
@@ -136,8 +149,8 @@ impl Resolver {
         }
     }
 
-    fn keeps_removed(&self, source: &Source) -> bool {
-        let upstream = self.inner.upstreams.get(&source.registry);
+    fn keeps_removed(&self, repository: &Repository) -> bool {
+        let upstream = self.inner.upstreams.get(&repository.registry);
         upstream.is_some_and(|upstream| !upstream.keep_removed().is_zero())
     }
 }

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::content::holdings::testing::{Fixture, digest, entry, fixture, source};
+use crate::content::holdings::testing::{Fixture, digest, entry, fixture, repository_named};
 use crate::content::store::{LinkRecord, TagRecord};
 
 fn image(layers: &[&str]) -> String {
@@ -16,8 +16,8 @@ fn index(images: &[&str]) -> String {
 
 impl Fixture {
     /// Stores a manifest and its layers under this tag.
-    async fn keep(&self, repository: &str, tag: &str, text: &str, layers: &[&str]) {
-        let source = source(repository);
+    async fn keep(&self, name: &str, tag: &str, text: &str, layers: &[&str]) {
+        let repository = repository_named(name);
         let mut links = Vec::new();
         for (part, manifest) in layers
             .iter()
@@ -36,13 +36,13 @@ impl Fixture {
                 },
             ));
         }
-        self.store.add_links(&source, &links).unwrap();
+        self.store.add_links(&repository, &links).unwrap();
         let record = TagRecord {
             digest: digest(text),
             checked_ms: 1,
         };
         self.store
-            .set_tag(&source, &tag.parse().unwrap(), &record)
+            .set_tag(&repository, &tag.parse().unwrap(), &record)
             .unwrap();
     }
 
@@ -52,7 +52,7 @@ impl Fixture {
 
     fn has_tag(&self, repository: &str, tag: &str) -> bool {
         self.store
-            .tag(&source(repository), &tag.parse().unwrap())
+            .tag(&repository_named(repository), &tag.parse().unwrap())
             .is_some()
     }
 
@@ -72,7 +72,12 @@ async fn an_image_is_removed_with_its_tags_and_unshared_blobs() {
     assert!(!fixture.holds(&one) && !fixture.holds("own"));
     assert!(fixture.holds("shared") && fixture.holds(&other) && fixture.holds("other"));
     assert!(!fixture.has_tag("a", "1") && fixture.has_tag("b", "2"));
-    assert!(fixture.store.link(&source("a"), &digest(&one)).is_none());
+    assert!(
+        fixture
+            .store
+            .link(&repository_named("a"), &digest(&one))
+            .is_none()
+    );
     assert_eq!(fixture.remove(&one), 0, "once");
     fixture.remove(&other);
     assert!(fixture.store.keys().is_empty(), "the last one takes all");
@@ -109,7 +114,12 @@ async fn newer_content_stays_and_a_single_blob_can_be_removed() {
     assert!(fixture.holds(&one) && fixture.has_tag("a", "1"));
     assert_eq!(fixture.remove("layer"), "layer".len() as u64);
     assert!(fixture.holds(&one), "of an image the layer alone");
-    assert!(fixture.store.link(&source("a"), &digest("layer")).is_none());
+    assert!(
+        fixture
+            .store
+            .link(&repository_named("a"), &digest("layer"))
+            .is_none()
+    );
     assert_eq!(fixture.remove("nothing"), 0);
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::shutdown::ProcessShutdown;
 use serde::Deserialize;
 use tokio::sync::Notify;
@@ -29,7 +29,7 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::
 
 #[derive(Debug)]
 pub(crate) struct RuntimeImageList {
-    labels: Vec<(Digest, Source)>,
+    labels: Vec<(Digest, Repository)>,
     folder: PathBuf,
     confirmed: Arc<Notify>,
     resolver: Resolver,
@@ -69,12 +69,16 @@ impl RuntimeImageList {
         let mut pause = RETRY_BACKOFF.0;
         loop {
             let mut unanswered = Vec::new();
-            for (digest, source) in pending {
+            for (digest, repository) in pending {
                 let Some(manifest) = manifest(&self.folder, digest).await else {
                     continue;
                 };
-                match self.resolver.learn_image(&source, &digest, &manifest).await {
-                    LearnImageOutcome::Unanswered => unanswered.push((digest, source)),
+                match self
+                    .resolver
+                    .learn_image(&repository, &digest, &manifest)
+                    .await
+                {
+                    LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
                     LearnImageOutcome::Answered => {
                         self.confirmed.notify_one();
                         tokio::time::sleep(PAUSE).await;

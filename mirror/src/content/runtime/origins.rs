@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 
 use crate::content::store::ContentStore;
 
@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 100_000;
 
 #[derive(Debug)]
 pub(super) struct RuntimeBlobOrigins {
-    labels: HashMap<Digest, Vec<Source>>,
+    labels: HashMap<Digest, Vec<Repository>>,
     held: HashSet<Digest>,
     held_file: PathBuf,
     is_saved: bool,
@@ -33,8 +33,8 @@ impl RuntimeBlobOrigins {
             String::from_utf8_lossy(&bytes).into_owned()
         };
         let mut labels: HashMap<_, Vec<_>> = HashMap::new();
-        for (digest, source) in read(LABELS).lines().filter_map(label).take(MAX_ENTRIES) {
-            labels.entry(digest).or_default().push(source);
+        for (digest, repository) in read(LABELS).lines().filter_map(label).take(MAX_ENTRIES) {
+            labels.entry(digest).or_default().push(repository);
         }
         let held = read(HELD);
         let held = held.lines().filter_map(|line| line.parse().ok());
@@ -47,17 +47,22 @@ impl RuntimeBlobOrigins {
     }
 
     /// Each blob with each repository that the runtime has pulled it from.
-    pub(super) fn labels(&self) -> Vec<(Digest, Source)> {
+    pub(super) fn labels(&self) -> Vec<(Digest, Repository)> {
         let labels = self.labels.iter();
         labels
-            .flat_map(|(digest, sources)| sources.iter().map(|source| (*digest, source.clone())))
+            .flat_map(|(digest, repositories)| {
+                repositories
+                    .iter()
+                    .map(|repository| (*digest, repository.clone()))
+            })
             .collect()
     }
 
-    /// Whether a link from the public repository `source` makes the runtime's blob public.
-    pub(super) fn accepts(&self, source: &Source, digest: &Digest) -> bool {
-        let sources = self.labels.get(digest);
-        self.held.contains(digest) || sources.is_some_and(|sources| sources.contains(source))
+    /// Whether a link from the public repository `repository` makes the runtime's blob public.
+    pub(super) fn accepts(&self, repository: &Repository, digest: &Digest) -> bool {
+        let repositories = self.labels.get(digest);
+        self.held.contains(digest)
+            || repositories.is_some_and(|repositories| repositories.contains(repository))
     }
 
     /// Records which of the runtime's blobs the public store holds, and forgets those that the runtime has removed.
@@ -81,14 +86,14 @@ impl RuntimeBlobOrigins {
     }
 }
 
-fn label(line: &str) -> Option<(Digest, Source)> {
-    let (digest, source) = line.split_once(' ')?;
-    let (registry, repository) = source.split_once('/')?;
-    let source = Source {
+fn label(line: &str) -> Option<(Digest, Repository)> {
+    let (digest, repository) = line.split_once(' ')?;
+    let (registry, name) = repository.split_once('/')?;
+    let repository = Repository {
         registry: registry.parse().ok()?,
-        repository: repository.parse().ok()?,
+        name: name.parse().ok()?,
     };
-    Some((digest.parse().ok()?, source))
+    Some((digest.parse().ok()?, repository))
 }
 
 #[cfg(test)]
@@ -98,9 +103,9 @@ mod tests {
     #[test]
     fn invalid_labels_are_skipped() {
         let digest = Digest::sha256(b"");
-        let (found, source) = label(&format!("{digest} r.example:5000/team/app")).unwrap();
+        let (found, repository) = label(&format!("{digest} r.example:5000/team/app")).unwrap();
         assert_eq!(
-            (found, source.to_string()),
+            (found, repository.to_string()),
             (digest, "r.example:5000/team/app".to_owned())
         );
         for wrong in [

@@ -1,7 +1,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::metrics::MetricsRegistry;
 
 use super::*;
@@ -64,19 +64,19 @@ impl RuntimeContentFixture {
 }
 
 /// A manifest of a public repository lists the blob.
-fn publish(store: &ContentStore, repository: &str, digest: &Digest) {
-    let (registry, repository) = repository.split_once('/').unwrap();
-    let source = Source {
+fn publish(store: &ContentStore, name: &str, digest: &Digest) {
+    let (registry, name) = name.split_once('/').unwrap();
+    let repository = Repository {
         registry: registry.parse().unwrap(),
-        repository: repository.parse().unwrap(),
+        name: name.parse().unwrap(),
     };
     let link = LinkRecord {
         manifest: false,
         media_type: String::new(),
         size: 3,
     };
-    store.add_links(&source, &[(*digest, link)]).unwrap();
-    store.set_public(&source, now_ms()).unwrap();
+    store.add_links(&repository, &[(*digest, link)]).unwrap();
+    store.set_public(&repository, now_ms()).unwrap();
 }
 
 async fn download(store: &ContentStore, bytes: &'static [u8]) {

@@ -23,7 +23,7 @@ use super::pass_through::{self, PassThroughStream};
 use super::{ContentService, Descriptor, FetchError};
 use crate::content::downloads::integrity::StoredReader;
 use crate::content::downloads::{
-    ClientKind, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom, TaskError,
+    ClientKind, DownloadError, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom,
 };
 use crate::content::store::FileSpan;
 
@@ -230,8 +230,8 @@ impl SpanReader {
             return Ok(ServedFrom::Store);
         };
         download.first_source(range).await.map_err(|error| match error {
-            TaskError::Ended(DownloadFailure::Store) => OpenError::NoRoom,
-            TaskError::Ended(DownloadFailure::Mismatch) => OpenError::Mismatch,
+            DownloadError::Ended(DownloadFailure::Store) => OpenError::NoRoom,
+            DownloadError::Ended(DownloadFailure::Mismatch) => OpenError::Mismatch,
             error => {
                 tracing::warn!(digest = %self.content.digest, %error, "no source delivered content");
                 OpenError::NoSource

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::{Digest, Hasher};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use tokio::time::timeout;
 
@@ -22,7 +22,7 @@ use crate::content::downloads::{Downloads, ServedFrom, read};
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {
     downloads: Downloads,
-    source: Source,
+    repository: Repository,
     digest: Digest,
     size: u64,
     ranges: std::vec::IntoIter<Range<u64>>,
@@ -36,14 +36,14 @@ pub(super) struct PassThroughStream {
 impl PassThroughStream {
     pub(super) fn new(
         downloads: &Downloads,
-        source: &Source,
+        repository: &Repository,
         digest: Digest,
         size: u64,
         ranges: Vec<Range<u64>>,
     ) -> Self {
         Self {
             downloads: downloads.clone(),
-            source: source.clone(),
+            repository: repository.clone(),
             digest,
             size,
             ranges: ranges.into_iter(),
@@ -70,7 +70,7 @@ impl PassThroughStream {
                 return None;
             }
             let mut peers = downloads
-                .passing(&self.digest, &self.source, self.size, all)
+                .passing(&self.digest, &self.repository, self.size, all)
                 .await;
             let first = peers.next(left).await?;
             Some((first, peers))
@@ -110,7 +110,7 @@ impl PassThroughStream {
     async fn next_from_peers(&mut self) -> Option<Bytes> {
         let next = self.peers.as_mut()?.next(&self.left).await;
         if next.is_none() {
-            tracing::warn!(source = %self.source, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
+            tracing::warn!(source = %self.repository, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
             self.peers = None;
         }
         next.map(|(bytes, _)| bytes)
@@ -125,7 +125,7 @@ impl PassThroughStream {
                 let body = read::open_blob(
                     &parts.upstreams,
                     credentials,
-                    &self.source,
+                    &self.repository,
                     &self.digest,
                     part,
                 );

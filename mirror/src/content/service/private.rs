@@ -25,7 +25,7 @@ use crate::sources::swarm::{Peers, Seeds};
 pub(crate) struct PrivateContent {
     /// Decides which clients may read what.
     pub(crate) checker: AccessChecker,
-    pub(crate) tasks: Downloads,
+    pub(crate) downloads: Downloads,
     /// The seeds to ask for manifests.
     pub(crate) seeds: Seeds,
     pub(crate) peers: Peers,
@@ -49,7 +49,7 @@ impl PrivateContent {
     ) -> Result<ManifestBytes, ManifestError> {
         let checker = &self.checker;
         let held = checker
-            .held_manifest(access_request.source, &known.digest)
+            .held_manifest(access_request.repository, &known.digest)
             .await;
         if held.is_none()
             && let Some((media_type, bytes)) =
@@ -119,19 +119,19 @@ impl PrivateContent {
     ) -> Option<Resolved> {
         let seed = self
             .seeds
-            .preceding_seeds(access_request.source)
+            .preceding_seeds(access_request.repository)
             .into_iter()
             .next()?;
         let credential = access_request.headers.get(header::AUTHORIZATION)?;
         if !self
             .checker
-            .may_send_to_seeds(access_request.source, credential)
+            .may_send_to_seeds(access_request.repository, credential)
         {
             return None;
         }
         let request = PrivateRequest {
             request: ResolveRequest {
-                source: access_request.source.clone(),
+                repository: access_request.repository.clone(),
                 target,
                 mode: ResolveMode::Owner,
                 backoff: Duration::ZERO,
@@ -145,7 +145,7 @@ impl PrivateContent {
         let reply = match answer {
             Ok(Ok(answer)) => answer.reply,
             Ok(Err(error)) => {
-                tracing::debug!(seed = %seed.id, source = %access_request.source, %error, "a seed cannot describe content of a private repository");
+                tracing::debug!(seed = %seed.id, source = %access_request.repository, %error, "a seed cannot describe content of a private repository");
                 return None;
             }
             Err(_) => return None,

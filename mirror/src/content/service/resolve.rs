@@ -4,7 +4,7 @@
 //! about the store.
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::manifest_digest;
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::metrics::MetricsRegistry;
@@ -91,7 +91,7 @@ impl ContentService {
     /// Checks blocks and access, and describes the content. A manifest comes with its bytes.
     pub(crate) async fn resolve(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         caller: Caller<'_>,
     ) -> Result<Descriptor, ResolveError> {
@@ -118,7 +118,7 @@ impl ContentService {
 
     async fn resolve_public_or_private(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         caller: Caller<'_>,
     ) -> Result<Descriptor, ResolveError> {
@@ -167,7 +167,7 @@ impl ContentService {
     /// which allows pulls by tag while the registry is unreachable.
     pub(crate) fn expect_tag(
         &self,
-        repository: &Source,
+        repository: &Repository,
         tag: &Tag,
         digest: &Digest,
     ) -> Result<(), ResolveError> {
@@ -208,7 +208,11 @@ impl ContentService {
 
     /// Whether upstream has last refused anonymous clients the repository, or this manifest of it. Front ends must then
     /// not use what they have cached.
-    pub(crate) fn is_withdrawn(&self, repository: &Source, manifest: Option<Reference>) -> bool {
+    pub(crate) fn is_withdrawn(
+        &self,
+        repository: &Repository,
+        manifest: Option<Reference>,
+    ) -> bool {
         let target = manifest.map(ResolveTarget::Manifest);
         self.0
             .resolver
@@ -219,7 +223,7 @@ impl ContentService {
     /// Refuses what is blocked before upstream is asked. A tag is [resolved first](crate::content::blocked).
     fn refuse_blocked(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
     ) -> Result<(), ResolveError> {
         match target {
@@ -234,7 +238,7 @@ impl ContentService {
     /// Refuses what is blocked, now that `target` is known to mean `digest`.
     fn refuse_resolved(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         digest: &Digest,
     ) -> Result<(), ResolveError> {
@@ -252,7 +256,7 @@ impl ContentService {
 
     async fn look_up_anonymously(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         caller: CallerKind,
         deadline: Instant,
@@ -278,7 +282,7 @@ impl ContentService {
 
     fn public(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         found: PublicContent,
     ) -> Result<Descriptor, ResolveError> {
@@ -299,7 +303,7 @@ impl ContentService {
     /// Upstream may still have it for this client, whose own access takes precedence over the `last` public version.
     async fn resolve_removed(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         caller: Caller<'_>,
         mut last: Descriptor,
@@ -318,13 +322,13 @@ impl ContentService {
 
     async fn resolve_private(
         &self,
-        repository: &Source,
+        repository: &Repository,
         target: &ResolveTarget,
         caller: Caller<'_>,
     ) -> Result<Descriptor, ResolveError> {
         let private = self.0.private.as_ref().ok_or(ResolveError::NotPublic)?;
         let request = AccessRequest {
-            source: repository,
+            repository,
             target,
             headers: &caller.headers.await?,
             passwords: caller.may_send_passwords,
@@ -372,7 +376,7 @@ impl ContentService {
     }
 
     /// Spares later clients with credentials the anonymous look-up.
-    async fn remember_private(&self, repository: &Source, caller: CallerKind) {
+    async fn remember_private(&self, repository: &Repository, caller: CallerKind) {
         if caller != CallerKind::Operator {
             self.0.not_public.insert(repository.clone(), ()).await;
         }

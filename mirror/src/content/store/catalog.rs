@@ -4,14 +4,14 @@ use std::io::ErrorKind::{NotFound, UnexpectedEof};
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::{RegistryName, Source, Tag};
+use darner_proto::name::{RegistryName, Repository, Tag};
 
 use super::records::StoreRecords;
 use super::{ContentStore, StoreError, TagRecord, disk};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RepositoryRecords {
-    pub source: Source,
+    pub repository: Repository,
     /// Whether upstream allows anonymous access.
     pub public: bool,
     /// The most recent first.
@@ -21,12 +21,12 @@ pub struct RepositoryRecords {
 
 impl ContentStore {
     /// The public repositories of a registry, and when upstream last allowed anonymous access.
-    pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Source, u64)> {
+    pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Repository, u64)> {
         let records = self.inner.records.lock();
         let repositories = records.repositories.iter();
-        let of_registry = repositories.filter(|(source, _)| source.registry == *registry);
+        let of_registry = repositories.filter(|(repository, _)| repository.registry == *registry);
         let public = of_registry
-            .filter_map(|(source, repository)| Some((source.clone(), repository.public_ms?)));
+            .filter_map(|(repository, records)| Some((repository.clone(), records.public_ms?)));
         public.collect()
     }
 
@@ -65,23 +65,23 @@ impl ContentStore {
 
 impl StoreRecords {
     fn catalog(&self) -> Vec<(u64, RepositoryRecords)> {
-        let repositories = self.repositories.iter().map(|(source, repository)| {
-            let manifests = repository.links.iter();
+        let repositories = self.repositories.iter().map(|(repository, records)| {
+            let manifests = records.links.iter();
             let manifests = manifests.filter(|(_, link)| link.record.manifest);
             let mut manifests: Vec<_> = manifests
                 .map(|(digest, link)| (link.set_at, *digest))
                 .collect();
             manifests.sort_unstable_by_key(|(set_at, _)| std::cmp::Reverse(*set_at));
-            let tags = repository.tags.iter();
-            let records = RepositoryRecords {
-                source: source.clone(),
-                public: repository.public_ms.is_some(),
+            let tags = records.tags.iter();
+            let listed = RepositoryRecords {
+                repository: repository.clone(),
+                public: records.public_ms.is_some(),
                 manifests: manifests.into_iter().map(|(_, digest)| digest).collect(),
                 tags: tags
                     .map(|(tag, aged)| (tag.clone(), aged.record.clone()))
                     .collect(),
             };
-            (repository.used_ms, records)
+            (records.used_ms, listed)
         });
         repositories.collect()
     }

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Source, Tag};
+use darner_proto::name::{Repository, Tag};
 
 use super::encoding::RepositoryRecord;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
@@ -38,7 +38,7 @@ const BOUNDS: RecordLimits = RecordLimits {
 
 #[derive(Debug)]
 pub(super) struct StoreRecords {
-    pub(super) repositories: HashMap<Source, RepositoryEntry>,
+    pub(super) repositories: HashMap<Repository, RepositoryEntry>,
     pub(super) count: usize,
     pub(super) withdrawals: Withdrawals,
     /// Increases with every record.
@@ -73,144 +73,150 @@ impl StoreRecords {
             bounds: BOUNDS,
         };
         for (key, value) in &loaded.repositories {
-            if let (Some(source), Some(record)) =
+            if let (Some(repository), Some(record)) =
                 (parse_source(key), RepositoryRecord::decode(value))
             {
-                let repository = records.repositories.entry(source).or_default();
-                repository.public_ms = record.public_ms;
-                repository.used_ms = record.used_ms;
-                repository.saved_ms = Some(record.used_ms);
+                let records = records.repositories.entry(repository).or_default();
+                records.public_ms = record.public_ms;
+                records.used_ms = record.used_ms;
+                records.saved_ms = Some(record.used_ms);
             }
         }
         for (key, value) in &loaded.tags {
-            let tag = split(key).and_then(|(source, tag)| {
+            let tag = split(key).and_then(|(repository, tag)| {
                 let tag = std::str::from_utf8(tag).ok()?.parse().ok()?;
-                Some((source, tag, TagRecord::decode(value)?))
+                Some((repository, tag, TagRecord::decode(value)?))
             });
-            if let Some((source, tag, record)) = tag {
-                records.put_tag(&source, tag, record);
+            if let Some((repository, tag, record)) = tag {
+                records.put_tag(&repository, tag, record);
             }
         }
         for (key, value) in &loaded.links {
-            let link = split(key).and_then(|(source, digest)| {
+            let link = split(key).and_then(|(repository, digest)| {
                 Some((
-                    source,
+                    repository,
                     Digest::from_wire(digest).ok()?,
                     LinkRecord::decode(value)?,
                 ))
             });
-            if let Some((source, digest, record)) = link {
-                records.put_link(&source, digest, record);
+            if let Some((repository, digest, record)) = link {
+                records.put_link(&repository, digest, record);
             }
         }
         records
     }
 
-    pub(super) fn sources(&self) -> Vec<Source> {
+    pub(super) fn names(&self) -> Vec<Repository> {
         self.repositories.keys().cloned().collect()
     }
 
-    pub(super) fn tag(&mut self, source: &Source, tag: &Tag, now_ms: u64) -> Option<TagRecord> {
-        let repository = self.repositories.get_mut(source)?;
-        repository.used_ms = now_ms;
-        Some(repository.tags.get(tag)?.record.clone())
+    pub(super) fn tag(
+        &mut self,
+        repository: &Repository,
+        tag: &Tag,
+        now_ms: u64,
+    ) -> Option<TagRecord> {
+        let records = self.repositories.get_mut(repository)?;
+        records.used_ms = now_ms;
+        Some(records.tags.get(tag)?.record.clone())
     }
 
     pub(super) fn link(
         &mut self,
-        source: &Source,
+        repository: &Repository,
         digest: &Digest,
         now_ms: u64,
     ) -> Option<LinkRecord> {
-        let repository = self.repositories.get_mut(source)?;
-        repository.used_ms = now_ms;
-        Some(repository.links.get(digest)?.record.clone())
+        let records = self.repositories.get_mut(repository)?;
+        records.used_ms = now_ms;
+        Some(records.links.get(digest)?.record.clone())
     }
 
     /// All repositories that contain the content. Does not count as a use.
-    pub(super) fn links_to(&self, digest: &Digest) -> Vec<(Source, LinkRecord)> {
-        let links = self.repositories.iter().filter_map(|(source, repository)| {
-            let link = repository.links.get(digest)?;
-            Some((source.clone(), link.record.clone()))
-        });
+    pub(super) fn links_to(&self, digest: &Digest) -> Vec<(Repository, LinkRecord)> {
+        let links = self
+            .repositories
+            .iter()
+            .filter_map(|(repository, records)| {
+                let link = records.links.get(digest)?;
+                Some((repository.clone(), link.record.clone()))
+            });
         links.collect()
     }
 
-    pub(super) fn public_since(&self, source: &Source) -> Option<u64> {
-        self.repositories.get(source)?.public_ms
+    pub(super) fn public_since(&self, repository: &Repository) -> Option<u64> {
+        self.repositories.get(repository)?.public_ms
     }
 
     pub(super) fn set_tag(
         &mut self,
-        source: &Source,
+        repository: &Repository,
         tag: &Tag,
         record: &TagRecord,
         now_ms: u64,
     ) -> Vec<IndexChange> {
-        self.put_tag(source, tag.clone(), record.clone());
+        self.put_tag(repository, tag.clone(), record.clone());
         let mut changes = vec![IndexChange::set(
             IndexTable::Tags,
-            tag_key(source, tag),
+            tag_key(repository, tag),
             record.encode(),
         )];
-        self.used(source, now_ms, &mut changes);
+        self.used(repository, now_ms, &mut changes);
         changes
     }
 
     pub(super) fn add_links(
         &mut self,
-        source: &Source,
+        repository: &Repository,
         links: &[(Digest, LinkRecord)],
         now_ms: u64,
     ) -> Vec<IndexChange> {
         let mut changes = Vec::new();
         for (digest, record) in links {
-            if self.put_link(source, *digest, record.clone()) {
-                let key = link_key(source, digest);
+            if self.put_link(repository, *digest, record.clone()) {
+                let key = link_key(repository, digest);
                 changes.push(IndexChange::set(IndexTable::Links, key, record.encode()));
             }
         }
-        self.used(source, now_ms, &mut changes);
+        self.used(repository, now_ms, &mut changes);
         changes
     }
 
     pub(super) fn set_public(
         &mut self,
-        source: &Source,
+        repository: &Repository,
         public_ms: Option<u64>,
         now_ms: u64,
     ) -> Vec<IndexChange> {
-        let repository = self.repositories.entry(source.clone()).or_default();
-        repository.public_ms = public_ms;
-        repository.saved_ms = None;
+        let records = self.repositories.entry(repository.clone()).or_default();
+        records.public_ms = public_ms;
+        records.saved_ms = None;
         let mut changes = Vec::new();
-        self.used(source, now_ms, &mut changes);
+        self.used(repository, now_ms, &mut changes);
         changes
     }
 
-    fn put_tag(&mut self, source: &Source, tag: Tag, record: TagRecord) {
+    fn put_tag(&mut self, repository: &Repository, tag: Tag, record: TagRecord) {
         self.age += 1;
         let set_at = self.age;
-        let repository = self.repositories.entry(source.clone()).or_default();
-        let old = repository.tags.insert(tag, AgedRecord { record, set_at });
+        let records = self.repositories.entry(repository.clone()).or_default();
+        let old = records.tags.insert(tag, AgedRecord { record, set_at });
         self.count += usize::from(old.is_none());
     }
 
     /// Returns whether the record has changed.
-    fn put_link(&mut self, source: &Source, digest: Digest, record: LinkRecord) -> bool {
+    fn put_link(&mut self, repository: &Repository, digest: Digest, record: LinkRecord) -> bool {
         self.age += 1;
         let set_at = self.age;
-        let repository = self.repositories.entry(source.clone()).or_default();
-        match repository.links.get_mut(&digest) {
+        let records = self.repositories.entry(repository.clone()).or_default();
+        match records.links.get_mut(&digest) {
             Some(known) => {
                 let changes = known.record != record;
                 *known = AgedRecord { record, set_at };
                 changes
             }
             None => {
-                repository
-                    .links
-                    .insert(digest, AgedRecord { record, set_at });
+                records.links.insert(digest, AgedRecord { record, set_at });
                 self.count += 1;
                 true
             }
@@ -218,28 +224,28 @@ impl StoreRecords {
     }
 
     /// Records a use of the repository, and enforces the limits.
-    fn used(&mut self, source: &Source, now_ms: u64, changes: &mut Vec<IndexChange>) {
-        if let Some(repository) = self.repositories.get_mut(source) {
-            repository.used_ms = now_ms;
+    fn used(&mut self, repository: &Repository, now_ms: u64, changes: &mut Vec<IndexChange>) {
+        if let Some(records) = self.repositories.get_mut(repository) {
+            records.used_ms = now_ms;
             let age = |saved_ms| now_ms.saturating_sub(saved_ms);
-            if repository
+            if records
                 .saved_ms
                 .is_none_or(|saved_ms| age(saved_ms) >= USE_GRAIN_MS)
             {
-                repository.saved_ms = Some(now_ms);
-                changes.push(repository.change(source));
+                records.saved_ms = Some(now_ms);
+                changes.push(records.change(repository));
             }
         }
-        self.trim(source, changes);
+        self.trim(repository, changes);
         while self.repositories.len() > self.bounds.repositories
             || (self.count > self.bounds.records && self.repositories.len() > 1)
         {
             let oldest = self
                 .repositories
                 .iter()
-                .filter(|(other, _)| *other != source)
-                .min_by_key(|(_, repository)| repository.used_ms)
-                .map(|(source, _)| source.clone());
+                .filter(|(other, _)| *other != repository)
+                .min_by_key(|(_, records)| records.used_ms)
+                .map(|(repository, _)| repository.clone());
             match oldest {
                 Some(oldest) => self.forget(&oldest, changes),
                 None => break,
@@ -248,67 +254,73 @@ impl StoreRecords {
     }
 
     /// Drops the oldest half of the records if a repository has too many.
-    fn trim(&mut self, source: &Source, changes: &mut Vec<IndexChange>) {
+    fn trim(&mut self, repository: &Repository, changes: &mut Vec<IndexChange>) {
         let max_records = self.bounds.per_repository;
-        let Some(repository) = self.repositories.get_mut(source) else {
+        let Some(records) = self.repositories.get_mut(repository) else {
             return;
         };
-        let before = repository.tags.len() + repository.links.len();
+        let before = records.tags.len() + records.links.len();
         if before <= max_records {
             return;
         }
-        let tags = repository.tags.values().map(|tag| tag.set_at);
-        let links = repository.links.values().map(|link| link.set_at);
+        let tags = records.tags.values().map(|tag| tag.set_at);
+        let links = records.links.values().map(|link| link.set_at);
         let mut ages: Vec<u64> = tags.chain(links).collect();
         ages.sort_unstable();
         let oldest = ages
             .get(before - max_records / 2)
             .copied()
             .unwrap_or(u64::MAX);
-        repository.tags.retain(|tag, aged| {
-            let stays = aged.set_at >= oldest;
-            if !stays {
-                changes.push(IndexChange::remove(IndexTable::Tags, tag_key(source, tag)));
-            }
-            stays
-        });
-        repository.links.retain(|digest, aged| {
+        records.tags.retain(|tag, aged| {
             let stays = aged.set_at >= oldest;
             if !stays {
                 changes.push(IndexChange::remove(
-                    IndexTable::Links,
-                    link_key(source, digest),
+                    IndexTable::Tags,
+                    tag_key(repository, tag),
                 ));
             }
             stays
         });
-        self.count -= before - (repository.tags.len() + repository.links.len());
+        records.links.retain(|digest, aged| {
+            let stays = aged.set_at >= oldest;
+            if !stays {
+                changes.push(IndexChange::remove(
+                    IndexTable::Links,
+                    link_key(repository, digest),
+                ));
+            }
+            stays
+        });
+        self.count -= before - (records.tags.len() + records.links.len());
     }
 
-    fn forget(&mut self, source: &Source, changes: &mut Vec<IndexChange>) {
-        let Some(repository) = self.repositories.remove(source) else {
+    fn forget(&mut self, repository: &Repository, changes: &mut Vec<IndexChange>) {
+        let Some(records) = self.repositories.remove(repository) else {
             return;
         };
-        self.count -= repository.tags.len() + repository.links.len();
+        self.count -= records.tags.len() + records.links.len();
         changes.push(IndexChange::remove(
             IndexTable::Repositories,
-            source_key(source),
+            repository_key(repository),
         ));
-        let tags = repository.tags.keys();
-        changes.extend(tags.map(|tag| IndexChange::remove(IndexTable::Tags, tag_key(source, tag))));
-        let links = repository.links.keys();
+        let tags = records.tags.keys();
         changes.extend(
-            links.map(|digest| IndexChange::remove(IndexTable::Links, link_key(source, digest))),
+            tags.map(|tag| IndexChange::remove(IndexTable::Tags, tag_key(repository, tag))),
         );
+        let links = records.links.keys();
+        changes
+            .extend(links.map(|digest| {
+                IndexChange::remove(IndexTable::Links, link_key(repository, digest))
+            }));
     }
 
     /// The changes for times of use that are not stored yet.
     pub(super) fn unsaved_uses(&mut self) -> Vec<IndexChange> {
         let mut changes = Vec::new();
-        for (source, repository) in &mut self.repositories {
-            if repository.saved_ms != Some(repository.used_ms) {
-                repository.saved_ms = Some(repository.used_ms);
-                changes.push(repository.change(source));
+        for (repository, records) in &mut self.repositories {
+            if records.saved_ms != Some(records.used_ms) {
+                records.saved_ms = Some(records.used_ms);
+                changes.push(records.change(repository));
             }
         }
         changes
@@ -316,48 +328,48 @@ impl StoreRecords {
 }
 
 impl RepositoryEntry {
-    fn change(&self, source: &Source) -> IndexChange {
+    fn change(&self, repository: &Repository) -> IndexChange {
         let record = RepositoryRecord {
             public_ms: self.public_ms,
             used_ms: self.used_ms,
         };
         IndexChange::set(
             IndexTable::Repositories,
-            source_key(source),
+            repository_key(repository),
             record.encode(),
         )
     }
 }
 
-fn source_key(source: &Source) -> Vec<u8> {
-    source.to_string().into_bytes()
+fn repository_key(repository: &Repository) -> Vec<u8> {
+    repository.to_string().into_bytes()
 }
 
 /// A source contains no zero byte, so the key can be split again.
-pub(super) fn key(source: &Source, rest: &[u8]) -> Vec<u8> {
-    let mut key = source_key(source);
+pub(super) fn key(repository: &Repository, rest: &[u8]) -> Vec<u8> {
+    let mut key = repository_key(repository);
     key.push(0);
     key.extend_from_slice(rest);
     key
 }
 
-pub(super) fn tag_key(source: &Source, tag: &Tag) -> Vec<u8> {
-    key(source, tag.as_str().as_bytes())
+pub(super) fn tag_key(repository: &Repository, tag: &Tag) -> Vec<u8> {
+    key(repository, tag.as_str().as_bytes())
 }
 
-pub(super) fn link_key(source: &Source, digest: &Digest) -> Vec<u8> {
-    key(source, &digest.to_wire())
+pub(super) fn link_key(repository: &Repository, digest: &Digest) -> Vec<u8> {
+    key(repository, &digest.to_wire())
 }
 
-fn parse_source(key: &[u8]) -> Option<Source> {
+fn parse_source(key: &[u8]) -> Option<Repository> {
     let (registry, repository) = std::str::from_utf8(key).ok()?.split_once('/')?;
-    Some(Source {
+    Some(Repository {
         registry: registry.parse().ok()?,
-        repository: repository.parse().ok()?,
+        name: repository.parse().ok()?,
     })
 }
 
-pub(super) fn split(key: &[u8]) -> Option<(Source, &[u8])> {
+pub(super) fn split(key: &[u8]) -> Option<(Repository, &[u8])> {
     let end = key.iter().position(|byte| *byte == 0)?;
     Some((parse_source(&key[..end])?, &key[end + 1..]))
 }

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Source, Tag};
+use darner_proto::name::{Repository, Tag};
 
 use super::index::IndexChange;
 use super::index::IndexTable;
@@ -12,8 +12,8 @@ use super::{ContentStore, StoreError, StoreEvent, recover};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordsToRemove {
-    pub tags: Vec<(Source, Tag)>,
-    pub links: Vec<(Source, Digest)>,
+    pub tags: Vec<(Repository, Tag)>,
+    pub links: Vec<(Repository, Digest)>,
 }
 
 impl ContentStore {
@@ -68,20 +68,23 @@ impl ContentStore {
 impl StoreRecords {
     fn drop_records(&mut self, forgotten: &RecordsToRemove) -> Vec<IndexChange> {
         let mut changes = Vec::new();
-        for (source, tag) in &forgotten.tags {
-            let repository = self.repositories.get_mut(source);
-            if repository.is_some_and(|known| known.tags.remove(tag).is_some()) {
+        for (repository, tag) in &forgotten.tags {
+            let records = self.repositories.get_mut(repository);
+            if records.is_some_and(|known| known.tags.remove(tag).is_some()) {
                 self.count -= 1;
-                changes.push(IndexChange::remove(IndexTable::Tags, tag_key(source, tag)));
+                changes.push(IndexChange::remove(
+                    IndexTable::Tags,
+                    tag_key(repository, tag),
+                ));
             }
         }
-        for (source, digest) in &forgotten.links {
-            let repository = self.repositories.get_mut(source);
-            if repository.is_some_and(|known| known.links.remove(digest).is_some()) {
+        for (repository, digest) in &forgotten.links {
+            let records = self.repositories.get_mut(repository);
+            if records.is_some_and(|known| known.links.remove(digest).is_some()) {
                 self.count -= 1;
                 changes.push(IndexChange::remove(
                     IndexTable::Links,
-                    link_key(source, digest),
+                    link_key(repository, digest),
                 ));
             }
         }

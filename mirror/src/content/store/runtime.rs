@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 
 use super::index::{IndexChange, IndexTable};
 use super::inner::StoreInner;
@@ -104,14 +104,14 @@ impl ContentStore {
     pub(crate) fn public_contents(
         &self,
         since_ms: u64,
-        accepts: impl Fn(&Source, &Digest) -> bool,
+        accepts: impl Fn(&Repository, &Digest) -> bool,
     ) -> HashSet<Digest> {
         let records = self.inner.records.lock();
         let mut contents = HashSet::new();
-        for (source, repository) in &records.repositories {
-            if repository.public_ms.is_some_and(|ms| ms >= since_ms) {
-                let links = repository.links.keys();
-                contents.extend(links.filter(|digest| accepts(source, digest)));
+        for (repository, records) in &records.repositories {
+            if records.public_ms.is_some_and(|ms| ms >= since_ms) {
+                let links = records.links.keys();
+                contents.extend(links.filter(|digest| accepts(repository, digest)));
             }
         }
         contents

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
 
 use super::index::{IndexChange, IndexTable, LoadedIndex};
@@ -15,7 +15,7 @@ use super::{ContentStore, StoreError, blocking, now_ms, records};
 /// About two megabytes.
 const MAX_WITHDRAWALS: usize = 10_000;
 
-type WithdrawalKey = (Source, Option<ResolveTarget>);
+type WithdrawalKey = (Repository, Option<ResolveTarget>);
 
 /// Ordered as they are dropped: first those of names that were never held, of which a client can cause any number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,8 +29,12 @@ pub(super) struct Withdrawals(HashMap<WithdrawalKey, WithdrawalRecord>);
 
 impl ContentStore {
     /// Unix milliseconds at which upstream refused `target`, unless upstream has served it since.
-    pub fn withdrawn_at(&self, source: &Source, target: Option<&ResolveTarget>) -> Option<u64> {
-        let key = (source.clone(), target.cloned());
+    pub fn withdrawn_at(
+        &self,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+    ) -> Option<u64> {
+        let key = (repository.clone(), target.cloned());
         Some(self.inner.records.lock().withdrawals.0.get(&key)?.at_ms)
     }
 
@@ -38,29 +42,31 @@ impl ContentStore {
     /// durable, and returns true.
     pub async fn withdraw(
         &self,
-        source: &Source,
+        repository: &Repository,
         target: Option<&ResolveTarget>,
         at_ms: u64,
     ) -> bool {
         let was_held = match target {
-            None => self.public_since(source).is_some(),
-            Some(ResolveTarget::Manifest(Reference::Tag(tag))) => self.tag(source, tag).is_some(),
-            Some(ResolveTarget::Manifest(Reference::Digest(digest))) => {
-                self.link(source, digest).is_some_and(|link| link.manifest)
+            None => self.public_since(repository).is_some(),
+            Some(ResolveTarget::Manifest(Reference::Tag(tag))) => {
+                self.tag(repository, tag).is_some()
             }
-            Some(ResolveTarget::Blob(digest)) => {
-                self.link(source, digest).is_some_and(|link| !link.manifest)
-            }
+            Some(ResolveTarget::Manifest(Reference::Digest(digest))) => self
+                .link(repository, digest)
+                .is_some_and(|link| link.manifest),
+            Some(ResolveTarget::Blob(digest)) => self
+                .link(repository, digest)
+                .is_some_and(|link| !link.manifest),
         };
-        let outdates = was_held && self.withdrawn_at(source, target).is_none();
+        let outdates = was_held && self.withdrawn_at(repository, target).is_none();
         let (key, record) = (
-            (source.clone(), target.cloned()),
+            (repository.clone(), target.cloned()),
             WithdrawalRecord { was_held, at_ms },
         );
         log_failure(self.inner.record(|records| {
             let mut changes = records.withdrawals.set(key, record);
             if target.is_none() && was_held {
-                changes.extend(records.set_public(source, None, now_ms()));
+                changes.extend(records.set_public(repository, None, now_ms()));
             }
             changes
         }));
@@ -73,13 +79,18 @@ impl ContentStore {
     }
 
     /// Records that upstream served `target` at `at_ms`. Returns false if upstream has refused it since.
-    pub fn reinstate(&self, source: &Source, target: Option<&ResolveTarget>, at_ms: u64) -> bool {
-        match self.withdrawn_at(source, target) {
+    pub fn reinstate(
+        &self,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+        at_ms: u64,
+    ) -> bool {
+        match self.withdrawn_at(repository, target) {
             None => true,
             // A time in the future is from a clock that has been set back.
             Some(withdrawn) if at_ms < withdrawn && withdrawn <= now_ms() => false,
             Some(_) => {
-                let key = (source.clone(), target.cloned());
+                let key = (repository.clone(), target.cloned());
                 log_failure(
                     self.inner
                         .record(|records| vec![records.withdrawals.remove(&key)]),
@@ -132,17 +143,17 @@ impl Withdrawals {
     }
 }
 
-fn encode((source, target): &WithdrawalKey) -> Vec<u8> {
+fn encode((repository, target): &WithdrawalKey) -> Vec<u8> {
     let rest = match target {
         None => Vec::new(),
         Some(ResolveTarget::Manifest(reference)) => format!("m{reference}").into_bytes(),
         Some(ResolveTarget::Blob(digest)) => [b"b", &digest.to_wire()[..]].concat(),
     };
-    records::key(source, &rest)
+    records::key(repository, &rest)
 }
 
 fn decode(key: &[u8], value: &[u8]) -> Option<(WithdrawalKey, WithdrawalRecord)> {
-    let (source, rest) = records::split(key)?;
+    let (repository, rest) = records::split(key)?;
     let target = match rest {
         [] => None,
         [b'm', reference @ ..] => {
@@ -157,7 +168,7 @@ fn decode(key: &[u8], value: &[u8]) -> Option<(WithdrawalKey, WithdrawalRecord)>
         was_held: was_held == [1],
         at_ms: u64::from_be_bytes(*at_ms),
     };
-    Some(((source, target), record))
+    Some(((repository, target), record))
 }
 
 #[cfg(test)]
@@ -165,11 +176,11 @@ mod tests {
     use super::*;
 
     fn key(target: Option<ResolveTarget>) -> WithdrawalKey {
-        let source = Source {
+        let repository = Repository {
             registry: "r.test".parse().unwrap(),
-            repository: "team/app".parse().unwrap(),
+            name: "team/app".parse().unwrap(),
         };
-        (source, target)
+        (repository, target)
     }
 
     fn manifest(reference: &str) -> WithdrawalKey {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_service::telemetry::with_causes;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, HeaderValue, header};
@@ -19,7 +19,7 @@ use crate::content::service::{Caller, CallerKind, ResolveError};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Preheater {
-    pub(super) fn operator<'a>(&'a self, repository: &'a Source) -> Caller<'a> {
+    pub(super) fn operator<'a>(&'a self, repository: &'a Repository) -> Caller<'a> {
         Caller {
             kind: CallerKind::Operator,
             headers: self.own_credentials(repository).boxed(),
@@ -29,10 +29,10 @@ impl Preheater {
         }
     }
 
-    async fn own_credentials(&self, repository: &Source) -> Result<HeaderMap, ResolveError> {
+    async fn own_credentials(&self, repository: &Repository) -> Result<HeaderMap, ResolveError> {
         let upstream = self.upstreams.get(&repository.registry);
         let upstream = upstream.ok_or(ResolveError::NotPublic)?;
-        let credential = upstream.own_credential(&repository.repository).await;
+        let credential = upstream.own_credential(&repository.name).await;
         let credential = credential.map_err(|error| {
             ResolveError::Unavailable(error.failure_cause().with_detail(with_causes(&error)))
         })?;

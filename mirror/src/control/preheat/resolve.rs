@@ -36,20 +36,20 @@ impl Preheater {
         platform: Option<&Platform>,
         tag: Option<&Tag>,
     ) -> Result<PreheatContent, PreheatError> {
-        let registry = &image.source.registry;
+        let registry = &image.repository.registry;
         if !self.upstreams.has(registry) {
             return Err(PreheatError::Unknown(registry.to_string()));
         }
-        let source = &image.source;
+        let repository = &image.repository;
         if let (Some(tag), Reference::Digest(digest)) = (tag, &image.reference) {
-            self.content.expect_tag(source, tag, digest)?;
+            self.content.expect_tag(repository, tag, digest)?;
         }
         let target = ResolveTarget::Manifest(image.reference.clone());
         let mut found = self
             .content
-            .resolve(source, &target, self.operator(source))
+            .resolve(repository, &target, self.operator(repository))
             .await?;
-        let branch = Revision::of_source(source);
+        let branch = Revision::of_repository(repository);
         let commit = branch.and_then(|branch| branch.commit_in(&found.manifest_bytes()));
         if let Some(commit) = commit.as_ref().and_then(ImageName::of_model) {
             // A branch on the hub consists of the files of its latest commit.
@@ -70,7 +70,7 @@ impl Preheater {
             let listed = ResolveTarget::Manifest(Reference::Digest(entry.digest));
             let listed = self
                 .content
-                .resolve_listed(&found, &listed, self.operator(source));
+                .resolve_listed(&found, &listed, self.operator(repository));
             found = listed.await?;
             manifests.push(found.clone());
             manifest = Manifest::parse(&found.manifest_bytes())?;

@@ -77,17 +77,17 @@ impl FileFront {
 
     /// The size of the content according to its holders.
     async fn size_of(&self, digest: &Digest) -> Option<u64> {
-        if let Some(size) = self.tasks.parts().store.size_of(digest) {
+        if let Some(size) = self.downloads.parts().store.size_of(digest) {
             return Some(size);
         }
-        if let Some(running) = self.tasks.running(digest) {
+        if let Some(running) = self.downloads.running(digest) {
             return Some(running.geometry.size());
         }
-        let me = &self.tasks.parts().swarm.me().id;
-        let holders = self.tasks.parts().swarm.find(digest).await;
+        let me = &self.downloads.parts().swarm.me().id;
+        let holders = self.downloads.parts().swarm.find(digest).await;
         let others = holders.iter().filter(|host| host.id != *me);
         for host in others.take(MAX_HOLDERS_QUERIED) {
-            match self.tasks.parts().peers.size(host, digest).await {
+            match self.downloads.parts().peers.size(host, digest).await {
                 Ok((size, ends_in)) => {
                     self.ends_in(digest, size, ends_in);
                     return Some(size);
@@ -104,7 +104,7 @@ impl FileFront {
     fn ends_in(&self, digest: &Digest, size: u64, time: Option<Duration>) {
         let Some(time) = time else { return };
         let term = RetentionTerm::lasting(time, false);
-        if let Err(error) = self.tasks.parts().store.set_term(digest, size, term) {
+        if let Err(error) = self.downloads.parts().store.set_term(digest, size, term) {
             tracing::debug!(%digest, %error, "cannot limit how long content is kept");
         }
     }
@@ -139,12 +139,12 @@ impl FileFront {
             let message = "files of more than 64 GiB are refused";
             return Err(FileRefusal::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
-        if self.tasks.parts().store.size_of(&digest) != Some(size) {
+        if self.downloads.parts().store.size_of(&digest) != Some(size) {
             self.receive_body(digest, size, body).await?;
         }
         if let Some(time) = options.term {
             let term = RetentionTerm::lasting(time, true);
-            let set = self.tasks.parts().store.set_term(&digest, size, term);
+            let set = self.downloads.parts().store.set_term(&digest, size, term);
             set.map_err(|error| {
                 FileRefusal::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string())
             })?;
@@ -164,7 +164,7 @@ impl FileFront {
         size: u64,
         chunks: &mut BodyDataStream,
     ) -> Result<(), FileRefusal> {
-        let store = &self.tasks.parts().store;
+        let store = &self.downloads.parts().store;
         let to_refusal = |error: StoreError| match error {
             StoreError::Mismatch { .. } => {
                 let message = format!("what was sent does not have the digest {digest}");
@@ -181,7 +181,7 @@ impl FileFront {
                 .await
                 .map_err(to_refusal);
         }
-        let writer = FileWriter::begin(self.tasks.parts(), digest, size).await;
+        let writer = FileWriter::begin(self.downloads.parts(), digest, size).await;
         let mut writer = writer.map_err(to_refusal)?;
         let mut received = 0u64;
         loop {

@@ -40,8 +40,8 @@ impl FileFront {
         count: usize,
         term: Option<Duration>,
     ) -> Result<(), FileRefusal> {
-        let me = &self.tasks.parts().swarm.me().id;
-        let owners = self.tasks.parts().swarm.owners();
+        let me = &self.downloads.parts().swarm.me().id;
+        let owners = self.downloads.parts().swarm.owners();
         let others: Vec<_> = owners.iter().filter(|host| host.id != *me).collect();
         let (candidates, are_seeds) = (
             others.len(),
@@ -94,7 +94,7 @@ impl FileFront {
         size: u64,
         term: Option<Duration>,
     ) -> Result<(), ReplicaError> {
-        let peers = &self.tasks.parts().peers;
+        let peers = &self.downloads.parts().peers;
         let (mut held_so_far, mut progressed_at) = (0, Instant::now());
         loop {
             match peers.hold(host, digest, size, term).await {

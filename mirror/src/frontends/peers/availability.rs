@@ -13,7 +13,7 @@ use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR, FileLocation, 
 use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::{Availability, ENDS_IN, ResolveTarget, WAITING_REPORT_LIFETIME};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
@@ -34,89 +34,89 @@ pub(super) const RUNS_PER_FRAME: usize = 1024;
 
 pub(super) async fn follow(
     State(serving): State<PeerServerState>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
-    let task = Digest::parse_key(&task)?;
+    let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
     let child = child(&headers);
-    let ends_in = serving.store.term(&task).map(|term| term.left());
+    let ends_in = serving.store.term(&digest).map(|term| term.left());
     let Some(file) = located(&headers)?.map(Arc::new) else {
-        let found = public(&serving, &task, &query);
-        let mut response = follow_or_start(&serving, &task, child, found).await?;
+        let found = public(&serving, &digest, &query);
+        let mut response = follow_or_start(&serving, &digest, child, found).await?;
         if let Some(left) = ends_in {
             let left = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
             response.headers_mut().insert(ENDS_IN, left.into());
         }
         return Ok(response);
     };
-    if let Some(running) = serving.tasks.running(&task)
-        && serving.files.vet(&task, running.geometry.size(), &file)
+    if let Some(running) = serving.downloads.running(&digest)
+        && serving.files.vet(&digest, running.geometry.size(), &file)
     {
         serving
-            .tasks
-            .supply(&task, ContentOrigin::File(file.clone()))
+            .downloads
+            .supply(&digest, ContentOrigin::File(file.clone()))
             .await;
     }
-    let found = async { vetted(&serving, &task, &query, file) };
-    follow_or_start(&serving, &task, child, found).await
+    let found = async { vetted(&serving, &digest, &query, file) };
+    follow_or_start(&serving, &digest, child, found).await
 }
 
 /// Looks up a public blob, which a seed downloads on behalf of the child.
 async fn public(
     serving: &PeerServerState,
-    task: &Digest,
+    digest: &Digest,
     query: &str,
 ) -> Result<(u64, ContentOrigin), PieceRefusal> {
-    let (size, source) = parse_query(query)?;
-    serving.check_repository(&source)?;
+    let (size, repository) = parse_query(query)?;
+    serving.check_repository(&repository)?;
     let blob = serving
         .resolver
-        .look_up(&source, ResolveTarget::Blob(*task));
+        .look_up(&repository, ResolveTarget::Blob(*digest));
     let LookupAnswer::Found(found) = blob.await else {
         return Err(PieceRefusal::NotHeld);
     };
     if found.size != size {
         return Err(Invalid::new("size", "is not the content's").into());
     }
-    Ok((size, source.into()))
+    Ok((size, repository.into()))
 }
 
 /// Checks that a seed may read a child's file by its own routes.
 fn vetted(
     serving: &PeerServerState,
-    task: &Digest,
+    digest: &Digest,
     query: &str,
     file: Arc<FileLocation>,
 ) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let size = parse_size(query)?;
-    if !serving.files.vet(task, size, &file) {
-        tracing::warn!(%task, %file, "refusing to read a file for another node: this node's routes do not allow it, or differ");
+    if !serving.files.vet(digest, size, &file) {
+        tracing::warn!(task = %digest, %file, "refusing to read a file for another node: this node's routes do not allow it, or differ");
         return Err(PieceRefusal::NotHeld);
     }
     Ok((size, ContentOrigin::File(file)))
 }
 
-/// Streams what there is of `task`. A seed that has nothing starts a download with the size and
+/// Streams what there is of `digest`. A seed that has nothing starts a download with the size and
 /// source from `found`.
 pub(super) async fn follow_or_start(
     serving: &PeerServerState,
-    task: &Digest,
+    digest: &Digest,
     child: UploadChildId,
     found: impl Future<Output = Result<(u64, ContentOrigin), PieceRefusal>>,
 ) -> Result<Response, PieceRefusal> {
-    serving.check_not_blocked(task)?;
-    serving.tasks.join_trace(task);
-    if let Some(content) = serving.store.get(task) {
+    serving.check_not_blocked(digest)?;
+    serving.downloads.join_trace(digest);
+    if let Some(content) = serving.store.get(digest) {
         return Ok(Response::new(complete_content::frames(serving, content)));
     }
-    let running = match serving.tasks.running(task) {
+    let running = match serving.downloads.running(digest) {
         Some(running) => running,
         None if serving.role != Role::Seed => return Err(PieceRefusal::NotHeld),
         None => {
             let (size, supply) = found.await?;
-            begin(serving, task, size, supply).await?
+            begin(serving, digest, size, supply).await?
         }
     };
     let held = running.partial.held();
@@ -140,16 +140,19 @@ pub(super) async fn follow_or_start(
 
 async fn begin(
     serving: &PeerServerState,
-    task: &Digest,
+    digest: &Digest,
     size: u64,
     supply: ContentOrigin,
 ) -> Result<Arc<SharedDownload>, PieceRefusal> {
     match serving
-        .tasks
-        .find_or_start(task, size, vec![supply], None)
+        .downloads
+        .find_or_start(digest, size, vec![supply], None)
         .await
     {
-        Ok(OpenedContent::Arriving(_)) => serving.tasks.running(task).ok_or(PieceRefusal::NotHeld),
+        Ok(OpenedContent::Arriving(_)) => serving
+            .downloads
+            .running(digest)
+            .ok_or(PieceRefusal::NotHeld),
         _ => Err(PieceRefusal::NotHeld),
     }
 }
@@ -184,12 +187,12 @@ pub(super) fn parse_size(query: &str) -> Result<u64, Invalid> {
         .ok_or_else(|| Invalid::new("size", "is not a valid size"))
 }
 
-fn parse_query(query: &str) -> Result<(u64, Source), Invalid> {
-    let source = Source {
+fn parse_query(query: &str) -> Result<(u64, Repository), Invalid> {
+    let repository = Repository {
         registry: value(query, "registry")?.parse()?,
-        repository: value(query, "repository")?.parse()?,
+        name: value(query, "repository")?.parse()?,
     };
-    Ok((parse_size(query)?, source))
+    Ok((parse_size(query)?, repository))
 }
 
 fn holding<'a>(
@@ -198,7 +201,7 @@ fn holding<'a>(
     held: &'a PieceSet,
 ) -> Holding<'a> {
     Holding {
-        task: shared.task,
+        task: shared.digest,
         geometry: shared.geometry,
         held,
         source: serving.role == Role::Seed || shared.view().reads,
@@ -236,7 +239,9 @@ impl AvailabilityStream {
     /// disconnect.
     fn report_child_count(&self, leaving: u32) {
         let children = self.watch.children().saturating_sub(leaving);
-        self.serving.tasks.followed(&self.shared.task, children);
+        self.serving
+            .downloads
+            .followed(&self.shared.digest, children);
     }
 
     /// Waits for new pieces, for one second at most.

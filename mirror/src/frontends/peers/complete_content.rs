@@ -16,7 +16,7 @@ use crate::content::store::StoredContent;
 use crate::sources::swarm::peers::encode_frame;
 
 pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
-    let downloads = serving.tasks.clone();
+    let downloads = serving.downloads.clone();
     if let Some(runs) = downloads.piece_map(&content) {
         return Body::from(complete_frames(&content, &runs));
     }

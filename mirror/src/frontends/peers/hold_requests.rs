@@ -22,32 +22,32 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// `POST /tasks/<digest>/hold?size=…[&seconds=…]`: returns how many bytes this node holds.
 pub(super) async fn hold(
     State(serving): State<PeerServerState>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<HeaderMap, PieceRefusal> {
-    let task = Digest::parse_key(&task)?;
-    if !task.is_of_content() {
+    let digest = Digest::parse_key(&digest)?;
+    if !digest.is_of_content() {
         return Err(Invalid::new("digest", "is the key of a file").into());
     }
-    serving.check_not_blocked(&task)?;
+    serving.check_not_blocked(&digest)?;
     let query = query.unwrap_or_default();
     let size = parse_size(&query)?;
     let seconds = match value(&query, "seconds") {
         Ok(text) => Some(seconds(&text)?),
         Err(_) => None,
     };
-    let held = match serving.store.size_of(&task) {
+    let held = match serving.store.size_of(&digest) {
         Some(held) if held != size => {
             return Err(Invalid::new("size", "is not the content's").into());
         }
         Some(_) => {
             if let Some(seconds) = seconds {
                 let term = RetentionTerm::lasting(Duration::from_secs(seconds), true);
-                serving.store.set_term(&task, size, term)?;
+                serving.store.set_term(&digest, size, term)?;
             }
             size
         }
-        None => download_progress(&serving, &task, size).await?,
+        None => download_progress(&serving, &digest, size).await?,
     };
     Ok(HeaderMap::from_iter([(
         HeaderName::from_static(HELD_BYTES),
@@ -65,29 +65,29 @@ fn seconds(text: &str) -> Result<u64, Invalid> {
 /// once the content is stored.
 async fn download_progress(
     serving: &PeerServerState,
-    task: &Digest,
+    digest: &Digest,
     size: u64,
 ) -> Result<u64, PieceRefusal> {
     let short = |held: u64| held.min(size.saturating_sub(1));
-    if let Some(running) = serving.tasks.running(task) {
+    if let Some(running) = serving.downloads.running(digest) {
         return Ok(short(running.held_bytes()));
     }
     let permit = serving.holds.clone().try_acquire_owned();
     let permit = permit.map_err(|_| PieceRefusal::Busy(RETRY_DELAY))?;
     // Without other sources, it is downloaded from nodes only.
     let opened = serving
-        .tasks
-        .find_or_start(task, size, Vec::new(), None)
+        .downloads
+        .find_or_start(digest, size, Vec::new(), None)
         .await;
     match opened.map_err(|_| PieceRefusal::NotHeld)? {
         OpenedContent::Stored(_) => Ok(size),
         OpenedContent::Bypass => Err(PieceRefusal::NoRoom),
         OpenedContent::Arriving(arriving) => {
-            let task = *task;
+            let digest = *digest;
             serving.shutdown.spawn(async move {
                 let _permit = permit;
                 if let Err(error) = arriving.stored().await {
-                    tracing::warn!(%task, %error, "cannot download content that another node asked this one to hold");
+                    tracing::warn!(task = %digest, %error, "cannot download content that another node asked this one to hold");
                 }
             });
             Ok(0)

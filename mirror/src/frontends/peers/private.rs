@@ -16,7 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::{
     PRIVATE_PREFIX, PrivateReply, PrivateRequest, RESOLVE_DEADLINE, ResolveReply, ResolveTarget,
     Resolved, TICKET,
@@ -55,29 +55,31 @@ impl PrivatePieces {
         }
     }
 
-    /// Checks the ticket for `task`; returns its repository and the node that it was issued to.
+    /// Checks the ticket for `digest`; returns its repository and the node that it was issued to.
     /// Fails if the content here came from another registry: then the node reads upstream itself.
     fn admit(
         &self,
         caller: &PeerCaller,
-        task: &Digest,
+        digest: &Digest,
         headers: &HeaderMap,
-    ) -> Result<(Source, HostId, PrivateReadPermit), PieceRefusal> {
+    ) -> Result<(Repository, HostId, PrivateReadPermit), PieceRefusal> {
         let ticket = headers.get(TICKET).map(HeaderValue::as_bytes);
         let admitted = match caller {
             PeerCaller::Known(peer) => {
                 let ticket = ticket.unwrap_or_default();
-                let source = self.tickets.check(ticket, &peer.id, task);
-                source.map(|source| (source, peer.id.clone())).ok()
+                let repository = self.tickets.check(ticket, &peer.id, digest);
+                repository
+                    .map(|repository| (repository, peer.id.clone()))
+                    .ok()
             }
             PeerCaller::PlainText | PeerCaller::Anonymous => None,
         };
         if admitted.is_none() {
             self.serving.metrics.forbidden.inc();
         }
-        let (source, node) = admitted.ok_or(PieceRefusal::Forbidden)?;
-        let read_permit = self.checker.access().links().open(&source, task);
-        Ok((source, node, read_permit.ok_or(PieceRefusal::NotHeld)?))
+        let (repository, node) = admitted.ok_or(PieceRefusal::Forbidden)?;
+        let read_permit = self.checker.access().links().open(&repository, digest);
+        Ok((repository, node, read_permit.ok_or(PieceRefusal::NotHeld)?))
     }
 
     /// Looks up content with the credentials that the node sent.
@@ -94,10 +96,12 @@ impl PrivatePieces {
         headers.insert(header::AUTHORIZATION, credential);
         headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFESTS));
         let access_request = AccessRequest {
-            source: &request.source,
+            repository: &request.repository,
             target: &request.target,
             headers: &headers,
-            passwords: self.checker.seeds_see_passwords(&request.source.registry),
+            passwords: self
+                .checker
+                .seeds_see_passwords(&request.repository.registry),
             deadline: Instant::now() + RESOLVE_DEADLINE,
         };
         let decision = self.checker.decide(&access_request).await;
@@ -135,7 +139,7 @@ impl PrivatePieces {
             let life = left.min(TICKET_LIFETIME);
             let ticket = self
                 .tickets
-                .issue(node, digest, access_request.source, life);
+                .issue(node, digest, access_request.repository, life);
             self.serving.metrics.tickets.inc();
             return PrivateReply {
                 reply: ResolveReply::Found(found),
@@ -194,7 +198,9 @@ async fn resolve(
     };
     let request: wire::PrivateRequest = message(body, MAX_REQUEST).await?;
     let request = PrivateRequest::try_from(request)?;
-    private.serving.check_repository(&request.request.source)?;
+    private
+        .serving
+        .check_repository(&request.request.repository)?;
     let reply = private.answer(&peer.id, &request).await;
     let reply = wire::PrivateReply::from(&reply).encode_to_vec();
     Ok(reply.into_response())
@@ -202,40 +208,40 @@ async fn resolve(
 
 async fn follow(
     State(private): State<PrivatePieces>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
     Extension(caller): Extension<PeerCaller>,
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
-    let task: Digest = task.parse()?;
-    let (source, node, _read_permit) = private.admit(&caller, &task, &headers)?;
+    let digest: Digest = digest.parse()?;
+    let (repository, node, _read_permit) = private.admit(&caller, &digest, &headers)?;
     let found = async {
-        let link = private.checker.access().links().get(&source, &task);
+        let link = private.checker.access().links().get(&repository, &digest);
         let link = link.filter(|link| !link.manifest);
         let size = link.ok_or(PieceRefusal::NotHeld)?.size;
-        Ok((size, source.into()))
+        Ok((size, repository.into()))
     };
     let child = UploadChildId::named(node.as_str().as_bytes());
-    availability::follow_or_start(&private.serving, &task, child, found).await
+    availability::follow_or_start(&private.serving, &digest, child, found).await
 }
 
 async fn run(
     State(private): State<PrivatePieces>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
     query: RawQuery,
     (Extension(caller), Extension(outlet)): (Extension<PeerCaller>, Extension<BodyOutlet>),
     headers: HeaderMap,
 ) -> Result<Response, PieceRefusal> {
-    let _admitted = private.admit(&caller, &task.parse()?, &headers)?;
+    let _admitted = private.admit(&caller, &digest.parse()?, &headers)?;
     let serving = State(private.serving);
-    send_run(serving, Path(task), query, headers, Extension(outlet)).await
+    send_run(serving, Path(digest), query, headers, Extension(outlet)).await
 }
 
 async fn report_corrupt(
     State(private): State<PrivatePieces>,
-    Path(task): Path<String>,
+    Path(digest): Path<String>,
     Extension(caller): Extension<PeerCaller>,
     headers: HeaderMap,
 ) -> Result<StatusCode, PieceRefusal> {
-    private.admit(&caller, &task.parse()?, &headers)?;
-    verify_reported(State(private.serving), Path(task)).await
+    private.admit(&caller, &digest.parse()?, &headers)?;
+    verify_reported(State(private.serving), Path(digest)).await
 }

@@ -22,7 +22,7 @@ impl RegistryFront {
 
     /// The registry's usual challenge, if it is unreachable and the client has sent no credentials.
     pub(super) fn challenge(&self, call: &RegistryCall<'_>) -> Option<Reply> {
-        let registry = &call.request.source.registry;
+        let registry = &call.request.repository.registry;
         let may_ask = self.is_confidential && !call.headers.contains_key(header::AUTHORIZATION);
         if !may_ask || !self.upstreams.get(registry)?.is_unreachable() {
             return None;

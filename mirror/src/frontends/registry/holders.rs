@@ -48,7 +48,7 @@ impl RegistryFront {
                     .into_response();
             }
         };
-        let parts = self.tasks.parts();
+        let parts = self.downloads.parts();
         let here = parts.store.size_of(&digest).is_some();
         let found = timeout_at(deadline, parts.swarm.find(&digest)).await;
         let nodes = found.unwrap_or_default();

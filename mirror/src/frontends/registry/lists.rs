@@ -6,7 +6,7 @@
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use darner_proto::name::{Reference, Source};
+use darner_proto::name::{Reference, Repository};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ const MAX_LIST: usize = 2 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ListKey {
-    source: Source,
+    repository: Repository,
     object: String,
     path: String,
     namespace: Option<String>,
@@ -54,9 +54,10 @@ impl Default for PublicListCache {
 
 impl PublicListCache {
     /// Drops the lists of a repository that is no longer public.
-    pub(super) fn forget(&self, source: &Source) {
-        let source = source.clone();
-        self.0.invalidate_keys(move |key| key.source == source);
+    pub(super) fn forget(&self, repository: &Repository) {
+        let repository = repository.clone();
+        self.0
+            .invalidate_keys(move |key| key.repository == repository);
     }
 }
 
@@ -64,13 +65,13 @@ impl RegistryFront {
     /// Upstream's list, or the cached one while upstream is unreachable.
     pub(super) async fn list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let key = ListKey {
-            source: call.request.source.clone(),
+            repository: call.request.repository.clone(),
             object: call.request.object.to_string(),
             path: call.path.to_owned(),
             namespace: call.request.namespace.clone(),
             query: call.request.query.clone(),
         };
-        let upstream = self.upstreams.get(&key.source.registry);
+        let upstream = self.upstreams.get(&key.repository.registry);
         let is_unreachable = upstream.is_some_and(|upstream| upstream.is_unreachable());
         if is_unreachable && let Some(held) = self.cached_list(call, &key).await {
             return Ok(held);
@@ -87,7 +88,7 @@ impl RegistryFront {
     }
 
     async fn cached_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<Reply> {
-        let max_age = self.upstreams.get(&key.source.registry)?.tag_stale();
+        let max_age = self.upstreams.get(&key.repository.registry)?.tag_stale();
         let cached = self.last_lists.0.get(key).await?;
         if cached.at.elapsed() >= max_age || self.is_outdated(call, &cached.list) {
             return None;
@@ -123,7 +124,10 @@ impl RegistryFront {
             _ => None,
         };
         let mut all = names.chain(subject).map(Some).chain([None]);
-        all.any(|manifest| self.content.is_withdrawn(&call.request.source, manifest))
+        all.any(|manifest| {
+            self.content
+                .is_withdrawn(&call.request.repository, manifest)
+        })
     }
 
     /// Caches the response to an anonymous request.
@@ -149,12 +153,13 @@ impl RegistryFront {
                 };
                 self.last_lists.0.insert(key, cached).await;
             }
-            (_, RequestedObject::Tags) => self.last_lists.forget(&key.source),
+            (_, RequestedObject::Tags) => self.last_lists.forget(&key.repository),
             // Referrers may be cached under a tag, for which clients need a token.
             _ => {
                 let subject = call.request.object.to_string();
-                let is_same =
-                    move |other: &ListKey| other.source == key.source && other.object == subject;
+                let is_same = move |other: &ListKey| {
+                    other.repository == key.repository && other.object == subject
+                };
                 self.last_lists.0.invalidate_keys(is_same);
             }
         }

@@ -20,7 +20,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use darner_proto::id::parse_address;
-use darner_proto::name::{RegistryName, Source};
+use darner_proto::name::{RegistryName, Repository};
 use darner_service::identity::PeerCaller;
 use darner_service::telemetry::with_causes;
 use serde_json::json;
@@ -131,17 +131,17 @@ impl Logins {
     /// issues for it, or by none.
     pub(super) async fn exchange(
         &self,
-        source: &Source,
+        repository: &Repository,
         headers: &mut HeaderMap,
         deadline: Instant,
     ) {
         let Some(authorization) = headers.get(header::AUTHORIZATION) else {
             return;
         };
-        if !is_basic(authorization) || !self.registries.contains(&source.registry) {
+        if !is_basic(authorization) || !self.registries.contains(&repository.registry) {
             return;
         }
-        let opened = timeout_at(deadline, self.authorization_for(source, authorization)).await;
+        let opened = timeout_at(deadline, self.authorization_for(repository, authorization)).await;
         match opened.ok().flatten() {
             Some(mut header) => {
                 header.set_sensitive(true);
@@ -155,17 +155,17 @@ impl Logins {
 
     async fn authorization_for(
         &self,
-        source: &Source,
+        repository: &Repository,
         authorization: &HeaderValue,
     ) -> Option<HeaderValue> {
-        let key = self.key_of(source, authorization);
+        let key = self.key_of(repository, authorization);
         let known = self.opened.get(&key).await;
         if let Some(known) = known.as_ref().filter(|known| known.until > Instant::now()) {
             return known.header.clone();
         }
         let account = RegistryAccount::of_basic(authorization)?;
-        let upstream = self.upstreams.get(&source.registry)?;
-        match upstream.sign_in(Some(&source.repository), &account).await {
+        let upstream = self.upstreams.get(&repository.registry)?;
+        match upstream.sign_in(Some(&repository.name), &account).await {
             Ok(signed_in) => {
                 let opened = RegistryGrant {
                     until: Instant::now() + signed_in.as_ref().map_or(TOKEN_LIFE, |had| had.life),
@@ -175,7 +175,7 @@ impl Logins {
                 opened.header
             }
             Err(error) => {
-                tracing::debug!(%source, error = %with_causes(&error), "a registry does not accept the account that a client stored for this mirror");
+                tracing::debug!(source = %repository, error = %with_causes(&error), "a registry does not accept the account that a client stored for this mirror");
                 match error.kind() {
                     // The client may still have a grant from an earlier success.
                     UpstreamErrorKind::Unavailable => known?.header,
@@ -188,9 +188,9 @@ impl Logins {
         }
     }
 
-    fn key_of(&self, source: &Source, authorization: &HeaderValue) -> [u8; 32] {
+    fn key_of(&self, repository: &Repository, authorization: &HeaderValue) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
-        for part in [source.registry.as_str(), source.repository.as_str()] {
+        for part in [repository.registry.as_str(), repository.name.as_str()] {
             context.update(&(part.len() as u64).to_be_bytes());
             context.update(part.as_bytes());
         }

@@ -9,7 +9,7 @@ use std::io;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::FailureCause;
 use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
@@ -83,16 +83,16 @@ impl RegistryFront {
         if status.is_success() {
             return Ok(call.reply(status, relayed));
         }
-        self.record_challenge(&call.request.source.registry, &relayed);
+        self.record_challenge(&call.request.repository.registry, &relayed);
         Ok(call.refusal(status, relayed, self.is_confidential).await)
     }
 
     /// Adds the registry's warning to users of this repository, if it has one.
-    pub(super) async fn warn(&self, source: &Source, reply: &mut Reply) {
-        let Some(upstream) = self.upstreams.get(&source.registry) else {
+    pub(super) async fn warn(&self, repository: &Repository, reply: &mut Reply) {
+        let Some(upstream) = self.upstreams.get(&repository.registry) else {
             return;
         };
-        if let Some(warning) = upstream.warning(&source.repository).await {
+        if let Some(warning) = upstream.warning(&repository.name).await {
             let headers = reply.response.headers_mut();
             headers.append(header::WARNING, warning);
         }
@@ -102,8 +102,10 @@ impl RegistryFront {
     pub(super) async fn upstream_headers(&self, call: &RegistryCall<'_>) -> HeaderMap {
         let mut headers = forwarded_headers(call.headers);
         if let Some(logins) = &self.logins {
-            let source = &call.request.source;
-            logins.exchange(source, &mut headers, call.deadline).await;
+            let repository = &call.request.repository;
+            logins
+                .exchange(repository, &mut headers, call.deadline)
+                .await;
         }
         headers
     }
@@ -113,10 +115,10 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         request: UpstreamRequest,
     ) -> Result<Relayed, RegistryRefusal> {
-        let source = &call.request.source;
+        let repository = &call.request.repository;
         let upstream = self
             .upstreams
-            .get(&source.registry)
+            .get(&repository.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
         let mut headers = self.upstream_headers(call).await;
         if !call.is_blob() {
@@ -127,14 +129,14 @@ impl RegistryFront {
         }
         let request = Relay {
             method: request.method,
-            path: format!("{}/{}", source.repository, request.path),
+            path: format!("{}/{}", repository.name, request.path),
             query: request.query,
             headers,
         };
         match timeout_at(call.deadline, upstream.relay(request)).await {
             Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
-                tracing::warn!(%source, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
+                tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
                 self.failed(RequestFailure::Relay);
                 Err(call.unavailable(&error.failure_cause().to_string()))
             }

@@ -8,7 +8,7 @@ use std::fmt;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use darner_proto::digest::Digest;
 use darner_proto::name::{
-    DOCKER_HUB, DOCKER_HUB_LIBRARY, Reference, RegistryName, RepositoryName, Source,
+    DOCKER_HUB, DOCKER_HUB_LIBRARY, Reference, RegistryName, Repository, RepositoryName,
 };
 
 use super::refusal::{OciErrorCode, RegistryRefusal};
@@ -26,7 +26,7 @@ pub(super) enum RegistryRequest {
 /// A request for something in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ContentRequest {
-    pub(super) source: Source,
+    pub(super) repository: Repository,
     pub(super) object: RequestedObject,
     /// The registry in the `ns` parameter, to repeat in the response.
     pub(super) namespace: Option<String>,
@@ -119,9 +119,9 @@ where
     let rest = decode(rest)?;
     let (name, object) = split(&rest)?;
     let (namespace, query) = split_query(uri.query().unwrap_or_default())?;
-    let source = source(name, namespace.as_deref(), registries)?;
+    let repository = repository(name, namespace.as_deref(), registries)?;
     Ok(RegistryRequest::Of(ContentRequest {
-        source,
+        repository,
         object: object.parse()?,
         namespace,
         query,
@@ -231,17 +231,17 @@ fn split_query(query: &str) -> Result<(Option<String>, Option<String>), Registry
 
 /// Finds the registry and repository: the registry is the one in `ns`, in the first element of the
 /// path, or the default one.
-fn source<F>(
+fn repository<F>(
     path: &str,
     namespace: Option<&str>,
     registries: KnownRegistries<'_, F>,
-) -> Result<Source, RegistryRefusal>
+) -> Result<Repository, RegistryRefusal>
 where
     F: Fn(&RegistryName) -> bool,
 {
     let first = path.split_once('/');
     let prefix = first.and_then(|(first, rest)| Some((of_path(first)?, rest)));
-    let (registry, repository) = match namespace {
+    let (registry, name) = match namespace {
         Some(text) => {
             let named = registry(text)?;
             // With `override_path`, containerd may name the registry in both places.
@@ -263,18 +263,15 @@ where
             message,
         ));
     }
-    let repository = if registry.as_str() == DOCKER_HUB && !repository.contains('/') {
-        format!("{DOCKER_HUB_LIBRARY}{repository}")
+    let name = if registry.as_str() == DOCKER_HUB && !name.contains('/') {
+        format!("{DOCKER_HUB_LIBRARY}{name}")
     } else {
-        repository.to_owned()
+        name.to_owned()
     };
-    let repository: RepositoryName = repository
+    let name: RepositoryName = name
         .parse()
         .map_err(|invalid| bad_name(format!("{invalid}")))?;
-    Ok(Source {
-        registry,
-        repository,
-    })
+    Ok(Repository { registry, name })
 }
 
 fn registry(text: &str) -> Result<RegistryName, RegistryRefusal> {

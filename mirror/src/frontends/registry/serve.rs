@@ -71,11 +71,13 @@ impl RegistryFront {
                 return accounted.finish(&parts, kind, &parts.uri.path(), reply);
             }
         };
-        let ContentRequest { source, object, .. } = &request;
+        let ContentRequest {
+            repository, object, ..
+        } = &request;
         let span = TraceParent::current();
-        span.text("darner.repository", source);
+        span.text("darner.repository", repository);
         span.text("darner.object", object);
-        logins::drop_foreign_account(&mut parts, &source.registry);
+        logins::drop_foreign_account(&mut parts, &repository.registry);
         let call = RegistryCall {
             request: &request,
             method: &parts.method,
@@ -94,7 +96,7 @@ impl RegistryFront {
             reply.response = conditions::not_modified(reply.response);
         }
         add_common_headers(reply.response.headers_mut(), request.namespace.as_deref());
-        let requested = format_args!("{source}/{object}");
+        let requested = format_args!("{repository}/{object}");
         accounted.finish(&parts, request.kind(), &requested, reply)
     }
 
@@ -118,20 +120,20 @@ impl RegistryFront {
     }
 
     async fn serve_content(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
-        let source = &call.request.source;
+        let repository = &call.request.repository;
         let target = match &call.request.object {
             RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
             RequestedObject::Blob(digest) => ResolveTarget::Blob(*digest),
-            _ if self.content.is_repository_blocked(source) => return Err(self.block(call)),
+            _ if self.content.is_repository_blocked(repository) => return Err(self.block(call)),
             RequestedObject::Tags | RequestedObject::Referrers(_) => return self.list(call).await,
         };
-        let was_private = self.content.is_known_private(source);
+        let was_private = self.content.is_known_private(repository);
         let resolved = self
             .content
-            .resolve(source, &target, self.caller(call))
+            .resolve(repository, &target, self.caller(call))
             .await;
-        if !was_private && self.content.is_known_private(source) {
-            self.last_lists.forget(source);
+        if !was_private && self.content.is_known_private(repository) {
+            self.last_lists.forget(repository);
         }
         let reply = match resolved {
             Ok(content) => self.send(call, &content).await,
@@ -167,7 +169,7 @@ impl RegistryFront {
         let warning = warning.map(|text| (header::WARNING, HeaderValue::from_static(text)));
         reply.response.headers_mut().extend(warning);
         if content.manifest.is_some() && !content.is_private() {
-            self.warn(&call.request.source, &mut reply).await;
+            self.warn(&call.request.repository, &mut reply).await;
         }
         Ok(reply)
     }
@@ -260,8 +262,10 @@ impl RegistryFront {
                 Err(call.unavailable(&cause.to_string()))
             }
             ResolveError::Unavailable(LookupFailure { cause, detail }) => {
-                let ContentRequest { source, object, .. } = call.request;
-                tracing::warn!(%source, %object, detail, "cannot resolve a name");
+                let ContentRequest {
+                    repository, object, ..
+                } = call.request;
+                tracing::warn!(source = %repository, %object, detail, "cannot resolve a name");
                 self.failed(RequestFailure::Resolve);
                 Err(call.unavailable(&format!("{cause}, and the content is not held here")))
             }
@@ -269,8 +273,10 @@ impl RegistryFront {
     }
 
     fn block(&self, call: &RegistryCall<'_>) -> RegistryRefusal {
-        let ContentRequest { source, object, .. } = call.request;
-        tracing::info!(%source, %object, "blocked by the manager's rules");
+        let ContentRequest {
+            repository, object, ..
+        } = call.request;
+        tracing::info!(source = %repository, %object, "blocked by the manager's rules");
         self.failed(RequestFailure::Blocked);
         call.blocked()
     }
@@ -324,18 +330,18 @@ impl RegistryCall<'_> {
     }
 
     pub(super) fn not_found(&self) -> RegistryRefusal {
-        let ContentRequest { source, .. } = self.request;
+        let ContentRequest { repository, .. } = self.request;
         match &self.request.object {
             RequestedObject::Manifest(reference) => {
-                RegistryRefusal::no_manifest(format!("{source} has no manifest {reference}"))
+                RegistryRefusal::no_manifest(format!("{repository} has no manifest {reference}"))
             }
             RequestedObject::Blob(digest) => {
-                RegistryRefusal::no_blob(format!("{source} has no blob {digest}"))
+                RegistryRefusal::no_blob(format!("{repository} has no blob {digest}"))
             }
             RequestedObject::Tags | RequestedObject::Referrers(_) => RegistryRefusal::new(
                 StatusCode::NOT_FOUND,
                 OciErrorCode::NameUnknown,
-                format!("there is no {source}"),
+                format!("there is no {repository}"),
             ),
         }
     }

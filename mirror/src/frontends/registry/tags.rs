@@ -184,7 +184,7 @@ impl RegistryCall<'_> {
         };
         let list = TagList {
             // Upstream may use a longer name.
-            name: self.request.source.repository.as_str().into(),
+            name: self.request.repository.name.as_str().into(),
             tags: Some(Tags(tags)),
         };
         Some((serde_json::to_vec(&list).ok()?, link))

@@ -48,12 +48,12 @@ const MAX_REPLY: usize = (4 << 20) + (64 << 10);
 #[derive(Debug, Clone)]
 pub struct Peers {
     client: PeerHttpClient,
-    channels: PieceConnectionPool,
+    connections: PieceConnectionPool,
     scheme: &'static str,
     /// This node's id, for the header.
     me: HeaderValue,
     /// The ticket cache, if this client fetches private content; it then talks only to seeds.
-    permits: Option<Arc<SeedTicketCache>>,
+    tickets: Option<Arc<SeedTicketCache>>,
 }
 
 struct PeerRequest {
@@ -128,8 +128,8 @@ impl Peers {
     ) -> Result<Self, PeerError> {
         const SEEDS: &[PeerRole] = &[PeerRole::Member(Role::Seed)];
         let peers = Self::of(me, identity, SEEDS, shutdown)?;
-        let permits = Some(Arc::new(SeedTicketCache::new(credential)));
-        Ok(Self { permits, ..peers })
+        let tickets = Some(Arc::new(SeedTicketCache::new(credential)));
+        Ok(Self { tickets, ..peers })
     }
 
     fn of(
@@ -139,14 +139,14 @@ impl Peers {
         shutdown: &ProcessShutdown,
     ) -> Result<Self, PeerError> {
         let connector = identity.connector(Protocol::Http1, roles).with_backoff();
-        let channels = PieceConnectionPool::new(connector.clone(), shutdown.clone());
+        let connections = PieceConnectionPool::new(connector.clone(), shutdown.clone());
         let me = HeaderValue::from_str(me.as_str());
         Ok(Self {
             client: PeerHttpClient::new(connector),
-            channels,
+            connections,
             scheme: identity.scheme(),
             me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
-            permits: None,
+            tickets: None,
         })
     }
 
@@ -167,27 +167,27 @@ impl Peers {
         Ok(reply.try_into()?)
     }
 
-    /// Streams which pieces of `task` the peer has. A seed that has no such task starts one, to read it from `sources`.
+    /// Streams which pieces of `task` the peer has. A seed that has no such task starts one, to read it from `origins`.
     pub async fn availability(
         &self,
         host: &Host,
         task: &TaskId,
         size: u64,
-        sources: &[ContentOrigin],
+        origins: &[ContentOrigin],
     ) -> Result<impl Stream<Item = Result<Availability, PeerError>> + Send + use<>, PeerError> {
         let mut query = vec![("size", size.to_string())];
-        for source in sources.iter().filter_map(ContentOrigin::repository) {
-            query.push(("registry", source.registry.to_string()));
-            query.push(("repository", source.repository.to_string()));
+        for origin in origins.iter().filter_map(ContentOrigin::repository) {
+            query.push(("registry", origin.registry.to_string()));
+            query.push(("repository", origin.name.to_string()));
         }
         let query = url::form_urlencoded::Serializer::new(String::new())
             .extend_pairs(query)
             .finish();
         let mut peer_request =
             PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
-        locate(&mut peer_request.headers, sources)?;
-        let source = sources.iter().find_map(ContentOrigin::repository);
-        let response = self.send_for_task(host, task, source, peer_request).await?;
+        locate(&mut peer_request.headers, origins)?;
+        let origin = origins.iter().find_map(ContentOrigin::repository);
+        let response = self.send_for_task(host, task, origin, peer_request).await?;
         Ok(futures_util::stream::try_unfold(
             (response, BytesMut::new()),
             |(mut response, mut buffer)| async move {
@@ -231,7 +231,7 @@ impl Peers {
 
     /// Adds the prefix for public or private requests.
     fn path(&self, path: &str) -> String {
-        let prefix = match self.permits {
+        let prefix = match self.tickets {
             Some(_) => PRIVATE_PREFIX,
             None => PATH_PREFIX,
         };
@@ -287,8 +287,8 @@ fn is_expected_peer(peer: &Peer, host: &Host) -> bool {
 }
 
 /// Adds a file's URL and validator. They go into headers, since the request's URL might be logged.
-fn locate(headers: &mut HeaderMap, sources: &[ContentOrigin]) -> Result<(), Invalid> {
-    let located = sources.iter().find_map(|supply| match supply {
+fn locate(headers: &mut HeaderMap, origins: &[ContentOrigin]) -> Result<(), Invalid> {
+    let located = origins.iter().find_map(|supply| match supply {
         ContentOrigin::File(located) => Some(located),
         ContentOrigin::Repository(_) => None,
     });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, Role, TaskId, repository_key};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::rendezvous;
 use darner_proto::scheduler::{Join, Lease, Parent};
 use darner_service::shutdown::ProcessShutdown;
@@ -48,14 +48,14 @@ impl Seeds {
         }
     }
 
-    /// The seeds to fetch content of `source` from, in order. Empty if this node must read upstream itself.
-    pub fn preceding_seeds(&self, source: &Source) -> Vec<Host> {
-        if (self.credential)(source).is_none() {
+    /// The seeds to fetch content of `repository` from, in order. Empty if this node must read upstream itself.
+    pub fn preceding_seeds(&self, repository: &Repository) -> Vec<Host> {
+        if (self.credential)(repository).is_none() {
             return Vec::new();
         }
         let owners = self.owners.borrow();
         let seeds = owners.iter().filter(|host| host.role == Role::Seed);
-        let key = repository_key(source);
+        let key = repository_key(repository);
         rendezvous::order_by_weight(&key, seeds, |host| host)
             .into_iter()
             .take_while(|host| host.id != self.me)
@@ -65,8 +65,9 @@ impl Seeds {
 
     /// The first events for a new task.
     fn begin(&self, join: &Join) -> Vec<TaskEvent> {
-        let source = join.sources.first();
-        let mut seeds = source.map_or_else(Vec::new, |source| self.preceding_seeds(source));
+        let repository = join.repositories.first();
+        let mut seeds =
+            repository.map_or_else(Vec::new, |repository| self.preceding_seeds(repository));
         if seeds.is_empty() {
             let pieces = Geometry::of(join.size).pieces();
             return vec![TaskEvent::Lease(Lease {
@@ -75,7 +76,7 @@ impl Seeds {
                 lease: 1,
                 ranges: std::iter::once(0..pieces).collect(),
                 expires_ms: NEVER_EXPIRES,
-                sources: join.sources.clone(),
+                repositories: join.repositories.clone(),
             })];
         }
         let keys = seeds
@@ -159,10 +160,10 @@ mod tests {
     use darner_proto::piece_set::PieceSet;
     use http::HeaderValue;
 
-    fn source() -> Source {
-        Source {
+    fn repository() -> Repository {
+        Repository {
             registry: "reg.test".parse().unwrap(),
-            repository: "alice/app".parse().unwrap(),
+            name: "alice/app".parse().unwrap(),
         }
     }
 
@@ -181,7 +182,7 @@ mod tests {
         Join {
             task: Digest::sha256(b"x"),
             size,
-            sources: vec![source()],
+            repositories: vec![repository()],
             held: PieceSet::empty(Geometry::of(size).pieces()),
             lease: None,
         }
@@ -196,11 +197,11 @@ mod tests {
         let all: Vec<_> = (0..4)
             .map(|number| host(&format!("seed-{number}"), Role::Seed))
             .collect();
-        let order = seeds("mirror", all.clone(), true).preceding_seeds(&source());
+        let order = seeds("mirror", all.clone(), true).preceding_seeds(&repository());
         assert_eq!(order.len(), 4);
         for (index, seed) in order.iter().enumerate() {
             let its = seeds(seed.id.as_str(), all.clone(), true);
-            assert_eq!(its.preceding_seeds(&source()), order[..index]);
+            assert_eq!(its.preceding_seeds(&repository()), order[..index]);
             assert_eq!(reads(&its.begin(&join())), index == 0);
         }
         let notified = seeds("mirror", all, true).begin(&join());

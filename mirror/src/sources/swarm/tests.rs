@@ -86,7 +86,7 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
     let join = Join {
         task,
         size,
-        sources: Vec::new(),
+        repositories: Vec::new(),
         held: PieceSet::empty(pieces),
         lease: None,
     };

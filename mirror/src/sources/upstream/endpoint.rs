@@ -261,7 +261,7 @@ impl Endpoint {
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
-        let ask = OutgoingRegistryRequest {
+        let outgoing = OutgoingRegistryRequest {
             may_queue: true,
             ..self.ask(
                 UpstreamRequestKind::Blob,
@@ -272,8 +272,8 @@ impl Endpoint {
             )
         };
         match *range == (0..size) {
-            true => Ok(ask),
-            false => Ok(ask.with_header(RANGE, range_header(range, size)?)),
+            true => Ok(outgoing),
+            false => Ok(outgoing.with_header(RANGE, range_header(range, size)?)),
         }
     }
 
@@ -281,18 +281,20 @@ impl Endpoint {
     /// do.
     pub(super) async fn blob(
         &self,
-        mut ask: OutgoingRegistryRequest,
+        mut outgoing: OutgoingRegistryRequest,
         range: &Range<u64>,
         size: u64,
     ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
-        let part = self.opened(&ask, range, size).await;
+        let part = self.opened(&outgoing, range, size).await;
         match part {
-            Err(fault) if ask.headers.contains_key(RANGE) && fault.should_try_whole_blob(range) => {
+            Err(fault)
+                if outgoing.headers.contains_key(RANGE) && fault.should_try_whole_blob(range) =>
+            {
                 let registry = self.requester.transport.registry();
                 tracing::debug!(%registry, fault = %with_causes(&fault), "range request refused; requesting the whole blob");
-                ask.headers.remove(RANGE);
+                outgoing.headers.remove(RANGE);
                 // If that fails too, the first error is the more useful one.
-                self.opened(&ask, range, size).await.map_err(|_| fault)
+                self.opened(&outgoing, range, size).await.map_err(|_| fault)
             }
             part => part,
         }
@@ -300,11 +302,11 @@ impl Endpoint {
 
     async fn opened(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         range: &Range<u64>,
         size: u64,
     ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
-        let answer = self.requester.ask(ask).await?;
+        let answer = self.requester.ask(outgoing).await?;
         // With a client's credentials, a denial arrives as a response and not as an error.
         if !answer.status.is_success() {
             return Err(UpstreamFault::Status(answer.status));

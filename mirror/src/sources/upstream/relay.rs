@@ -89,12 +89,12 @@ pub(super) async fn relay(
 /// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` lacks headers.
 async fn manifest(
     requester: &RegistryRequester,
-    mut ask: OutgoingRegistryRequest,
+    mut outgoing: OutgoingRegistryRequest,
     reference: &Reference,
 ) -> Result<RelayedParts, UpstreamFault> {
-    let is_head = ask.method == Method::HEAD;
+    let is_head = outgoing.method == Method::HEAD;
     if is_head {
-        match requester.ask(&ask).await {
+        match requester.ask(&outgoing).await {
             Ok(answer) if answer.status.is_success() => {
                 let from_headers = validate::head(reference, &answer.headers);
                 if from_headers.is_some_and(|from_headers| !from_headers.media_type.is_empty()) {
@@ -108,9 +108,9 @@ async fn manifest(
             Err(fault) if fault.should_try_get() => {}
             Err(fault) => return Err(fault),
         }
-        (ask.method, ask.retry_policy) = (Method::GET, UpstreamRetryPolicy::LAST);
+        (outgoing.method, outgoing.retry_policy) = (Method::GET, UpstreamRetryPolicy::LAST);
     }
-    let mut answer = requester.ask(&ask).await?;
+    let mut answer = requester.ask(&outgoing).await?;
     if !answer.status.is_success() {
         return passed(requester, answer);
     }
@@ -189,7 +189,7 @@ fn ask(
         Method::HEAD if reference.is_some() => UpstreamRetryPolicy::LAST.once(),
         _ => UpstreamRetryPolicy::LAST,
     };
-    let ask = OutgoingRegistryRequest {
+    let outgoing = OutgoingRegistryRequest {
         method: request.method,
         url,
         headers: picked(&request.headers, &TO_UPSTREAM),
@@ -198,7 +198,7 @@ fn ask(
         may_queue: false,
         retry_policy,
     };
-    Ok((ask, reference))
+    Ok((outgoing, reference))
 }
 
 /// Splits a path into the repository, the kind of request, and the rest.

@@ -119,51 +119,52 @@ impl RegistryRequester {
     /// Sends the request. `Ok` is a 2xx for this node's own requests, and any status but 429 and 5xx for a client's.
     pub(super) async fn ask(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
         // The future is too large for the stack.
-        let answered = Box::pin(self.answered(ask));
+        let answered = Box::pin(self.answered(outgoing));
         let answer = self.stop.run_until_cancelled(answered).await;
         answer.unwrap_or(Err(UpstreamFault::Stopping))
     }
 
     async fn answered(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
-        let permit = self.acquire_slot(ask).await?;
-        let deadline = Instant::now() + ask.retry_policy.headers;
+        let permit = self.acquire_slot(outgoing).await?;
+        let deadline = Instant::now() + outgoing.retry_policy.headers;
         let (first, last) = timeouts::RETRY_DELAYS;
         let backoff = ExponentialBuilder::default()
             .with_min_delay(first)
             .with_max_delay(last)
-            .with_max_times(ask.retry_policy.retries)
+            .with_max_times(outgoing.retry_policy.retries)
             .with_jitter();
-        let tries = (|| self.attempt(ask)).retry(backoff);
+        let tries = (|| self.attempt(outgoing)).retry(backoff);
         let tries = tries.notify(|fault, delay| {
             tracing::debug!(registry = %self.transport.registry(), fault = %with_causes(fault), ?delay, "retrying an upstream request");
         });
         // Do not retry a download after a timeout: another node may reach the registry sooner.
-        let elsewhere = |fault: &UpstreamFault| ask.may_queue && fault.is_timed_out();
+        let elsewhere = |fault: &UpstreamFault| outgoing.may_queue && fault.is_timed_out();
         // Do not retry a refused range: the caller falls back to the whole blob.
-        let whole = |fault: &UpstreamFault| ask.headers.contains_key(RANGE) && fault.is_refusal();
+        let whole =
+            |fault: &UpstreamFault| outgoing.headers.contains_key(RANGE) && fault.is_refusal();
         let tries = tries.when(|fault| fault.is_transient() && !elsewhere(fault) && !whole(fault));
         let hop = timeout_at(deadline, tries).await;
-        let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(ask.retry_policy.headers)))?;
-        let is_head = ask.method == Method::HEAD;
-        if ask.kind == UpstreamRequestKind::Blob && is_head && is_web_page(&hop) {
+        let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(outgoing.retry_policy.headers)))?;
+        let is_head = outgoing.method == Method::HEAD;
+        if outgoing.kind == UpstreamRequestKind::Blob && is_head && is_web_page(&hop) {
             return Err(UpstreamFault::InvalidResponse("a web page for a blob"));
         }
-        Ok(self.answer(ask, hop, permit))
+        Ok(self.answer(outgoing, hop, permit))
     }
 
     /// Waits for a connection slot. The timeout is short unless `may_queue`, because a client waits for the response.
     async fn acquire_slot(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamSlotPermit, UpstreamFault> {
-        let bulk = ask.kind == UpstreamRequestKind::Blob && ask.method == Method::GET;
-        let longest = if ask.may_queue {
+        let bulk = outgoing.kind == UpstreamRequestKind::Blob && outgoing.method == Method::GET;
+        let longest = if outgoing.may_queue {
             timeouts::DOWNLOAD_SLOT_WAIT
         } else {
             timeouts::SLOT_WAIT
@@ -174,12 +175,12 @@ impl RegistryRequester {
 
     fn answer(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         mut hop: FinalResponse,
         permit: UpstreamSlotPermit,
     ) -> UpstreamResponse {
         let headers = std::mem::take(hop.response.headers_mut());
-        let received = self.transport.counts.bytes(ask.kind);
+        let received = self.transport.counts.bytes(outgoing.kind);
         UpstreamResponse {
             status: hop.response.status(),
             headers,
@@ -187,40 +188,43 @@ impl RegistryRequester {
         }
     }
 
-    async fn attempt(&self, ask: &OutgoingRegistryRequest) -> Result<FinalResponse, UpstreamFault> {
-        match &ask.identity {
+    async fn attempt(
+        &self,
+        outgoing: &OutgoingRegistryRequest,
+    ) -> Result<FinalResponse, UpstreamFault> {
+        match &outgoing.identity {
             RequestCredentials::Own(key) => {
-                granted(Box::pin(self.with_own_credentials(ask, key)).await?)
+                granted(Box::pin(self.with_own_credentials(outgoing, key)).await?)
             }
             RequestCredentials::Client(credential) => {
-                passable(self.as_client(ask, credential.clone()).await?)
+                passable(self.as_client(outgoing, credential.clone()).await?)
             }
             RequestCredentials::AnonymousClient(key) => {
-                passable(self.as_anonymous_client(ask, key).await?)
+                passable(self.as_anonymous_client(outgoing, key).await?)
             }
         }
     }
 
     async fn as_client(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         credential: Option<HeaderValue>,
     ) -> Result<FinalResponse, UpstreamFault> {
         let account = credential.is_none().then_some(Access::Anonymous);
         self.transport
-            .follow(ask, &HostAuthHeaders::home(credential), account)
+            .follow(outgoing, &HostAuthHeaders::home(credential), account)
             .await
     }
 
     /// Tries an anonymous token. If that is denied, the client gets the registry's challenge.
     async fn as_anonymous_client(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         key: &TokenCacheKey,
     ) -> Result<FinalResponse, UpstreamFault> {
-        match Box::pin(self.with_own_credentials(ask, key)).await {
+        match Box::pin(self.with_own_credentials(outgoing, key)).await {
             Ok(hop) if !is_denied(&hop) => Ok(hop),
-            Ok(_) | Err(UpstreamFault::Token(_)) => self.as_client(ask, None).await,
+            Ok(_) | Err(UpstreamFault::Token(_)) => self.as_client(outgoing, None).await,
             Err(fault) => Err(fault),
         }
     }
@@ -228,7 +232,7 @@ impl RegistryRequester {
     /// Tries one credential after another, in the order of [`auth_steps`].
     async fn with_own_credentials(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         key: &TokenCacheKey,
     ) -> Result<FinalResponse, UpstreamFault> {
         let cached = self.tokens.cached(key).await;
@@ -244,8 +248,9 @@ impl RegistryRequester {
         // Why the operator's credentials failed.
         let mut credentials_fault = None;
         loop {
-            let hop = Box::pin(self.follow_with_guest_token(ask, key, &mut auth_headers, account))
-                .await?;
+            let hop =
+                Box::pin(self.follow_with_guest_token(outgoing, key, &mut auth_headers, account))
+                    .await?;
             if !hop.home {
                 return Ok(hop);
             }
@@ -333,14 +338,14 @@ impl RegistryRequester {
     /// If the registry redirects to another one that requires a token, retries with an anonymous token of that host.
     async fn follow_with_guest_token(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         key: &TokenCacheKey,
         auth_headers: &mut HostAuthHeaders,
         account: Access,
     ) -> Result<FinalResponse, UpstreamFault> {
         let hop = self
             .transport
-            .follow(ask, auth_headers, Some(account))
+            .follow(outgoing, auth_headers, Some(account))
             .await?;
         if hop.home || hop.response.status() != StatusCode::UNAUTHORIZED {
             return Ok(hop);
@@ -355,7 +360,7 @@ impl RegistryRequester {
                 .await?,
         );
         self.transport
-            .follow(ask, auth_headers, Some(account))
+            .follow(outgoing, auth_headers, Some(account))
             .await
     }
 

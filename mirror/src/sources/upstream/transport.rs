@@ -184,20 +184,20 @@ impl RegistryTransport {
     /// client's credentials, which have their own limits.
     pub(super) async fn follow(
         &self,
-        ask: &OutgoingRegistryRequest,
+        outgoing: &OutgoingRegistryRequest,
         pass: &HostAuthHeaders,
         account: Option<Access>,
     ) -> Result<FinalResponse, UpstreamFault> {
-        let mut url = ask.url.clone();
+        let mut url = outgoing.url.clone();
         let mut home = true;
         for _ in 0..=MAX_REDIRECTS {
-            let mut request = Request::new(ask.method.clone(), url.clone());
-            request.headers_mut().extend(ask.headers.clone());
+            let mut request = Request::new(outgoing.method.clone(), url.clone());
+            request.headers_mut().extend(outgoing.headers.clone());
             if let Some(header) = pass.at(&url, home) {
                 let headers = request.headers_mut();
                 headers.insert(AUTHORIZATION, header.clone());
             }
-            let response = self.send(request, (ask.kind, account), home).await?;
+            let response = self.send(request, (outgoing.kind, account), home).await?;
             let Some(location) = location(&response) else {
                 return Ok(FinalResponse {
                     response,
@@ -205,7 +205,7 @@ impl RegistryTransport {
                     url,
                 });
             };
-            url = self.origin.redirect(&url, location, ask.kind)?;
+            url = self.origin.redirect(&url, location, outgoing.kind)?;
             self.pool.guard().check(&url)?;
             home = home && self.origin.owns(&url);
         }

@@ -40,7 +40,7 @@ fn a_cold_task_is_leased_to_exactly_one_seed() {
             lease: FIRST_LEASE,
             ranges: vec![0..10],
             expires_ms: 4000,
-            sources: vec![source("library/debian")],
+            repositories: vec![repository_named("library/debian")],
         }
     );
 }
@@ -267,12 +267,15 @@ fn another_source_is_tried_after_a_refusal() {
     cluster.join("m-1", join(10, &[]));
     assert_eq!([cluster.refuse(), cluster.refuse()], ["s-1", "m-1"]);
     let mut other = join(10, &[]);
-    other.sources = vec![source("mirror/debian")];
+    other.repositories = vec![repository_named("mirror/debian")];
     cluster.join("m-2", other);
     let lease = cluster.lease("s-1").expect("leased again");
     assert_eq!(
-        lease.sources,
-        [source("library/debian"), source("mirror/debian")]
+        lease.repositories,
+        [
+            repository_named("library/debian"),
+            repository_named("mirror/debian")
+        ]
     );
 }
 

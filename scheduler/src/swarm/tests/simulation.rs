@@ -235,7 +235,7 @@ impl World {
         NodeMessage::Join(Join {
             task,
             size: u64::from(PIECES) * PIECE,
-            sources: vec![source("a")],
+            repositories: vec![repository_named("a")],
             held,
             lease,
         })

@@ -138,7 +138,7 @@ pub enum DownloadAction {
         read: u64,
         pieces: Range<u32>,
         /// The sources to read from, best first.
-        sources: Vec<ContentOrigin>,
+        origins: Vec<ContentOrigin>,
         /// Other reads of this content are running, so this one must not wait for a connection slot.
         is_additional: bool,
     },

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::tests::{at, geometry_of, offer, parents, task};
+use super::tests::{at, download, geometry_of, offer, parents};
 use super::*;
 use darner_proto::id::Role;
 use darner_proto::scheduler::FailureKind;
@@ -62,7 +62,7 @@ struct OpenTestFetch {
 }
 
 struct RandomDownloadRun {
-    task: DownloadState,
+    download: DownloadState,
     now: u64,
     trusted: PieceSet,
     open: BTreeMap<u64, OpenTestFetch>,
@@ -72,7 +72,7 @@ struct RandomDownloadRun {
 impl RandomDownloadRun {
     fn new() -> Self {
         let mut world = Self {
-            task: task(u64::from(PIECES)),
+            download: download(u64::from(PIECES)),
             now: 0,
             trusted: PieceSet::empty(geometry_of(PIECES).pieces()),
             open: BTreeMap::new(),
@@ -83,7 +83,7 @@ impl RandomDownloadRun {
     }
 
     fn apply(&mut self, event: DownloadEvent) {
-        for action in self.task.apply(at(self.now), event) {
+        for action in self.download.apply(at(self.now), event) {
             match action {
                 DownloadAction::Fetch {
                     request,
@@ -222,8 +222,8 @@ proptest! {
             }
         }
         world.finish();
-        prop_assert!(world.ended, "it never ended: {:?}", world.task);
+        prop_assert!(world.ended, "it never ended: {:?}", world.download);
         let failed = world.now >= 30_000;
-        prop_assert!(failed || world.task.held().is_full(), "it failed with a holder alive");
+        prop_assert!(failed || world.download.held().is_full(), "it failed with a holder alive");
     }
 }

@@ -15,7 +15,7 @@ const SMALL_ACCEPT_UNTRUSTED_AFTER: Duration = Duration::from_millis(100);
 const SMALL: u64 = 4 << 20;
 /// While a parent's read waits at the registry, or its upload queue is full, clients here wait with it this long.
 const MAX_WAIT_FOR_PARENT: Duration = Duration::from_secs(30);
-/// Without any progress this long the task fails.
+/// Without any progress this long the download fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use super::*;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH as PIECE;
 use darner_proto::id::{Host, Role};
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, Lease, Parent, ReturnReason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ fn host(name: &str, role: Role) -> Host {
     }
 }
 
-pub(super) fn task(pieces: u64) -> DownloadState {
+pub(super) fn download(pieces: u64) -> DownloadState {
     let geometry = Geometry::of(pieces * PIECE);
     let me = "me".parse().expect("valid");
     let held = PieceSet::empty(geometry.pieces());
@@ -41,7 +41,7 @@ pub(super) fn task(pieces: u64) -> DownloadState {
         me,
         held,
         geometry,
-        vec![source("a").into()],
+        vec![repository_named("a").into()],
     )
 }
 
@@ -49,10 +49,10 @@ pub(super) fn geometry_of(pieces: u32) -> Geometry {
     Geometry::of(u64::from(pieces) * PIECE)
 }
 
-fn source(repository: &str) -> Source {
-    Source {
+fn repository_named(repository: &str) -> Repository {
+    Repository {
         registry: "docker.io".parse().expect("valid"),
-        repository: repository.parse().expect("valid"),
+        name: repository.parse().expect("valid"),
     }
 }
 
@@ -94,7 +94,7 @@ fn lease(number: u64, ranges: Vec<Range<u32>>) -> DownloadEvent {
         lease: number,
         ranges,
         expires_ms: 5000,
-        sources: vec![source("b")],
+        repositories: vec![repository_named("b")],
     }))
 }
 
@@ -136,13 +136,13 @@ fn reports_failure(actions: &[DownloadAction], kind: FailureKind) -> bool {
 
 #[test]
 fn parents_are_asked_for_different_pieces_and_peers_before_seeds() {
-    let mut task = task(100);
-    task.apply(
+    let mut download = download(100);
+    download.apply(
         at(0),
         parents(&[("seed", Role::Seed), ("peer", Role::Mirror)]),
     );
-    task.apply(at(1), offer("peer", 0..4, true));
-    let requests = fetches(&task.apply(at(2), offer("seed", 0..100, true)));
+    download.apply(at(1), offer("peer", 0..4, true));
+    let requests = fetches(&download.apply(at(2), offer("seed", 0..100, true)));
     let mut all: Vec<_> = requests
         .iter()
         .flat_map(|(_, _, pieces)| pieces.clone())
@@ -166,16 +166,16 @@ fn parents_are_asked_for_different_pieces_and_peers_before_seeds() {
 #[test]
 fn downloads_of_one_node_share_its_requests() {
     let requested_pieces = |downloads: u32| {
-        let mut task = task(1000);
-        task.apply(at(0), DownloadEvent::RunningDownloads { downloads });
+        let mut download = download(1000);
+        download.apply(at(0), DownloadEvent::RunningDownloads { downloads });
         let names: Vec<_> = (0..30).map(|n| format!("p-{n}")).collect();
         let named: Vec<_> = names
             .iter()
             .map(|name| (name.as_str(), Role::Mirror))
             .collect();
-        task.apply(at(1), parents(&named));
+        download.apply(at(1), parents(&named));
         let offers = names.iter();
-        let actions = offers.flat_map(|name| task.apply(at(2), offer(name, 0..1000, true)));
+        let actions = offers.flat_map(|name| download.apply(at(2), offer(name, 0..1000, true)));
         fetches(&actions.collect::<Vec<_>>()).len()
     };
     assert_eq!(
@@ -192,9 +192,9 @@ fn downloads_of_one_node_share_its_requests() {
 
 #[test]
 fn pieces_not_chosen_by_the_parent_are_requested_again() {
-    let mut task = task(8);
-    task.apply(at(0), parents(&[("seed", Role::Seed)]));
-    let mut open = fetches(&task.apply(at(1), offer("seed", 0..8, true)));
+    let mut download = download(8);
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
+    let mut open = fetches(&download.apply(at(1), offer("seed", 0..8, true)));
     let (_, _, left) = open[0].clone();
     let mut again = BTreeSet::new();
     while let Some((request, _, wanted)) = open.pop() {
@@ -206,7 +206,7 @@ fn pieces_not_chosen_by_the_parent_are_requested_again() {
             DownloadEvent::Arrived { index },
             DownloadEvent::RequestEnded { request, end },
         ] {
-            let requests = fetches(&task.apply(at(2), event));
+            let requests = fetches(&download.apply(at(2), event));
             again.extend(requests.iter().flat_map(|(_, _, wanted)| wanted.clone()));
             open.extend(requests);
         }
@@ -215,19 +215,22 @@ fn pieces_not_chosen_by_the_parent_are_requested_again() {
         left[1..].iter().all(|index| again.contains(index)),
         "{again:?}"
     );
-    assert!(task.held().is_full());
+    assert!(download.held().is_full());
 }
 
 #[test]
 fn a_piece_is_not_asked_for_before_its_hash_is_trusted() {
     // Small content falls back sooner, unless a seed may still send trusted hashes.
     for (pieces, with_seed, timeout) in [(4, false, 100), (4, true, 1500), (1000, false, 1500)] {
-        let mut task = task(pieces);
+        let mut download = download(pieces);
         let both = [("peer", Role::Mirror), ("seed", Role::Seed)];
-        task.apply(at(0), parents(&both[..if with_seed { 2 } else { 1 }]));
-        assert_eq!(fetches(&task.apply(at(0), offer("peer", 0..4, false))), []);
-        assert_eq!(task.apply(at(timeout - 1), DownloadEvent::Tick), []);
-        let actions = task.apply(at(timeout), DownloadEvent::Tick);
+        download.apply(at(0), parents(&both[..if with_seed { 2 } else { 1 }]));
+        assert_eq!(
+            fetches(&download.apply(at(0), offer("peer", 0..4, false))),
+            []
+        );
+        assert_eq!(download.apply(at(timeout - 1), DownloadEvent::Tick), []);
+        let actions = download.apply(at(timeout), DownloadEvent::Tick);
         assert!(
             actions.contains(&DownloadAction::MarkUntrusted),
             "{actions:?}"
@@ -238,38 +241,41 @@ fn a_piece_is_not_asked_for_before_its_hash_is_trusted() {
 
 #[test]
 fn readers_come_first() {
-    let mut task = task(100);
-    task.apply(
+    let mut download = download(100);
+    download.apply(
         at(0),
         DownloadEvent::Cursor {
             reader: 1,
             piece: Some(50),
         },
     );
-    task.apply(at(0), parents(&[("seed", Role::Seed)]));
-    let requests = fetches(&task.apply(at(1), offer("seed", 0..100, true)));
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
+    let requests = fetches(&download.apply(at(1), offer("seed", 0..100, true)));
     assert!(requests[0].2.starts_with(&[50, 51, 52, 53]), "{requests:?}");
 }
 
 #[test]
 fn parent_that_sends_wrong_bytes_is_dropped() {
-    let mut task = task(8);
-    task.apply(at(0), parents(&[("liar", Role::Mirror)]));
-    task.apply(at(1), offer("liar", 0..8, true));
+    let mut download = download(8);
+    download.apply(at(0), parents(&[("liar", Role::Mirror)]));
+    download.apply(at(1), offer("liar", 0..8, true));
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
-    let actions = task.apply(at(2), DownloadEvent::RequestEnded { request: 1, end });
+    let actions = download.apply(at(2), DownloadEvent::RequestEnded { request: 1, end });
     assert!(reports_failure(&actions, FailureKind::WrongBytes));
     assert!(actions.contains(&DownloadAction::ReportCorrupt(host("liar", Role::Mirror))));
     assert!(fetches(&actions).is_empty());
-    assert_eq!(fetches(&task.apply(at(3), offer("liar", 0..8, true))), []);
+    assert_eq!(
+        fetches(&download.apply(at(3), offer("liar", 0..8, true))),
+        []
+    );
 }
 
 #[test]
 fn a_busy_parent_is_asked_again_soon_without_a_strike() {
-    let mut task = task(2);
-    task.apply(at(0), parents(&[("seed", Role::Seed)]));
-    task.apply(at(1), offer("seed", 0..2, true));
-    let actions = task.apply(
+    let mut download = download(2);
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
+    download.apply(at(1), offer("seed", 0..2, true));
+    let actions = download.apply(
         at(2),
         DownloadEvent::RequestEnded {
             request: 1,
@@ -277,39 +283,45 @@ fn a_busy_parent_is_asked_again_soon_without_a_strike() {
         },
     );
     assert!(fetches(&actions).is_empty());
-    assert_eq!(fetches(&task.apply(at(102), DownloadEvent::Tick)).len(), 1);
+    assert_eq!(
+        fetches(&download.apply(at(102), DownloadEvent::Tick)).len(),
+        1
+    );
 }
 
 #[test]
 fn a_late_request_is_hedged_at_another_parent_once() {
-    let mut task = task(1);
-    task.apply(
+    let mut download = download(1);
+    download.apply(
         at(0),
         parents(&[("slow", Role::Mirror), ("other", Role::Mirror)]),
     );
     assert_eq!(
-        fetches(&task.apply(at(1), offer("slow", 0..1, true))).len(),
+        fetches(&download.apply(at(1), offer("slow", 0..1, true))).len(),
         1
     );
     let (request, pieces) = (1, 0..1);
-    task.apply(at(2), DownloadEvent::Chosen { request, pieces });
-    assert_eq!(fetches(&task.apply(at(3), offer("other", 0..1, true))), []);
-    let actions = task.apply(at(2100), DownloadEvent::Tick);
+    download.apply(at(2), DownloadEvent::Chosen { request, pieces });
+    assert_eq!(
+        fetches(&download.apply(at(3), offer("other", 0..1, true))),
+        []
+    );
+    let actions = download.apply(at(2100), DownloadEvent::Tick);
     assert_eq!(fetches(&actions), [(2, "other".to_owned(), vec![0])]);
     assert!(reports_failure(&actions, FailureKind::Slow));
-    assert_eq!(fetches(&task.apply(at(2200), DownloadEvent::Tick)), []);
+    assert_eq!(fetches(&download.apply(at(2200), DownloadEvent::Tick)), []);
 }
 
 #[test]
 fn late_queued_request_moves_to_an_idle_parent() {
-    let mut task = task(1);
-    task.apply(
+    let mut download = download(1);
+    download.apply(
         at(0),
         parents(&[("seed", Role::Seed), ("peer", Role::Mirror)]),
     );
-    task.apply(at(1), offer("seed", 0..1, true));
-    assert_eq!(task.apply(at(2), offer("peer", 0..1, true)), []);
-    let actions = task.apply(at(2001), DownloadEvent::Tick);
+    download.apply(at(1), offer("seed", 0..1, true));
+    assert_eq!(download.apply(at(2), offer("peer", 0..1, true)), []);
+    let actions = download.apply(at(2001), DownloadEvent::Tick);
     assert!(
         actions.contains(&DownloadAction::CancelFetch(1)),
         "{actions:?}"
@@ -320,20 +332,22 @@ fn late_queued_request_moves_to_an_idle_parent() {
 /// Two unresponsive parents must not trade a request back and forth while a third has the piece.
 #[test]
 fn a_request_tries_every_parent_before_retrying_a_silent_one() {
-    let mut task = task(1);
-    task.start(at(0), false);
+    let mut download = download(1);
+    download.start(at(0), false);
     let named = [
         ("a", Role::Mirror),
         ("b", Role::Mirror),
         ("c", Role::Mirror),
     ];
-    task.apply(at(0), parents(&named));
+    download.apply(at(0), parents(&named));
     let mut requests = Vec::new();
     for name in ["a", "b", "c"] {
-        requests.extend(fetches(&task.apply(at(1), offer(name, 0..1, true))));
+        requests.extend(fetches(&download.apply(at(1), offer(name, 0..1, true))));
     }
     for tick in 1..65 {
-        requests.extend(fetches(&task.apply(at(tick * 100), DownloadEvent::Tick)));
+        requests.extend(fetches(
+            &download.apply(at(tick * 100), DownloadEvent::Tick),
+        ));
     }
     let order: Vec<_> = requests
         .iter()
@@ -345,10 +359,10 @@ fn a_request_tries_every_parent_before_retrying_a_silent_one() {
 
 #[test]
 fn a_read_that_fails_gives_the_lease_back() {
-    let mut task = task(4);
-    task.apply(at(0), lease(7, vec![0..4]));
+    let mut download = download(4);
+    download.apply(at(0), lease(7, vec![0..4]));
     let result = Err(ReturnReason::Unavailable);
-    let actions = task.apply(at(1), DownloadEvent::ReadEnded { read: 1, result });
+    let actions = download.apply(at(1), DownloadEvent::ReadEnded { read: 1, result });
     let returned =
         SessionInput::LeaseReturn(Digest::sha256(b"content"), 7, ReturnReason::Unavailable);
     assert_eq!(actions, [DownloadAction::Report(returned)]);
@@ -356,8 +370,8 @@ fn a_read_that_fails_gives_the_lease_back() {
 
 #[test]
 fn without_a_scheduler_the_seeds_are_asked_in_order_then_upstream() {
-    let mut task = task(4);
-    task.apply(
+    let mut download = download(4);
+    download.apply(
         at(0),
         DownloadEvent::Cursor {
             reader: 1,
@@ -365,41 +379,44 @@ fn without_a_scheduler_the_seeds_are_asked_in_order_then_upstream() {
         },
     );
     let owners = vec![host("s-1", Role::Seed), host("s-2", Role::Seed)];
-    task.apply(
+    download.apply(
         at(0),
         DownloadEvent::Scheduler(TaskEvent::NoScheduler {
             owners,
             expected: true,
         }),
     );
-    assert_eq!(task.apply(at(500), DownloadEvent::Tick), []);
-    let actions = task.apply(at(1000), DownloadEvent::Tick);
+    assert_eq!(download.apply(at(500), DownloadEvent::Tick), []);
+    let actions = download.apply(at(1000), DownloadEvent::Tick);
     assert_eq!(
         actions,
         [DownloadAction::Subscribe(host("s-1", Role::Seed))]
     );
-    let actions = task.apply(at(4000), DownloadEvent::Tick);
+    let actions = download.apply(at(4000), DownloadEvent::Tick);
     assert_eq!(
         actions,
         [DownloadAction::Subscribe(host("s-2", Role::Seed))]
     );
-    assert_eq!(reads(&task.apply(at(7000), DownloadEvent::Tick)).len(), 1);
+    assert_eq!(
+        reads(&download.apply(at(7000), DownloadEvent::Tick)).len(),
+        1
+    );
 }
 
 #[test]
 fn where_no_scheduler_is_configured_upstream_is_read_at_once() {
-    let mut task = task(4);
+    let mut download = download(4);
     let alone = TaskEvent::NoScheduler {
         owners: Vec::new(),
         expected: false,
     };
-    let actions = task.apply(at(0), DownloadEvent::Scheduler(alone));
+    let actions = download.apply(at(0), DownloadEvent::Scheduler(alone));
     assert_eq!(reads(&actions), [(1, 0..4)]);
 }
 
 #[test]
 fn owners_that_cannot_be_reached_are_not_waited_for() {
-    let mut task = task(4);
+    let mut download = download(4);
     let alone = TaskEvent::NoScheduler {
         owners: vec![host("s-1", Role::Seed), host("s-2", Role::Seed)],
         expected: false,
@@ -408,78 +425,78 @@ fn owners_that_cannot_be_reached_are_not_waited_for() {
         parent: parent.parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
-    let actions = task.apply(at(0), DownloadEvent::Scheduler(alone));
+    let actions = download.apply(at(0), DownloadEvent::Scheduler(alone));
     assert_eq!(
         actions,
         [DownloadAction::Subscribe(host("s-1", Role::Seed))]
     );
-    let actions = task.apply(at(1), gone("s-1"));
+    let actions = download.apply(at(1), gone("s-1"));
     assert!(actions.contains(&DownloadAction::Subscribe(host("s-2", Role::Seed))));
     assert_eq!(reads(&actions), []);
-    assert_eq!(reads(&task.apply(at(2), gone("s-2"))), [(1, 0..4)]);
+    assert_eq!(reads(&download.apply(at(2), gone("s-2"))), [(1, 0..4)]);
 }
 
 #[test]
 fn losing_a_parent_does_not_shorten_the_wait_for_a_scheduler() {
-    let mut task = task(4);
-    task.apply(at(0), parents(&[("s-1", Role::Seed)]));
+    let mut download = download(4);
+    download.apply(at(0), parents(&[("s-1", Role::Seed)]));
     let alone = TaskEvent::NoScheduler {
         owners: vec![host("s-1", Role::Seed)],
         expected: true,
     };
-    task.apply(at(0), DownloadEvent::Scheduler(alone));
+    download.apply(at(0), DownloadEvent::Scheduler(alone));
     let gone = DownloadEvent::LinkClosed {
         parent: "s-1".parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
-    assert_eq!(reads(&task.apply(at(1), gone)), []);
-    assert_eq!(reads(&task.apply(at(900), DownloadEvent::Tick)), []);
+    assert_eq!(reads(&download.apply(at(1), gone)), []);
+    assert_eq!(reads(&download.apply(at(900), DownloadEvent::Tick)), []);
     let retried = DownloadEvent::LinkClosed {
         parent: "s-1".parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
-    assert_eq!(reads(&task.apply(at(901), retried)), []);
+    assert_eq!(reads(&download.apply(at(901), retried)), []);
     assert_eq!(
-        reads(&task.apply(at(1000), DownloadEvent::Tick)),
+        reads(&download.apply(at(1000), DownloadEvent::Tick)),
         [(1, 0..4)]
     );
 }
 
 #[test]
 fn a_seed_that_pauses_is_waited_for_before_upstream_is_read_once_more() {
-    let mut task = task(4);
-    task.apply(at(0), parents(&[("s-1", Role::Seed)]));
+    let mut download = download(4);
+    download.apply(at(0), parents(&[("s-1", Role::Seed)]));
     let alone = TaskEvent::NoScheduler {
         owners: Vec::new(),
         expected: true,
     };
-    task.apply(at(0), DownloadEvent::Scheduler(alone));
-    task.apply(at(1), offer("s-1", 0..1, true));
-    task.apply(at(900), DownloadEvent::Arrived { index: 0 });
-    assert_eq!(reads(&task.apply(at(3800), DownloadEvent::Tick)), []);
+    download.apply(at(0), DownloadEvent::Scheduler(alone));
+    download.apply(at(1), offer("s-1", 0..1, true));
+    download.apply(at(900), DownloadEvent::Arrived { index: 0 });
+    assert_eq!(reads(&download.apply(at(3800), DownloadEvent::Tick)), []);
     assert_eq!(
-        reads(&task.apply(at(3900), DownloadEvent::Tick)),
+        reads(&download.apply(at(3900), DownloadEvent::Tick)),
         [(2, 1..4)]
     );
 }
 
 #[test]
 fn the_last_piece_completes_the_task_and_releases_everything() {
-    let mut task = task(2);
-    task.apply(at(0), parents(&[("seed", Role::Seed)]));
-    task.apply(at(1), offer("seed", 0..2, true));
-    task.apply(at(2), DownloadEvent::Arrived { index: 0 });
-    let actions = task.apply(at(3), DownloadEvent::Arrived { index: 1 });
+    let mut download = download(2);
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
+    download.apply(at(1), offer("seed", 0..2, true));
+    download.apply(at(2), DownloadEvent::Arrived { index: 0 });
+    let actions = download.apply(at(3), DownloadEvent::Arrived { index: 1 });
     assert_eq!(actions.last(), Some(&DownloadAction::Complete));
     assert!(actions.contains(&DownloadAction::Unsubscribe("seed".parse().expect("valid"))));
-    assert_eq!(task.apply(at(9000), DownloadEvent::Tick), []);
+    assert_eq!(download.apply(at(9000), DownloadEvent::Tick), []);
 }
 
 #[test]
 fn no_source_fails_a_task_that_has_nothing_under_way() {
-    let mut task = task(2);
+    let mut download = download(2);
     let none = DownloadEvent::Scheduler(TaskEvent::NoSource(ReturnReason::Refused));
-    let actions = task.apply(at(1), none);
+    let actions = download.apply(at(1), none);
     assert_eq!(
         actions.last(),
         Some(&DownloadAction::Fail(SourceFailure::NoSource(
@@ -490,17 +507,17 @@ fn no_source_fails_a_task_that_has_nothing_under_way() {
 
 #[test]
 fn a_parent_that_could_not_be_reached_gets_another_chance() {
-    let mut task = task(8);
-    task.apply(at(0), parents(&[("seed", Role::Seed)]));
+    let mut download = download(8);
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
     let gone = || DownloadEvent::LinkClosed {
         parent: "seed".parse().expect("valid"),
         failure: Some(FailureKind::Unreachable),
     };
     let mut now = 0;
-    let mut subscribed = |task: &mut DownloadState, until: u64| {
+    let mut subscribed = |download: &mut DownloadState, until: u64| {
         while now < until {
             now += 100;
-            let actions = task.apply(at(now), DownloadEvent::Tick);
+            let actions = download.apply(at(now), DownloadEvent::Tick);
             if actions
                 .iter()
                 .any(|one| matches!(one, DownloadAction::Subscribe(_)))
@@ -511,16 +528,16 @@ fn a_parent_that_could_not_be_reached_gets_another_chance() {
         false
     };
     for _ in 0..3 {
-        task.apply(at(1), gone());
-        assert!(subscribed(&mut task, 20_000));
+        download.apply(at(1), gone());
+        assert!(subscribed(&mut download, 20_000));
     }
     // The fourth failure drops it, for a while.
-    let actions = task.apply(at(3_000), gone());
+    let actions = download.apply(at(3_000), gone());
     assert!(
         actions
             .iter()
             .any(|one| matches!(one, DownloadAction::Unsubscribe(_)))
     );
-    assert!(!subscribed(&mut task, 7_900));
-    assert!(subscribed(&mut task, 8_200));
+    assert!(!subscribed(&mut download, 7_900));
+    assert!(subscribed(&mut download, 8_200));
 }

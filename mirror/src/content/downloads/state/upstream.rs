@@ -80,7 +80,7 @@ impl UnreplicatedPieces {
 #[derive(Debug)]
 pub(super) struct UpstreamReader {
     /// Best first.
-    sources: Vec<ContentOrigin>,
+    origins: Vec<ContentOrigin>,
     lease: Option<HeldLease>,
     /// The highest lease number seen, and when. Lower numbers are stale.
     newest_lease: (u64, Duration),
@@ -125,9 +125,9 @@ enum RangeReadStage {
 
 // Sources and leases.
 impl UpstreamReader {
-    pub(super) fn new(core: &DownloadCore, sources: Vec<ContentOrigin>) -> Self {
+    pub(super) fn new(core: &DownloadCore, origins: Vec<ContentOrigin>) -> Self {
         Self {
-            sources,
+            origins,
             lease: None,
             newest_lease: (0, core.now),
             reads: BTreeMap::new(),
@@ -139,8 +139,8 @@ impl UpstreamReader {
         }
     }
 
-    pub(super) fn sources(&self) -> &[ContentOrigin] {
-        &self.sources
+    pub(super) fn origins(&self) -> &[ContentOrigin] {
+        &self.origins
     }
 
     pub(super) fn has_lease(&self) -> bool {
@@ -173,16 +173,16 @@ impl UpstreamReader {
 
     /// Repositories come before URLs, because a wrong URL for a digest is detected only at the end. The first
     /// repository restarts any reads from URLs.
-    pub(super) fn add_source(&mut self, core: &mut DownloadCore, source: ContentOrigin) {
-        if self.sources.contains(&source) {
+    pub(super) fn add_origin(&mut self, core: &mut DownloadCore, origin: ContentOrigin) {
+        if self.origins.contains(&origin) {
             return;
         }
-        let is_file = |source: &ContentOrigin| matches!(source, ContentOrigin::File(_));
-        let files = self.sources.iter().position(is_file);
-        let position = files.filter(|_| !is_file(&source));
-        self.sources
-            .insert(position.unwrap_or(self.sources.len()), source);
-        self.sources.truncate(MAX_SOURCES);
+        let is_file = |origin: &ContentOrigin| matches!(origin, ContentOrigin::File(_));
+        let files = self.origins.iter().position(is_file);
+        let position = files.filter(|_| !is_file(&origin));
+        self.origins
+            .insert(position.unwrap_or(self.origins.len()), origin);
+        self.origins.truncate(MAX_SOURCES);
         if position == Some(0) {
             self.cancel_reads(core, |_, _| true);
         }
@@ -201,8 +201,8 @@ impl UpstreamReader {
         if lease.lease > self.newest_lease.0 {
             self.newest_lease = (lease.lease, core.now);
         }
-        for source in lease.sources {
-            self.add_source(core, source.into());
+        for origin in lease.repositories {
+            self.add_origin(core, origin.into());
         }
         let ranges = lease.ranges;
         self.cancel_reads(core, |_, read| {
@@ -238,7 +238,7 @@ impl UpstreamReader {
 
     /// A file's URL comes from the nodes that want it, not from the scheduler, and another lease holder may receive it.
     pub(super) fn return_lease_without_source(&mut self, core: &mut DownloadCore) {
-        if self.sources.is_empty() && core.now >= self.newest_lease.1 + timeouts::FILE_URL.get() {
+        if self.origins.is_empty() && core.now >= self.newest_lease.1 + timeouts::FILE_URL.get() {
             self.return_lease(core, ReturnReason::Unavailable);
         }
     }
@@ -274,7 +274,7 @@ impl UpstreamReader {
     /// Starts as many reads as the lease and the connection limit allow.
     pub(super) fn start_reads(&mut self, core: &mut DownloadCore) {
         let Some(lease) = &self.lease else { return };
-        if self.lead.is_long(core.now) || self.sources.is_empty() {
+        if self.lead.is_long(core.now) || self.origins.is_empty() {
             return;
         }
         let mut open = PieceSet::empty(core.geometry.pieces());
@@ -294,7 +294,7 @@ impl UpstreamReader {
                 let end = self.end_of_read(core, start, run.end, left);
                 left -= end - start;
                 let read = core.number();
-                let beside = !self.reads.is_empty();
+                let is_additional = !self.reads.is_empty();
                 let running = RunningRangeRead {
                     pieces: start..end,
                     stage: RangeReadStage::Requested { at: core.now },
@@ -303,8 +303,8 @@ impl UpstreamReader {
                 core.out.push(DownloadAction::Read {
                     read,
                     pieces: start..end,
-                    sources: self.sources.clone(),
-                    is_additional: beside,
+                    origins: self.origins.clone(),
+                    is_additional,
                 });
                 start = end;
             }

@@ -25,7 +25,11 @@ async fn an_index_does_not_decide_a_manifests_media_type() {
     found(node.tag("b", "v1").await);
     for digest in [image.manifest, plain] {
         let reference = Reference::Digest(digest);
-        let resolved = found(node.resolver.manifest(&source("b"), &reference).await);
+        let resolved = found(
+            node.resolver
+                .manifest(&repository_named("b"), &reference)
+                .await,
+        );
         assert_eq!(resolved.media_type, MANIFEST);
     }
 }
@@ -44,7 +48,11 @@ async fn where_manifests_differ_about_a_size_upstream_is_asked() {
         for tag in tags {
             found(node.tag("a", tag).await);
         }
-        let layer = found(node.resolver.blob(&source("a"), &image.layer).await);
+        let layer = found(
+            node.resolver
+                .blob(&repository_named("a"), &image.layer)
+                .await,
+        );
         assert_eq!(layer.size, 5000);
     }
 }

@@ -8,7 +8,7 @@ fn latest() -> Tag {
 
 async fn ordered(node: &ResolverTestNode) -> ResolveReply {
     node.resolver
-        .manifest_now(&source("a"), &latest())
+        .manifest_now(&repository_named("a"), &latest())
         .await
         .into()
 }
@@ -52,11 +52,11 @@ async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
     assert_eq!(held(&owner).await, after);
     mirror
         .resolver
-        .mark_tag_stale(&source("a"), &latest(), &before.manifest);
+        .mark_tag_stale(&repository_named("a"), &latest(), &before.manifest);
     assert_eq!(held(&mirror).await, before.manifest);
     mirror
         .resolver
-        .mark_tag_stale(&source("a"), &latest(), &after);
+        .mark_tag_stale(&repository_named("a"), &latest(), &after);
     assert_eq!(held(&mirror).await, after);
 }
 

@@ -13,7 +13,11 @@ async fn stale_answers_are_served_while_upstream_is_down() {
     assert!(tag.stale);
     assert_eq!(tag.digest, image.manifest);
     let by_digest = Reference::Digest(image.manifest);
-    let by_digest = found(node.resolver.manifest(&source("a"), &by_digest).await);
+    let by_digest = found(
+        node.resolver
+            .manifest(&repository_named("a"), &by_digest)
+            .await,
+    );
     assert!(!by_digest.stale);
     let never_seen = node.tag("b", "v1").await;
     assert!(matches!(never_seen, ResolveReply::Unavailable { .. }));
@@ -49,11 +53,22 @@ async fn without_upstream_a_verdict_lasts_a_day_and_no_longer() {
     found(node.tag("a", "v1").await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let hours_ago = |hours: u64| now_ms() - hours * 3_600_000;
-    node.store.set_public(&source("a"), hours_ago(23)).unwrap();
-    let layer = found(node.resolver.blob(&source("a"), &image.layer).await);
+    node.store
+        .set_public(&repository_named("a"), hours_ago(23))
+        .unwrap();
+    let layer = found(
+        node.resolver
+            .blob(&repository_named("a"), &image.layer)
+            .await,
+    );
     assert!(layer.stale && layer.public_ms <= 3_600_000);
-    node.store.set_public(&source("a"), hours_ago(24)).unwrap();
-    let layer = node.resolver.blob(&source("a"), &image.layer).await;
+    node.store
+        .set_public(&repository_named("a"), hours_ago(24))
+        .unwrap();
+    let layer = node
+        .resolver
+        .blob(&repository_named("a"), &image.layer)
+        .await;
     assert!(
         matches!(layer, ResolveReply::Unavailable { .. }),
         "{layer:?}"
@@ -142,7 +157,7 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
     let ask = async || {
         let request = node
             .resolver
-            .request(&source("a"), &v1(), ResolveMode::Owner);
+            .request(&repository_named("a"), &v1(), ResolveMode::Owner);
         let answer = node.resolver.ask_node(&seed.host, &request, MINUTE);
         answer.await.expect("an answer")
     };
@@ -164,7 +179,7 @@ async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
         let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, &[]).await;
         let request = node
             .resolver
-            .request(&source("a"), &v1(), ResolveMode::Owner);
+            .request(&repository_named("a"), &v1(), ResolveMode::Owner);
         match node.resolver.ask_node(&seed.host, &request, MINUTE).await {
             Some(LookupAnswer::Unavailable(failure)) => assert_eq!(failure.cause, cause),
             other => panic!("{other:?}"),

@@ -16,13 +16,15 @@ async fn keeping(name: &str, fake: &MockRegistry, keep_removed: Duration) -> Res
 /// Backdates the node's records of `a` by `days`.
 fn age(node: &ResolverTestNode, image: &darner_mock::MockImage, days: u32) {
     let then = now_ms() - u64::from(days) * 24 * 3_600_000;
-    node.store.set_public(&source("a"), then).unwrap();
+    node.store.set_public(&repository_named("a"), then).unwrap();
     let record = TagRecord {
         digest: image.manifest,
         checked_ms: then,
     };
     let tag = "v1".parse().unwrap();
-    node.store.set_tag(&source("a"), &tag, &record).unwrap();
+    node.store
+        .set_tag(&repository_named("a"), &tag, &record)
+        .unwrap();
 }
 
 fn all_of(image: &darner_mock::MockImage) -> [ResolveTarget; 3] {
@@ -40,7 +42,7 @@ async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
     for (days, is_kept) in [(29, true), (30, false)] {
         age(&node, &image, days);
         for target in all_of(&image) {
-            let answer = node.resolver.look_up(&source("a"), target).await;
+            let answer = node.resolver.look_up(&repository_named("a"), target).await;
             match answer {
                 LookupAnswer::Removed(found) => assert!(is_kept && found.stale),
                 other => assert!(
@@ -68,7 +70,7 @@ async fn it_is_not_served_without_keep_removed_or_if_private() {
     fake.remove("a");
     age(&plain, &image, 1);
     for (node, target) in [(&plain, v1()), (&keeping, v1())] {
-        let answer = node.resolver.look_up(&source("a"), target).await;
+        let answer = node.resolver.look_up(&repository_named("a"), target).await;
         assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
     }
 }
@@ -86,11 +88,13 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
     found(node.tag("a", "v1").await);
     fake.remove("a");
     let hour_ago = now_ms() - 3_600_000;
-    node.store.set_public(&source("a"), hour_ago).unwrap();
+    node.store
+        .set_public(&repository_named("a"), hour_ago)
+        .unwrap();
     let before = fake.asked("HEAD ");
     for _ in 0..3 {
         for target in all_of(&image) {
-            let answer = node.resolver.look_up(&source("a"), target).await;
+            let answer = node.resolver.look_up(&repository_named("a"), target).await;
             assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
     }
@@ -107,7 +111,7 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
     age(&holder, &image, 20);
     let node = keeping("me", &fake, 30 * DAY).await;
     let holders = std::slice::from_ref(&holder.host);
-    let repository = source("a");
+    let repository = repository_named("a");
     for target in all_of(&image) {
         let away = node
             .resolver
@@ -117,12 +121,17 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
             .resolver
             .newest(holders, &repository, &target, StalenessLimit::Removed);
         assert!(removed.await.is_some());
-        let answer = node.resolver.look_up(&source("a"), target).await;
+        let answer = node.resolver.look_up(&repository_named("a"), target).await;
         assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
     }
-    let since = |node: &ResolverTestNode| node.store.public_since(&source("a")).unwrap();
+    let since = |node: &ResolverTestNode| node.store.public_since(&repository_named("a")).unwrap();
     assert!(since(&node) <= since(&holder));
     let tag = "v1".parse().unwrap();
-    let checked = |node: &ResolverTestNode| node.store.tag(&source("a"), &tag).unwrap().checked_ms;
+    let checked = |node: &ResolverTestNode| {
+        node.store
+            .tag(&repository_named("a"), &tag)
+            .unwrap()
+            .checked_ms
+    };
     assert!(checked(&node) <= checked(&holder));
 }

@@ -10,7 +10,7 @@ fn mislead(node: &ResolverTestNode, repository: &str, digest: Digest) {
     };
     let tag = "v1".parse().unwrap();
     node.store
-        .set_tag(&source(repository), &tag, &record)
+        .set_tag(&repository_named(repository), &tag, &record)
         .unwrap();
 }
 
@@ -43,7 +43,12 @@ async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
     let holders = std::slice::from_ref(&holder.host);
     let resolved = node
         .resolver
-        .newest(holders, &source("a"), &v1(), StalenessLimit::Stretched)
+        .newest(
+            holders,
+            &repository_named("a"),
+            &v1(),
+            StalenessLimit::Stretched,
+        )
         .await;
     assert!(resolved.unwrap().stale);
     // This node passes it on as stale, too.
@@ -61,7 +66,10 @@ async fn a_mirrors_not_found_is_checked_upstream() {
     let owner = ResolverTestNode::start_as(("owner", Role::Mirror), &empty, MINUTE, &[]).await;
     let owners = std::slice::from_ref(&owner.host);
     let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, owners).await;
-    let layer = node.resolver.blob(&source("a"), &image.layer).await;
+    let layer = node
+        .resolver
+        .blob(&repository_named("a"), &image.layer)
+        .await;
     assert_eq!(found(layer).size, 1000);
     assert_eq!(empty.asked("HEAD "), 1);
 }
@@ -81,7 +89,7 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
             });
         });
     }
-    let first = plan::owners(&source("a"), &seeds, &"me".parse().unwrap()).remove(0);
+    let first = plan::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
     let (owner, next) = match first.id == one.host.id {
         true => (one, two),
         false => (two, one),

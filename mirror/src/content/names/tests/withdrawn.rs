@@ -10,7 +10,11 @@ async fn node(name: &str, role: Role, fake: &MockRegistry, owners: &[Host]) -> R
 }
 
 async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
-    match node.resolver.look_up(&source("a"), target.clone()).await {
+    match node
+        .resolver
+        .look_up(&repository_named("a"), target.clone())
+        .await
+    {
         LookupAnswer::Found(_) => true,
         LookupAnswer::Unavailable(failure) => {
             assert_eq!(failure.cause, FailureCause::RateLimited);
@@ -23,7 +27,9 @@ async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
 /// Makes the node ask upstream about digests again.
 fn age(node: &ResolverTestNode) {
     let hour_ago = now_ms() - 3_600_000;
-    node.store.set_public(&source("a"), hour_ago).unwrap();
+    node.store
+        .set_public(&repository_named("a"), hour_ago)
+        .unwrap();
 }
 
 #[tokio::test]
@@ -39,7 +45,7 @@ async fn a_deleted_name_stays_deleted_and_others_are_still_served() {
         age(&node);
         let answer = node
             .resolver
-            .look_up(&source("a"), targets[deleted].clone())
+            .look_up(&repository_named("a"), targets[deleted].clone())
             .await;
         assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
         fake.fail(DOWN);
@@ -63,7 +69,10 @@ async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
     let layer = ResolveTarget::Blob(fake.image("a", 10).layer);
     fake.remove("a");
     for target in [v1(), layer.clone()] {
-        let answer = mirror.resolver.look_up(&source("a"), target).await;
+        let answer = mirror
+            .resolver
+            .look_up(&repository_named("a"), target)
+            .await;
         assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
     }
     fake.image("a", 10);
@@ -125,7 +134,7 @@ async fn an_older_answer_of_another_node_is_not_taken() {
         }
         // This node never held the image.
         let node = node("me", Role::Seed, &fake, &[]).await;
-        let (holders, repository) = (std::slice::from_ref(&holder.host), source("a"));
+        let (holders, repository) = (std::slice::from_ref(&holder.host), repository_named("a"));
         for target in [v1(), ResolveTarget::Blob(image.layer)] {
             node.resolver.look_up(&repository, target.clone()).await;
             let limit = StalenessLimit::Stretched;
@@ -155,13 +164,13 @@ async fn the_next_seed_drops_its_fresh_copy() {
             tokio::task::yield_now().await;
         }
     }
-    let first = plan::owners(&source("a"), &seeds, &"me".parse().unwrap()).remove(0);
+    let first = plan::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
     let (owner, next) = match first.id == one.host.id {
         true => (one, two),
         false => (two, one),
     };
     fake.remove("a");
-    let (repository, tag) = (source("a"), "v1".parse().unwrap());
+    let (repository, tag) = (repository_named("a"), "v1".parse().unwrap());
     let refusal = owner.resolver.manifest_now(&repository, &tag).await;
     assert!(matches!(refusal, LookupAnswer::NotFound), "{refusal:?}");
     let dropped = async {

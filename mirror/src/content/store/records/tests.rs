@@ -1,9 +1,9 @@
 use super::*;
 
-fn source(number: usize) -> Source {
-    Source {
+fn repository(number: usize) -> Repository {
+    Repository {
         registry: "registry.example".parse().unwrap(),
-        repository: format!("team/app{number}").parse().unwrap(),
+        name: format!("team/app{number}").parse().unwrap(),
     }
 }
 
@@ -60,23 +60,23 @@ fn least_recently_used_repository_is_evicted() {
     let mut changes = Vec::new();
     for number in 0..3 {
         let now = 1000 + number as u64;
-        changes.extend(records.set_tag(&source(number), &tag, &record, now));
-        changes.extend(records.add_links(&source(number), &[(blob(1), link(5))], now));
+        changes.extend(records.set_tag(&repository(number), &tag, &record, now));
+        changes.extend(records.add_links(&repository(number), &[(blob(1), link(5))], now));
     }
-    assert!(records.tag(&source(0), &tag, 2000).is_some());
-    changes.extend(records.set_public(&source(3), Some(7), 3000));
-    let mut left = records.sources();
+    assert!(records.tag(&repository(0), &tag, 2000).is_some());
+    changes.extend(records.set_public(&repository(3), Some(7), 3000));
+    let mut left = records.names();
     left.sort();
-    assert_eq!(left, [source(0), source(2), source(3)]);
+    assert_eq!(left, [repository(0), repository(2), repository(3)]);
     assert_eq!(records.count, 4);
 
     let mut again = StoreRecords::load(&index(&changes));
-    let mut left = again.sources();
+    let mut left = again.names();
     left.sort();
-    assert_eq!(left, [source(0), source(2), source(3)]);
+    assert_eq!(left, [repository(0), repository(2), repository(3)]);
     assert_eq!(again.count, 4);
-    assert_eq!(again.link(&source(2), &blob(1), 0), Some(link(5)));
-    assert_eq!(again.public_since(&source(3)), Some(7));
+    assert_eq!(again.link(&repository(2), &blob(1), 0), Some(link(5)));
+    assert_eq!(again.public_since(&repository(3)), Some(7));
 }
 
 #[test]
@@ -88,18 +88,18 @@ fn repository_over_its_limit_drops_its_oldest_records() {
     });
     let mut changes = Vec::new();
     for number in 0..10 {
-        changes.extend(records.add_links(&source(0), &[(blob(number), link(1))], 1));
+        changes.extend(records.add_links(&repository(0), &[(blob(number), link(1))], 1));
     }
-    changes.extend(records.add_links(&source(0), &[(blob(0), link(1))], 1));
-    changes.extend(records.add_links(&source(0), &[(blob(10), link(1))], 1));
+    changes.extend(records.add_links(&repository(0), &[(blob(0), link(1))], 1));
+    changes.extend(records.add_links(&repository(0), &[(blob(10), link(1))], 1));
     assert_eq!(records.count, 5);
     for number in [0, 7, 8, 9, 10] {
-        assert!(records.link(&source(0), &blob(number), 1).is_some());
+        assert!(records.link(&repository(0), &blob(number), 1).is_some());
     }
     let mut again = StoreRecords::load(&index(&changes));
     assert_eq!(again.count, 5);
-    assert!(again.link(&source(0), &blob(1), 1).is_none());
-    assert!(again.link(&source(0), &blob(0), 1).is_some());
+    assert!(again.link(&repository(0), &blob(1), 1).is_none());
+    assert!(again.link(&repository(0), &blob(0), 1).is_some());
 }
 
 #[test]
@@ -110,12 +110,12 @@ fn total_record_limit_evicts_other_repositories() {
         records: 8,
     });
     for number in 0..6 {
-        records.add_links(&source(0), &[(blob(number), link(1))], 1);
+        records.add_links(&repository(0), &[(blob(number), link(1))], 1);
     }
     for number in 0..3 {
-        records.add_links(&source(1), &[(blob(number), link(1))], 2);
+        records.add_links(&repository(1), &[(blob(number), link(1))], 2);
     }
-    assert_eq!(records.sources(), [source(1)]);
+    assert_eq!(records.names(), [repository(1)]);
     assert_eq!(records.count, 3);
 }
 
@@ -125,17 +125,17 @@ fn unchanged_records_are_not_written() {
     let now = 10 * USE_GRAIN_MS;
     assert_eq!(
         records
-            .add_links(&source(0), &[(blob(1), link(1))], now)
+            .add_links(&repository(0), &[(blob(1), link(1))], now)
             .len(),
         2
     );
     assert_eq!(
-        records.add_links(&source(0), &[(blob(1), link(1))], now + 1),
+        records.add_links(&repository(0), &[(blob(1), link(1))], now + 1),
         []
     );
     assert_eq!(
         records
-            .add_links(&source(0), &[(blob(1), link(2))], now + 2)
+            .add_links(&repository(0), &[(blob(1), link(2))], now + 2)
             .len(),
         1
     );
@@ -155,5 +155,5 @@ fn invalid_rows_are_skipped() {
         ..LoadedIndex::default()
     };
     let records = StoreRecords::load(&loaded);
-    assert_eq!(records.sources(), []);
+    assert_eq!(records.names(), []);
 }

@@ -172,13 +172,13 @@ async fn a_link_in_place_of_a_blob_is_not_followed() {
 async fn records_of_repositories_survive() {
     let fixture = fixture(1 << 30);
     let store = fixture.store;
-    let source = Source {
+    let repository = Repository {
         registry: "registry.example:5000".parse().unwrap(),
-        repository: "team/app".parse().unwrap(),
+        name: "team/app".parse().unwrap(),
     };
-    let other = Source {
-        repository: "team/app2".parse().unwrap(),
-        ..source.clone()
+    let other = Repository {
+        name: "team/app2".parse().unwrap(),
+        ..repository.clone()
     };
     let tag: Tag = "latest".parse().unwrap();
     let digest = Digest::sha256(b"manifest");
@@ -191,20 +191,22 @@ async fn records_of_repositories_survive() {
         media_type: "application/vnd.oci.image.manifest.v1+json".to_owned(),
         size: 99,
     };
-    store.set_tag(&source, &tag, &record).unwrap();
-    store.add_links(&source, &[(digest, link.clone())]).unwrap();
-    store.set_public(&source, 1234).unwrap();
+    store.set_tag(&repository, &tag, &record).unwrap();
+    store
+        .add_links(&repository, &[(digest, link.clone())])
+        .unwrap();
+    store.set_public(&repository, 1234).unwrap();
     store.set_public(&other, 5).unwrap();
     assert!(store.withdraw(&other, None, 6).await);
     drop(store);
 
     let store = open(&fixture.path).unwrap();
-    assert_eq!(store.tag(&source, &tag), Some(record));
-    assert_eq!(store.link(&source, &digest), Some(link));
-    assert_eq!(store.public_since(&source), Some(1234));
+    assert_eq!(store.tag(&repository, &tag), Some(record));
+    assert_eq!(store.link(&repository, &digest), Some(link));
+    assert_eq!(store.public_since(&repository), Some(1234));
     assert_eq!(store.tag(&other, &tag), None);
     assert_eq!(store.link(&other, &digest), None);
     assert_eq!(store.public_since(&other), None);
     assert_eq!(store.withdrawn_at(&other, None), Some(6));
-    assert!(store.sources().contains(&source));
+    assert!(store.repository_names().contains(&repository));
 }

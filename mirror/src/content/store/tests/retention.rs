@@ -67,16 +67,16 @@ async fn expired_content_is_removed_unless_a_repository_links_it() {
     store
         .set_term(&digests[3], MIB, term(future, true))
         .unwrap();
-    let source = Source {
+    let repository = Repository {
         registry: "r.test".parse().unwrap(),
-        repository: "a/b".parse().unwrap(),
+        name: "a/b".parse().unwrap(),
     };
     let link = LinkRecord {
         manifest: false,
         media_type: String::new(),
         size: MIB,
     };
-    store.add_links(&source, &[(digests[2], link)]).unwrap();
+    store.add_links(&repository, &[(digests[2], link)]).unwrap();
     let mut events = store.events();
     store.inner.tidy();
     let mut gone = Vec::new();

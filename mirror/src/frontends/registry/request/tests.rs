@@ -23,7 +23,7 @@ fn request(path: &str) -> ContentRequest {
 }
 
 fn source_of(path: &str) -> String {
-    request(path).source.to_string()
+    request(path).repository.to_string()
 }
 
 fn refused(path: &str) -> (u16, OciErrorCode) {
@@ -131,7 +131,7 @@ fn objects() {
     );
     assert_eq!(object("/v2/a/tags/list"), RequestedObject::Tags);
     let tag = request("/v2/a/manifests/tags/manifests/list");
-    assert_eq!(tag.source.repository.as_str(), "a/manifests/tags");
+    assert_eq!(tag.repository.name.as_str(), "a/manifests/tags");
     assert_eq!(
         tag.object,
         RequestedObject::Manifest("list".parse().unwrap())
@@ -286,8 +286,8 @@ proptest! {
                 parse(&uri, registries)
             }
         {
-            prop_assert_eq!(request.source.registry.as_str(), "docker.io");
-            prop_assert!(!request.source.repository.as_str().contains(".."));
+            prop_assert_eq!(request.repository.registry.as_str(), "docker.io");
+            prop_assert!(!request.repository.name.as_str().contains(".."));
         }
     }
 }
@@ -315,9 +315,9 @@ fn mutated_requests_are_refused_or_have_valid_names() {
                 default: &default,
             };
             if let Ok(RegistryRequest::Of(request)) = parse(&uri, registries) {
-                let repository = request.source.repository.to_string();
-                assert_eq!(repository.parse(), Ok(request.source.repository.clone()));
-                assert_ne!(request.source.registry.as_str(), "a", "{text}");
+                let repository = request.repository.name.to_string();
+                assert_eq!(repository.parse(), Ok(request.repository.name.clone()));
+                assert_ne!(request.repository.registry.as_str(), "a", "{text}");
             }
         },
     );

@@ -39,7 +39,7 @@ struct PiecePoolInner {
 /// Idle connections by address, the most recently used last.
 #[derive(Debug, Default)]
 struct IdlePieceConnections {
-    channels: HashMap<String, Vec<(Instant, PeerStream)>>,
+    connections: HashMap<String, Vec<(Instant, PeerStream)>>,
     count: usize,
     /// Whether the cleanup task is running.
     watched: bool,
@@ -107,12 +107,12 @@ impl PieceConnectionPool {
     /// Returns a connection to the pool.
     fn keep(&self, address: String, stream: PeerStream) {
         let mut idle = self.idle();
-        let kept = idle.channels.get(&address).map_or(0, Vec::len);
+        let kept = idle.connections.get(&address).map_or(0, Vec::len);
         if kept >= IDLE_PER_PEER || idle.count >= MAX_IDLE {
             return;
         }
         let entry = (Instant::now(), stream);
-        idle.channels.entry(address).or_default().push(entry);
+        idle.connections.entry(address).or_default().push(entry);
         idle.count += 1;
         if !std::mem::replace(&mut idle.watched, true) {
             let shutdown = &self.0.shutdown;
@@ -140,23 +140,25 @@ impl PieceConnectionPool {
 impl IdlePieceConnections {
     /// Takes a usable connection to `address`.
     fn take(&mut self, address: &str) -> Option<PeerStream> {
-        let channels = self.channels.get_mut(address)?;
-        while let Some((since, mut stream)) = channels.pop() {
+        let connections = self.connections.get_mut(address)?;
+        while let Some((since, mut stream)) = connections.pop() {
             self.count -= 1;
             if is_unexpired(since) && is_open_and_idle(&mut stream) {
                 return Some(stream);
             }
         }
-        self.channels.remove(address);
+        self.connections.remove(address);
         None
     }
 
     fn drop_unusable(&mut self) {
-        for channels in self.channels.values_mut() {
-            channels.retain_mut(|(since, stream)| is_unexpired(*since) && is_open_and_idle(stream));
+        for connections in self.connections.values_mut() {
+            connections
+                .retain_mut(|(since, stream)| is_unexpired(*since) && is_open_and_idle(stream));
         }
-        self.channels.retain(|_, channels| !channels.is_empty());
-        self.count = self.channels.values().map(Vec::len).sum();
+        self.connections
+            .retain(|_, connections| !connections.is_empty());
+        self.count = self.connections.values().map(Vec::len).sum();
     }
 }
 
@@ -260,8 +262,8 @@ impl PeerResponseBody {
             return;
         }
         let pool = self.pool.take().filter(|_| !self.buffered.has_remaining());
-        if let (Some(stream), Some((channels, address))) = (self.stream.take(), pool) {
-            channels.keep(address, stream);
+        if let (Some(stream), Some((connections, address))) = (self.stream.take(), pool) {
+            connections.keep(address, stream);
         }
     }
 }

@@ -66,7 +66,7 @@ impl Peers {
         }
         let pending = timeout(
             timeouts::PEER_RESPONSE.get(),
-            self.channels.ask(host, &path, &headers),
+            self.connections.ask(host, &path, &headers),
         );
         let answer = match pending.await {
             Ok(Ok((response, body))) => accepted(response).map(|response| (response, body)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::invalid::Invalid;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use darner_proto::peer::{
     PrivateReply, PrivateRequest, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest,
     ResolveTarget, TICKET,
@@ -27,7 +27,7 @@ const MARGIN: Duration = Duration::from_secs(5);
 const MAX_CACHED_TICKETS: usize = 10_000;
 
 /// Returns the credential that a client last sent for a repository.
-pub type Credential = Arc<dyn Fn(&Source) -> Option<HeaderValue> + Send + Sync>;
+pub type Credential = Arc<dyn Fn(&Repository) -> Option<HeaderValue> + Send + Sync>;
 
 pub(super) struct SeedTicketCache {
     pub(super) credential: Credential,
@@ -36,7 +36,7 @@ pub(super) struct SeedTicketCache {
 
 #[derive(Clone)]
 struct CachedTicket {
-    source: Source,
+    repository: Repository,
     ticket: HeaderValue,
     until: Instant,
 }
@@ -103,10 +103,10 @@ impl Peers {
         &self,
         host: &Host,
         task: &TaskId,
-        source: Option<&Source>,
+        repository: Option<&Repository>,
         mut peer_request: PeerRequest,
     ) -> Result<Response<Incoming>, PeerError> {
-        if let Some(ticket) = self.ticket(host, task, source).await? {
+        if let Some(ticket) = self.ticket(host, task, repository).await? {
             peer_request.headers.insert(TICKET, ticket);
         }
         let answer = self.send_with_timeout(host, peer_request).await;
@@ -120,52 +120,52 @@ impl Peers {
         task: &TaskId,
         answer: Result<T, PeerError>,
     ) -> Result<T, PeerError> {
-        if let (Err(PeerError::Status(403)), Some(permits)) = (&answer, &self.permits) {
-            permits.forget(&(host.id.clone(), *task));
+        if let (Err(PeerError::Status(403)), Some(tickets)) = (&answer, &self.tickets) {
+            tickets.forget(&(host.id.clone(), *task));
         }
         answer
     }
 
-    /// A ticket for `task` at `seed`; `None` for public content. `source` is the repository that the client pulls from,
+    /// A ticket for `task` at `seed`; `None` for public content. `repository` is the repository that the client pulls from,
     /// by default that of the last ticket.
     pub(super) async fn ticket(
         &self,
         seed: &Host,
         task: &TaskId,
-        source: Option<&Source>,
+        repository: Option<&Repository>,
     ) -> Result<Option<HeaderValue>, PeerError> {
-        let Some(permits) = &self.permits else {
+        let Some(tickets) = &self.tickets else {
             return Ok(None);
         };
         let key = (seed.id.clone(), *task);
-        let held = permits.get(&key);
+        let held = tickets.get(&key);
         let fresh = |permit: &&CachedTicket| Instant::now() + MARGIN < permit.until;
         if let Some(permit) = held.as_ref().filter(fresh) {
             return Ok(Some(permit.ticket.clone()));
         }
-        let source = source.cloned().or(held.map(|permit| permit.source));
-        let source = source.ok_or(PeerError::NotHeld)?;
-        let permit = self.fetch_ticket(permits, seed, task, source).await;
-        let permit = permit.inspect_err(|_| permits.forget(&key))?;
-        permits.put(key, permit.clone());
+        let repository = repository.cloned().or(held.map(|permit| permit.repository));
+        let repository = repository.ok_or(PeerError::NotHeld)?;
+        let permit = self.fetch_ticket(tickets, seed, task, repository).await;
+        let permit = permit.inspect_err(|_| tickets.forget(&key))?;
+        tickets.put(key, permit.clone());
         Ok(Some(permit.ticket))
     }
 
     async fn fetch_ticket(
         &self,
-        permits: &SeedTicketCache,
+        tickets: &SeedTicketCache,
         seed: &Host,
         task: &TaskId,
-        source: Source,
+        repository: Repository,
     ) -> Result<CachedTicket, PeerError> {
-        let client_credential = (permits.credential)(&source).ok_or(PeerError::NotHeld)?;
+        let client_credential = (tickets.credential)(&repository).ok_or(PeerError::NotHeld)?;
         let authorization = client_credential
             .to_str()
             .map_err(|_| PeerError::NotHeld)?
             .to_owned();
         let request = PrivateRequest {
             request: ResolveRequest {
-                source: source.clone(),
+                repository: repository.clone(),
                 target: ResolveTarget::Blob(*task),
                 mode: ResolveMode::Owner,
                 backoff: Duration::ZERO,
@@ -181,7 +181,7 @@ impl Peers {
             .map_err(|_| Invalid::new("ticket", "is not a valid header value"))?;
         ticket.set_sensitive(true);
         Ok(CachedTicket {
-            source,
+            repository,
             ticket,
             until: peer_request + life,
         })

@@ -12,7 +12,7 @@ fn lease_of(task: TaskId) -> Lease {
         lease: 9,
         ranges: vec![0..4],
         expires_ms: 5000,
-        sources: Vec::new(),
+        repositories: Vec::new(),
     }
 }
 
@@ -24,7 +24,7 @@ fn join(content: &[u8]) -> Join {
     Join {
         task: Digest::sha256(content),
         size: 4 << 20,
-        sources: Vec::new(),
+        repositories: Vec::new(),
         held: PieceSet::empty(4),
         lease: None,
     }

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -133,16 +133,16 @@ impl HubListing {
 }
 
 /// The repository that stands for the same revision under the name that the hub gives in its `manifest`, if that is another.
-pub(crate) fn present_name(source: &Source, manifest: &[u8]) -> Option<Source> {
-    let requested = Revision::of_source(source)?;
+pub(crate) fn present_name(source: &Repository, manifest: &[u8]) -> Option<Repository> {
+    let requested = Revision::of_repository(source)?;
     let listing: HubListing = serde_json::from_slice(manifest).ok()?;
     let present = Revision {
         repository: listing.info.get("id")?.as_str()?.to_owned(),
         ..requested
     };
-    let present = Source {
+    let present = Repository {
         registry: source.registry.clone(),
-        repository: present.name()?,
+        name: present.name()?,
     };
     (present != *source).then_some(present)
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
-use darner_proto::name::Source;
+use darner_proto::name::Repository;
 
 use super::super::super::tickets::{TICKET_LIFETIME, TicketError, Tickets};
 use super::Random;
@@ -32,7 +32,7 @@ struct Given {
     ticket: String,
     node: usize,
     content: usize,
-    source: Source,
+    repository: Repository,
     ends: Duration,
     /// When upstream last accepted the client's credential.
     proved: Duration,
@@ -66,9 +66,9 @@ impl Seed {
     ) {
         let (node, content) = (random.below(NODES as u64), random.below(CONTENTS as u64));
         let (node, content) = (node as usize, content as usize);
-        let source = Source {
+        let repository = Repository {
             registry: "reg.test".parse().unwrap(),
-            repository: format!("tenant-{repository}/app").parse().unwrap(),
+            name: format!("tenant-{repository}/app").parse().unwrap(),
         };
         let foreign = random.below(8) == 0;
         let by = if foreign {
@@ -80,7 +80,7 @@ impl Seed {
             now,
             &self.nodes[node],
             &self.contents[content],
-            &source,
+            &repository,
             left,
         );
         if self.given.len() == KEPT {
@@ -90,7 +90,7 @@ impl Seed {
             ticket,
             node,
             content,
-            source,
+            repository,
             ends: now + left.min(MINUTE),
             proved,
             foreign,
@@ -122,7 +122,7 @@ impl Seed {
         let expected = match own {
             false => Err(TicketError::Invalid),
             true if now >= given.ends => Err(TicketError::Expired),
-            true => Ok(given.source.clone()),
+            true => Ok(given.repository.clone()),
         };
         let found = self
             .tickets

@@ -55,7 +55,7 @@ pub(super) enum ParentStreamState {
     Broken {
         retry_at: Duration,
     },
-    /// The parent is not used until `until`; if `None`, never again for this task.
+    /// The parent is not used until `until`; if `None`, never again for this download.
     Dropped {
         until: Option<Duration>,
     },

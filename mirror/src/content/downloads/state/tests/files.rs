@@ -4,7 +4,7 @@ use super::*;
 use darner_proto::file::FileLocation;
 
 /// A file download that has no source yet.
-fn file_task() -> DownloadState {
+fn file_download() -> DownloadState {
     let me = "me".parse().expect("valid");
     let geometry = geometry_of(4);
     let held = PieceSet::empty(geometry.pieces());
@@ -18,7 +18,7 @@ fn lease_of_file(number: u64) -> DownloadEvent {
         lease: number,
         ranges: std::iter::once(0..4).collect(),
         expires_ms: 5000,
-        sources: Vec::new(),
+        repositories: Vec::new(),
     }))
 }
 
@@ -32,12 +32,12 @@ fn returned(actions: &[DownloadAction]) -> Vec<u64> {
 
 #[test]
 fn a_file_lease_waits_for_the_url() {
-    let mut task = file_task();
+    let mut download = file_download();
     let is_read = |action: &DownloadAction| matches!(action, DownloadAction::Read { .. });
-    let waiting = task.apply(at(10), lease_of_file(1));
+    let waiting = download.apply(at(10), lease_of_file(1));
     assert!(!waiting.iter().any(is_read));
     assert!(
-        !task
+        !download
             .apply(at(2000), DownloadEvent::Tick)
             .iter()
             .any(is_read)
@@ -46,34 +46,40 @@ fn a_file_lease_waits_for_the_url() {
         url: "https://files.example/a".to_owned(),
         validator: None,
     }));
-    let reads = task.apply(at(2100), DownloadEvent::Supplied(supply.clone()));
-    let sources = reads.iter().find_map(|action| match action {
-        DownloadAction::Read { sources, .. } => Some(sources.clone()),
+    let reads = download.apply(at(2100), DownloadEvent::Supplied(supply.clone()));
+    let origins = reads.iter().find_map(|action| match action {
+        DownloadAction::Read { origins, .. } => Some(origins.clone()),
         _ => None,
     });
-    assert_eq!(sources, Some(vec![supply]));
+    assert_eq!(origins, Some(vec![supply]));
 }
 
 #[test]
 fn a_file_lease_without_a_url_is_returned() {
-    let mut task = file_task();
-    task.apply(at(10), lease_of_file(1));
+    let mut download = file_download();
+    download.apply(at(10), lease_of_file(1));
     // Renewing the lease does not restart the wait for the URL.
-    task.apply(at(2000), lease_of_file(1));
-    assert!(returned(&task.apply(at(2900), DownloadEvent::Tick)).is_empty());
-    assert_eq!(returned(&task.apply(at(3100), DownloadEvent::Tick)), [1]);
-    task.apply(at(3200), lease_of_file(2));
-    assert!(returned(&task.apply(at(6100), DownloadEvent::Tick)).is_empty());
-    assert_eq!(returned(&task.apply(at(6300), DownloadEvent::Tick)), [2]);
+    download.apply(at(2000), lease_of_file(1));
+    assert!(returned(&download.apply(at(2900), DownloadEvent::Tick)).is_empty());
+    assert_eq!(
+        returned(&download.apply(at(3100), DownloadEvent::Tick)),
+        [1]
+    );
+    download.apply(at(3200), lease_of_file(2));
+    assert!(returned(&download.apply(at(6100), DownloadEvent::Tick)).is_empty());
+    assert_eq!(
+        returned(&download.apply(at(6300), DownloadEvent::Tick)),
+        [2]
+    );
 }
 
 #[test]
 fn untrusted_hashes_are_never_used_for_a_file() {
-    let mut task = file_task();
-    task.apply(at(0), parents(&[("a", Role::Mirror)]));
-    task.apply(at(10), offer("a", 0..4, false));
+    let mut download = file_download();
+    download.apply(at(0), parents(&[("a", Role::Mirror)]));
+    download.apply(at(10), offer("a", 0..4, false));
     for ms in [1000, 2000, 4000, 8000] {
-        let actions = task.apply(at(ms), DownloadEvent::Tick);
+        let actions = download.apply(at(ms), DownloadEvent::Tick);
         assert!(!actions.contains(&DownloadAction::MarkUntrusted));
         assert!(fetches(&actions).is_empty());
     }

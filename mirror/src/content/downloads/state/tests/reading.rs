@@ -4,24 +4,24 @@ use super::*;
 
 #[test]
 fn a_reader_waits_for_its_children_but_not_for_ever() {
-    let mut task = task(200);
-    task.apply(at(0), lease(1, vec![0..200]));
-    task.apply(at(0), DownloadEvent::Followed { children: 1 });
+    let mut download = download(200);
+    download.apply(at(0), lease(1, vec![0..200]));
+    download.apply(at(0), DownloadEvent::Followed { children: 1 });
     let ranged = true;
-    task.apply(at(0), DownloadEvent::ReadAnswered { read: 1, ranged });
+    download.apply(at(0), DownloadEvent::ReadAnswered { read: 1, ranged });
     for index in 0..128 {
-        task.apply(at(2), DownloadEvent::ReadPiece { index });
+        download.apply(at(2), DownloadEvent::ReadPiece { index });
         if index % 64 == 63 {
             let (read, result) = (u64::from(index / 64) + 1, Ok(()));
-            task.apply(at(2), DownloadEvent::ReadEnded { read, result });
+            download.apply(at(2), DownloadEvent::ReadEnded { read, result });
         }
     }
-    assert_eq!(reads(&task.apply(at(3), DownloadEvent::Tick)), []);
+    assert_eq!(reads(&download.apply(at(3), DownloadEvent::Tick)), []);
     let copied = |pieces| DownloadEvent::Copied { pieces };
-    assert_eq!(reads(&task.apply(at(4), copied(0..64))), []);
-    let some = reads(&task.apply(at(5), copied(64..65)));
+    assert_eq!(reads(&download.apply(at(4), copied(0..64))), []);
+    let some = reads(&download.apply(at(5), copied(64..65)));
     assert_eq!(some, [(3, 128..192)]);
-    assert_eq!(reads(&task.apply(at(1006), DownloadEvent::Tick)), []);
+    assert_eq!(reads(&download.apply(at(1006), DownloadEvent::Tick)), []);
 }
 
 /// As readers of archives and tables do: the end first, and then something in the middle.
@@ -31,26 +31,26 @@ fn pieces_at_a_client_position_are_read_first() {
         reader: 7,
         piece: Some(piece),
     };
-    let mut task = task(400);
-    assert_eq!(reads(&task.apply(at(0), cursor(390))), []);
-    let started = reads(&task.apply(at(0), lease(1, vec![0..400])));
+    let mut download = download(400);
+    assert_eq!(reads(&download.apply(at(0), cursor(390))), []);
+    let started = reads(&download.apply(at(0), lease(1, vec![0..400])));
     assert_eq!(started, [(1, 390..400)]);
     let ranged = true;
-    let started = reads(&task.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged }));
+    let started = reads(&download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged }));
     assert_eq!(started, [(2, 0..64)], "the rest in order");
     for index in 390..400 {
-        task.apply(at(2), DownloadEvent::ReadPiece { index });
+        download.apply(at(2), DownloadEvent::ReadPiece { index });
     }
-    let started = reads(&task.apply(at(3), cursor(200)));
+    let started = reads(&download.apply(at(3), cursor(200)));
     assert!(started.contains(&(3, 200..264)), "{started:?}");
-    let started = reads(&task.apply(at(4), cursor(300)));
+    let started = reads(&download.apply(at(4), cursor(300)));
     assert_eq!(started, [], "one at a time");
 }
 
 /// Leases everything, and delivers ranged bytes until a second read is tried.
-fn reads_a_second(task: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
-    task.apply(at(0), lease(1, vec![0..200]));
-    let mut started = task.apply(
+fn reads_a_second(download: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
+    download.apply(at(0), lease(1, vec![0..200]));
+    let mut started = download.apply(
         at(1),
         DownloadEvent::ReadAnswered {
             read: 1,
@@ -63,27 +63,27 @@ fn reads_a_second(task: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
             reads: 1,
         };
         let bytes = 10 << 10;
-        started.extend(task.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
+        started.extend(download.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
     }
     reads(&started)
 }
 
 #[test]
 fn a_second_read_that_finds_no_room_costs_nothing() {
-    let mut task = task(200);
-    let second = reads_a_second(&mut task);
+    let mut download = download(200);
+    let second = reads_a_second(&mut download);
     assert_eq!(second.len(), 1);
     let read = second[0].0;
-    let actions = task.apply(at(1000), DownloadEvent::NoRoom { read });
+    let actions = download.apply(at(1000), DownloadEvent::NoRoom { read });
     assert_eq!(actions, [], "neither the first read nor the lease ends");
     let ended = |read| DownloadEvent::ReadEnded {
         read,
         result: Ok(()),
     };
     for index in 0..64 {
-        task.apply(at(1001), DownloadEvent::ReadPiece { index });
+        download.apply(at(1001), DownloadEvent::ReadPiece { index });
     }
-    let next = task.apply(at(1002), ended(1));
+    let next = download.apply(at(1002), ended(1));
     let waits = matches!(
         &next[..],
         [
@@ -100,13 +100,13 @@ fn a_second_read_that_finds_no_room_costs_nothing() {
 /// Registries and their proxies may count connections.
 #[test]
 fn a_second_read_that_is_refused_does_not_end_the_first() {
-    let mut task = task(200);
-    let second = reads_a_second(&mut task);
+    let mut download = download(200);
+    let second = reads_a_second(&mut download);
     let refused = |read| DownloadEvent::ReadEnded {
         read,
         result: Err(ReturnReason::Unavailable),
     };
-    assert_eq!(task.apply(at(1000), refused(second[0].0)), []);
+    assert_eq!(download.apply(at(1000), refused(second[0].0)), []);
     let bytes = |ms: u64| {
         let node = NodeUpstreamTotals {
             bytes: ms << 10,
@@ -116,10 +116,10 @@ fn a_second_read_that_is_refused_does_not_end_the_first() {
         DownloadEvent::ReadBytes { bytes, node }
     };
     for ms in (1010..20_000).step_by(10) {
-        let more = reads(&task.apply(at(ms), bytes(ms)));
+        let more = reads(&download.apply(at(ms), bytes(ms)));
         assert_eq!(more, [], "asked for again after {} ms", ms - 1000);
     }
-    let ended = task.apply(at(20_000), refused(1));
+    let ended = download.apply(at(20_000), refused(1));
     let returned = |action: &DownloadAction| {
         matches!(
             action,
@@ -132,13 +132,13 @@ fn a_second_read_that_is_refused_does_not_end_the_first() {
 /// A node that takes over from a dead lease holder has no pieces yet.
 #[test]
 fn new_parent_delays_the_fallback() {
-    let mut task = task(200);
-    task.apply(at(0), parents(&[("dead", Role::Seed)]));
+    let mut download = download(200);
+    download.apply(at(0), parents(&[("dead", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
-    task.apply(at(4500), parents(&[("next", Role::Seed)]));
+    download.apply(at(0), DownloadEvent::Cursor { reader, piece });
+    download.apply(at(4500), parents(&[("next", Role::Seed)]));
     let reads_at = (4600..).step_by(100).find(|ms| {
-        let actions = task.apply(at(*ms), DownloadEvent::Tick);
+        let actions = download.apply(at(*ms), DownloadEvent::Tick);
         !reads(&actions).is_empty()
     });
     assert_eq!(reads_at, Some(9500));
@@ -146,13 +146,13 @@ fn new_parent_delays_the_fallback() {
 
 #[test]
 fn repeated_new_parents_delay_the_fallback_only_once() {
-    let mut task = task(200);
+    let mut download = download(200);
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
+    download.apply(at(0), DownloadEvent::Cursor { reader, piece });
     let reads_at = (0..30).find(|second| {
         let name = format!("seed-{second}");
-        let mut actions = task.apply(at(second * 1000), parents(&[(&name, Role::Seed)]));
-        actions.extend(task.apply(at(second * 1000), DownloadEvent::Tick));
+        let mut actions = download.apply(at(second * 1000), parents(&[(&name, Role::Seed)]));
+        actions.extend(download.apply(at(second * 1000), DownloadEvent::Tick));
         !reads(&actions).is_empty()
     });
     assert_eq!(reads_at, Some(10));
@@ -160,13 +160,13 @@ fn repeated_new_parents_delay_the_fallback_only_once() {
 
 #[test]
 fn a_read_queued_at_the_registry_is_not_stalled() {
-    let mut task = task(200);
-    task.apply(at(0), lease(1, vec![0..200]));
+    let mut download = download(200);
+    download.apply(at(0), lease(1, vec![0..200]));
     let mut reported = 0;
     for second in 1..120 {
         let now = at(second * 1000);
-        let mut actions = task.apply(now, DownloadEvent::Waiting);
-        actions.extend(task.apply(now + at(500), DownloadEvent::Tick));
+        let mut actions = download.apply(now, DownloadEvent::Waiting);
+        actions.extend(download.apply(now + at(500), DownloadEvent::Tick));
         let queued = |action: &DownloadAction| matches!(action, DownloadAction::Report(SessionInput::Gained(reported)) if reported.queued);
         reported += actions.iter().filter(|action| queued(action)).count();
         let ended = actions
@@ -179,14 +179,14 @@ fn a_read_queued_at_the_registry_is_not_stalled() {
 
 #[test]
 fn waiting_for_another_nodes_queued_read_times_out() {
-    let mut task = task(200);
-    task.apply(at(0), parents(&[("seed", Role::Seed)]));
+    let mut download = download(200);
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
-    task.apply(at(0), DownloadEvent::Cursor { reader, piece });
+    download.apply(at(0), DownloadEvent::Cursor { reader, piece });
     let reads_at = (1..60).find(|second| {
         let now = at(second * 1000);
-        task.apply(now, DownloadEvent::Waiting);
-        !reads(&task.apply(now + at(500), DownloadEvent::Tick)).is_empty()
+        download.apply(now, DownloadEvent::Waiting);
+        !reads(&download.apply(now + at(500), DownloadEvent::Tick)).is_empty()
     });
     assert!(
         reads_at.is_some_and(|second| (30..40).contains(&second)),
@@ -197,10 +197,10 @@ fn waiting_for_another_nodes_queued_read_times_out() {
 /// Delivers upstream bytes every 10 ms, as the driver would, at a rate that depends on the number of reads. Returns
 /// each read with its start time in milliseconds.
 fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> {
-    let mut task = task(u64::from(pieces));
+    let mut download = download(u64::from(pieces));
     let mut began = Vec::new();
     let mut open: BTreeMap<u64, (Range<u32>, u64)> = BTreeMap::new();
-    let mut actions = task.apply(at(0), lease(1, vec![0..pieces]));
+    let mut actions = download.apply(at(0), lease(1, vec![0..pieces]));
     let mut node = NodeUpstreamTotals::default();
     for ms in (0u64..).step_by(10) {
         let mut answered = Vec::new();
@@ -208,7 +208,7 @@ fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> 
             began.push((ms, pieces.clone()));
             open.insert(read, (pieces, 0));
             let ranged = true;
-            answered.extend(task.apply(at(ms), DownloadEvent::ReadAnswered { read, ranged }));
+            answered.extend(download.apply(at(ms), DownloadEvent::ReadAnswered { read, ranged }));
         }
         actions = answered;
         assert!(open.len() <= 4, "{open:?}");
@@ -216,22 +216,22 @@ fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> 
         node.reads = u32::try_from(open.len()).expect("few");
         for read in open.keys().copied().collect::<Vec<_>>() {
             node.bytes += bytes;
-            actions.extend(task.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
+            actions.extend(download.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
             let (pieces, got) = open.get_mut(&read).expect("open");
             *got += bytes;
             while *got >= PIECE && pieces.start < pieces.end {
                 *got -= PIECE;
                 let index = pieces.start;
                 pieces.start += 1;
-                actions.extend(task.apply(at(ms), DownloadEvent::ReadPiece { index }));
+                actions.extend(download.apply(at(ms), DownloadEvent::ReadPiece { index }));
             }
             if pieces.start == pieces.end {
                 open.remove(&read);
                 let result = Ok(());
-                actions.extend(task.apply(at(ms), DownloadEvent::ReadEnded { read, result }));
+                actions.extend(download.apply(at(ms), DownloadEvent::ReadEnded { read, result }));
             }
         }
-        if task.held().is_full() {
+        if download.held().is_full() {
             return began;
         }
         assert!(ms < 600_000, "it does not end: {open:?}");
@@ -263,25 +263,25 @@ fn several_are_read_at_once_where_each_connection_is_limited() {
 
 #[test]
 fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
-    let mut task = task(200);
-    let started = reads(&task.apply(at(0), lease(1, vec![0..200])));
+    let mut download = download(200);
+    let started = reads(&download.apply(at(0), lease(1, vec![0..200])));
     assert_eq!(started, [(1, 0..64)]);
     for index in 0..63 {
         assert_eq!(
-            reads(&task.apply(at(1), DownloadEvent::ReadPiece { index })),
+            reads(&download.apply(at(1), DownloadEvent::ReadPiece { index })),
             []
         );
     }
     let ranged = true;
     let started = DownloadEvent::ReadAnswered { read: 1, ranged };
-    assert_eq!(reads(&task.apply(at(2), started)), [(2, 64..128)]);
+    assert_eq!(reads(&download.apply(at(2), started)), [(2, 64..128)]);
 }
 
 #[test]
 fn an_upstream_without_ranges_is_read_in_one_stream() {
-    let mut task = task(100);
-    task.apply(at(0), lease(1, vec![0..100]));
-    let actions = task.apply(
+    let mut download = download(100);
+    download.apply(at(0), lease(1, vec![0..100]));
+    let actions = download.apply(
         at(1),
         DownloadEvent::ReadAnswered {
             read: 1,
@@ -291,23 +291,23 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
     assert_eq!(reads(&actions), []);
     for index in 0..100 {
         assert_eq!(
-            reads(&task.apply(at(2), DownloadEvent::ReadPiece { index })),
+            reads(&download.apply(at(2), DownloadEvent::ReadPiece { index })),
             []
         );
     }
-    assert!(task.held().is_full());
+    assert!(download.held().is_full());
 }
 
 #[test]
 fn a_lease_that_shrinks_stops_what_is_outside_it() {
-    let mut task = task(200);
-    task.apply(at(0), lease(1, vec![0..200]));
+    let mut download = download(200);
+    download.apply(at(0), lease(1, vec![0..200]));
     let ranged = true;
-    task.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
+    download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
     for index in 0..60 {
-        task.apply(at(2), DownloadEvent::ReadPiece { index });
+        download.apply(at(2), DownloadEvent::ReadPiece { index });
     }
-    let actions = task.apply(at(3), lease(1, vec![0..64]));
+    let actions = download.apply(at(3), lease(1, vec![0..64]));
     assert!(
         actions.contains(&DownloadAction::CancelRead(2)),
         "{actions:?}"

@@ -2,25 +2,25 @@
 
 use super::*;
 
-/// A task with a waiting client that has just detected a stall.
+/// A download with a waiting client that has just detected a stall.
 fn stuck() -> DownloadState {
-    let mut task = task(256);
-    task.apply(at(0), parents(&[("a", Role::Mirror)]));
+    let mut download = download(256);
+    download.apply(at(0), parents(&[("a", Role::Mirror)]));
     let reader = DownloadEvent::Cursor {
         reader: 1,
         piece: Some(0),
     };
-    task.apply(at(0), reader);
-    let actions = task.apply(at(5000), DownloadEvent::Tick);
+    download.apply(at(0), reader);
+    let actions = download.apply(at(5000), DownloadEvent::Tick);
     assert_eq!(reads(&actions), [(1, 0..64)]);
-    task
+    download
 }
 
 #[test]
 fn a_stuck_task_stops_reading_once_a_parent_delivers() {
-    let mut task = stuck();
+    let mut download = stuck();
     // Parents are still asked for the pieces that are not being read.
-    let requests = fetches(&task.apply(at(5100), offer("a", 0..256, true)));
+    let requests = fetches(&download.apply(at(5100), offer("a", 0..256, true)));
     assert!(!requests.is_empty());
     assert!(
         requests
@@ -28,50 +28,50 @@ fn a_stuck_task_stops_reading_once_a_parent_delivers() {
             .all(|(_, _, want)| want.iter().all(|index| *index >= 64)),
         "{requests:?}"
     );
-    task.apply(at(5200), DownloadEvent::Arrived { index: 80 });
+    download.apply(at(5200), DownloadEvent::Arrived { index: 80 });
     for index in 0..64 {
-        task.apply(at(5300), DownloadEvent::ReadPiece { index });
+        download.apply(at(5300), DownloadEvent::ReadPiece { index });
     }
     let ended = DownloadEvent::ReadEnded {
         read: 1,
         result: Ok(()),
     };
-    assert_eq!(reads(&task.apply(at(5400), ended)), []);
-    assert_eq!(reads(&task.apply(at(5500), DownloadEvent::Tick)), []);
+    assert_eq!(reads(&download.apply(at(5400), ended)), []);
+    assert_eq!(reads(&download.apply(at(5500), DownloadEvent::Tick)), []);
 }
 
 #[test]
 fn a_stuck_task_keeps_reading_while_no_parent_delivers() {
-    let mut task = stuck();
+    let mut download = stuck();
     for index in 0..64 {
-        task.apply(at(5300), DownloadEvent::ReadPiece { index });
+        download.apply(at(5300), DownloadEvent::ReadPiece { index });
     }
     let ended = DownloadEvent::ReadEnded {
         read: 1,
         result: Ok(()),
     };
-    assert_eq!(reads(&task.apply(at(5400), ended)).len(), 1);
+    assert_eq!(reads(&download.apply(at(5400), ended)).len(), 1);
 }
 
 #[test]
 fn a_stuck_task_that_cannot_read_upstream_waits_for_others() {
-    let mut task = stuck();
+    let mut download = stuck();
     let ended = DownloadEvent::ReadEnded {
         read: 1,
         result: Err(ReturnReason::Unavailable),
     };
-    let actions = task.apply(at(5100), ended);
+    let actions = download.apply(at(5100), ended);
     assert!(
         !actions
             .iter()
             .any(|one| matches!(one, DownloadAction::Fail(_)))
     );
-    assert!(!fetches(&task.apply(at(5200), offer("a", 0..256, true))).is_empty());
+    assert!(!fetches(&download.apply(at(5200), offer("a", 0..256, true))).is_empty());
 }
 
 #[test]
 fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
-    let mut task = stuck();
+    let mut download = stuck();
     let mut tries = 1;
     for tenth in 51..=300 {
         // It answers, and sends nothing.
@@ -79,13 +79,13 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
             read: tries,
             ranged: true,
         };
-        task.apply(at(tenth * 100), started);
+        download.apply(at(tenth * 100), started);
         let ended = DownloadEvent::ReadEnded {
             read: tries,
             result: Err(ReturnReason::Unavailable),
         };
-        task.apply(at(tenth * 100), ended);
-        let actions = task.apply(at(tenth * 100), DownloadEvent::Tick);
+        download.apply(at(tenth * 100), ended);
+        let actions = download.apply(at(tenth * 100), DownloadEvent::Tick);
         tries += reads(&actions).len() as u64;
         let failed = actions.contains(&DownloadAction::Fail(SourceFailure::Stalled));
         assert_eq!(failed, tenth == 300, "after {tenth} tenths of a second");
@@ -95,19 +95,19 @@ fn a_stuck_task_that_can_never_read_upstream_fails_in_the_end() {
 
 #[test]
 fn a_piece_that_comes_slowly_is_no_reason_to_read_upstream() {
-    let mut task = task(4);
+    let mut download = download(4);
     let reader = DownloadEvent::Cursor {
         reader: 1,
         piece: Some(0),
     };
-    task.apply(at(0), reader);
+    download.apply(at(0), reader);
     for second in 1..20 {
         assert_eq!(
-            reads(&task.apply(at(second * 1000), DownloadEvent::PartialPiece)),
+            reads(&download.apply(at(second * 1000), DownloadEvent::PartialPiece)),
             []
         );
         assert_eq!(
-            reads(&task.apply(at(second * 1000 + 100), DownloadEvent::Tick)),
+            reads(&download.apply(at(second * 1000 + 100), DownloadEvent::Tick)),
             []
         );
     }
@@ -115,22 +115,22 @@ fn a_piece_that_comes_slowly_is_no_reason_to_read_upstream() {
 
 #[test]
 fn a_busy_parent_is_waited_for_and_not_forever() {
-    let mut task = task(4);
-    task.apply(at(0), parents(&[("a", Role::Seed)]));
+    let mut download = download(4);
+    download.apply(at(0), parents(&[("a", Role::Seed)]));
     let reader = DownloadEvent::Cursor {
         reader: 1,
         piece: Some(0),
     };
-    task.apply(at(0), reader);
-    let mut requests = fetches(&task.apply(at(1), offer("a", 0..4, true)));
+    download.apply(at(0), reader);
+    let mut requests = fetches(&download.apply(at(1), offer("a", 0..4, true)));
     for tenth in 1..400 {
         let now = at(tenth * 100);
         let mut actions = Vec::new();
         for (request, _, _) in std::mem::take(&mut requests) {
             let end = RequestEnd::Busy { again: None };
-            actions.extend(task.apply(now, DownloadEvent::RequestEnded { request, end }));
+            actions.extend(download.apply(now, DownloadEvent::RequestEnded { request, end }));
         }
-        actions.extend(task.apply(now, DownloadEvent::Tick));
+        actions.extend(download.apply(now, DownloadEvent::Tick));
         requests = fetches(&actions);
         if !reads(&actions).is_empty() {
             assert!(tenth > 300, "after {tenth} tenths of a second");
@@ -143,9 +143,9 @@ fn a_busy_parent_is_waited_for_and_not_forever() {
 #[test]
 fn a_stuck_task_reads_upstream_itself_only_when_a_client_waits() {
     for waits in [true, false] {
-        let mut task = task(4);
+        let mut download = download(4);
         if waits {
-            task.apply(
+            download.apply(
                 at(0),
                 DownloadEvent::Cursor {
                     reader: 1,
@@ -153,7 +153,7 @@ fn a_stuck_task_reads_upstream_itself_only_when_a_client_waits() {
                 },
             );
         }
-        let actions = task.apply(at(5000), DownloadEvent::Tick);
+        let actions = download.apply(at(5000), DownloadEvent::Tick);
         assert_eq!(!reads(&actions).is_empty(), waits);
     }
 }

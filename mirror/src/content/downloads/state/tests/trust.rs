@@ -21,55 +21,55 @@ fn first_fetch(actions: &[DownloadAction], of: &str) -> Option<(u64, u8)> {
 
 /// A download that accepted a malicious peer's hashes because the seed had nothing yet.
 fn misled() -> DownloadState {
-    let mut task = task(1000);
+    let mut download = download(1000);
     let both = [("liar", Role::Mirror), ("seed", Role::Seed)];
-    task.apply(at(0), parents(&both));
-    task.apply(at(5), offer_with_hash("liar", 0..1000, 9, false));
+    download.apply(at(0), parents(&both));
+    download.apply(at(5), offer_with_hash("liar", 0..1000, 9, false));
     let mut untrusted_hashes = false;
     for ms in (100..=1700).step_by(100) {
-        untrusted_hashes |= task
+        untrusted_hashes |= download
             .apply(at(ms), DownloadEvent::Tick)
             .contains(&DownloadAction::MarkUntrusted);
     }
     assert!(untrusted_hashes);
-    task
+    download
 }
 
 #[test]
 fn a_trusted_hash_replaces_an_untrusted_one() {
-    let mut task = misled();
-    let actions = task.apply(at(2000), offer_with_hash("seed", 0..1000, 0, true));
+    let mut download = misled();
+    let actions = download.apply(at(2000), offer_with_hash("seed", 0..1000, 0, true));
     let (request, hash) = first_fetch(&actions, "seed").expect("the seed is asked");
     assert_eq!(hash, 0);
     // A mismatch with the trusted hash is reported.
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
-    let actions = task.apply(at(2010), DownloadEvent::RequestEnded { request, end });
+    let actions = download.apply(at(2010), DownloadEvent::RequestEnded { request, end });
     assert!(reports_failure(&actions, FailureKind::WrongBytes));
 }
 
 #[test]
 fn a_mismatch_with_an_untrusted_hash_is_reported_only_to_the_parent() {
-    let mut task = misled();
+    let mut download = misled();
     let peer = parents(&[("liar", Role::Mirror), ("peer", Role::Mirror)]);
-    task.apply(at(1800), peer);
-    let actions = task.apply(at(2000), offer_with_hash("peer", 0..1000, 0, false));
+    download.apply(at(1800), peer);
+    let actions = download.apply(at(2000), offer_with_hash("peer", 0..1000, 0, false));
     let (request, hash) = first_fetch(&actions, "peer").expect("the peer is asked");
     assert_eq!(hash, 9);
     let end = RequestEnd::Failed(FailureKind::WrongBytes);
-    let actions = task.apply(at(2010), DownloadEvent::RequestEnded { request, end });
+    let actions = download.apply(at(2010), DownloadEvent::RequestEnded { request, end });
     assert!(!reports_failure(&actions, FailureKind::WrongBytes));
     assert!(actions.contains(&DownloadAction::ReportCorrupt(host("peer", Role::Mirror))));
 }
 
 #[test]
 fn a_lower_lease_number_is_accepted_after_a_scheduler_change() {
-    let mut task = task(100);
-    let read = reads(&task.apply(at(1), lease(2000, vec![0..100])))[0].0;
+    let mut download = download(100);
+    let read = reads(&download.apply(at(1), lease(2000, vec![0..100])))[0].0;
     let result = Err(ReturnReason::Unavailable);
-    task.apply(at(2), DownloadEvent::ReadEnded { read, result });
-    assert_eq!(reads(&task.apply(at(3), lease(1000, vec![0..100]))), []);
-    task.apply(at(3), DownloadEvent::Scheduler(TaskEvent::Registered));
-    assert_ne!(reads(&task.apply(at(4), lease(1000, vec![0..100]))), []);
+    download.apply(at(2), DownloadEvent::ReadEnded { read, result });
+    assert_eq!(reads(&download.apply(at(3), lease(1000, vec![0..100]))), []);
+    download.apply(at(3), DownloadEvent::Scheduler(TaskEvent::Registered));
+    assert_ne!(reads(&download.apply(at(4), lease(1000, vec![0..100]))), []);
 }
 
 #[test]
@@ -81,17 +81,17 @@ fn a_repository_is_preferred_to_a_url() {
     let geometry = geometry_of(100);
     let (me, held) = ("me".parse().expect("valid"), PieceSet::empty(100));
     let digest = Digest::sha256(b"content");
-    let mut task = DownloadState::new(at(0), digest, me, held, geometry, vec![url.clone()]);
-    task.start(at(0), true);
-    let repository = ContentOrigin::from(source("b"));
-    let actions = task.apply(at(1), DownloadEvent::Supplied(repository.clone()));
+    let mut download = DownloadState::new(at(0), digest, me, held, geometry, vec![url.clone()]);
+    download.start(at(0), true);
+    let repository = ContentOrigin::from(repository_named("b"));
+    let actions = download.apply(at(1), DownloadEvent::Supplied(repository.clone()));
     let cancelled = actions
         .iter()
         .filter(|action| matches!(action, DownloadAction::CancelRead(_)));
     assert_eq!(cancelled.count(), 1);
-    let sources = actions.iter().find_map(|action| match action {
-        DownloadAction::Read { sources, .. } => Some(sources.clone()),
+    let origins = actions.iter().find_map(|action| match action {
+        DownloadAction::Read { origins, .. } => Some(origins.clone()),
         _ => None,
     });
-    assert_eq!(sources, Some(vec![repository, url]));
+    assert_eq!(origins, Some(vec![repository, url]));
 }

@@ -12,7 +12,7 @@ const ANSWER: &str = "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nabcde";
 struct PiecePoolFixture {
     listener: TcpListener,
     host: Host,
-    channels: PieceConnectionPool,
+    connections: PieceConnectionPool,
     shutdown: ProcessShutdown,
 }
 
@@ -33,7 +33,7 @@ impl PiecePoolFixture {
         Self {
             listener,
             host,
-            channels: PieceConnectionPool::new(connector, shutdown.clone()),
+            connections: PieceConnectionPool::new(connector, shutdown.clone()),
             shutdown,
         }
     }
@@ -44,7 +44,7 @@ impl PiecePoolFixture {
 
     async fn ask(&self) -> Result<(Response<()>, PeerResponseBody), PeerError> {
         let headers = HeaderMap::new();
-        self.channels.ask(&self.host, "/pieces", &headers).await
+        self.connections.ask(&self.host, "/pieces", &headers).await
     }
 
     /// Sends a request and reads the whole body.
@@ -68,7 +68,7 @@ impl PiecePoolFixture {
     }
 
     fn idle(&self) -> usize {
-        self.channels.idle().count
+        self.connections.idle().count
     }
 }
 
