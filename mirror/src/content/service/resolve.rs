@@ -392,7 +392,9 @@ fn freshness(target: &ResolveTarget, is_stale: bool) -> Freshness {
 }
 
 #[derive(Debug)]
-pub(super) struct DecisionMetrics(Family<DecisionLabel, Counter>);
+pub(super) struct DecisionMetrics {
+    decisions: Family<DecisionLabel, Counter>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct DecisionLabel {
@@ -409,7 +411,7 @@ impl DecisionMetrics {
                 decisions.clone(),
             );
         });
-        Self(decisions)
+        Self { decisions }
     }
 
     fn count(&self, step: AccessStep) {
@@ -419,6 +421,8 @@ impl DecisionMetrics {
             AccessStep::Relay | AccessStep::Prove => "upstream",
             AccessStep::FallBackToRegistry => "aside",
         };
-        self.0.get_or_create(&DecisionLabel { decision }).inc();
+        self.decisions
+            .get_or_create(&DecisionLabel { decision })
+            .inc();
     }
 }
