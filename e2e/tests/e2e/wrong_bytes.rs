@@ -333,6 +333,24 @@ fn no_client_joins_wrong_bytes_with_the_rest_of_a_file() {
 }
 
 #[test]
+fn darner_get_starts_anew_after_wrong_bytes() {
+    scene::run("resume_get", async |scene| {
+        let hub = ModelHub::start()?;
+        let node = start_with_hub(scene, &hub, |settings| settings).await?;
+        hub.throttle(12 * MIB);
+        hub.corrupt_start_once(WEIGHTS);
+        let output = scene.path("weights");
+        let url = format!("https://huggingface.co/{MODEL}/resolve/main/{WEIGHTS}");
+        let mut get = file_commands::get(&node, &url, &output)?;
+        get.arg("--only-mirror");
+        run(get).await?;
+        ensure!(std::fs::read(&output)? == hub.content(WEIGHTS)?);
+        ensure!(node.output().contains("clients have received wrong bytes"));
+        Ok(())
+    });
+}
+
+#[test]
 fn an_old_client_of_the_hub_fails_after_wrong_bytes() {
     scene::run("resume_old_client", async |scene| {
         let hub = ModelHub::start()?;

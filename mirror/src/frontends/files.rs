@@ -257,6 +257,10 @@ impl FileFront {
             Err(OpenError::NoRoom | OpenError::Mismatch | OpenError::NoSource) => {
                 return self.pass(request, None).await;
             }
+            // `darner get` checks the digest that it gives, over all parts.
+            Err(OpenError::CannotResume) if request.digest.is_some() => {
+                return self.pass(request, None).await;
+            }
             Err(error) => return Err(error.into()),
         };
         if reply.response.status() != StatusCode::OK {

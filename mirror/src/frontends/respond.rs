@@ -97,10 +97,8 @@ async fn respond_with_bytes(
         return Ok(range_not_satisfiable(size).into());
     };
     let open = |ranges| service.open(content, ranges, call.client, call.deadline);
-    // `If-Range` asks for the whole content in place of a range that cannot be joined.
-    let can_restart = call.can_restart || call.headers.contains_key(header::IF_RANGE);
     let (bytes, source) = match open(ranges).await {
-        Err(OpenError::CannotResume) if can_restart => {
+        Err(OpenError::CannotResume) if call.can_restart || always_restarts(call.headers) => {
             wanted = WantedRange::Whole;
             open(vec![0..size]).await?
         }
@@ -112,6 +110,13 @@ async fn respond_with_bytes(
         response: with_content(response, content, wanted),
         source: Some(source),
     })
+}
+
+/// `If-Range` asks for the whole content in place of a range that cannot be joined, and `darner get` expects the same.
+fn always_restarts(request: &HeaderMap) -> bool {
+    let agent = request.get(header::USER_AGENT);
+    request.contains_key(header::IF_RANGE)
+        || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"darner/"))
 }
 
 pub(crate) fn body(bytes: ContentBody, outlet: &BodyOutlet) -> Body {

@@ -74,12 +74,12 @@ impl StoreRecords {
         };
         for (key, value) in &loaded.repositories {
             if let (Some(repository), Some(record)) =
-                (parse_source(key), RepositoryRecord::decode(value))
+                (parse_repository(key), RepositoryRecord::decode(value))
             {
-                let records = records.repositories.entry(repository).or_default();
-                records.public_ms = record.public_ms;
-                records.used_ms = record.used_ms;
-                records.saved_ms = Some(record.used_ms);
+                let entry = records.repositories.entry(repository).or_default();
+                entry.public_ms = record.public_ms;
+                entry.used_ms = record.used_ms;
+                entry.saved_ms = Some(record.used_ms);
             }
         }
         for (key, value) in &loaded.tags {
@@ -361,7 +361,7 @@ pub(super) fn link_key(repository: &Repository, digest: &Digest) -> Vec<u8> {
     key(repository, &digest.to_wire())
 }
 
-fn parse_source(key: &[u8]) -> Option<Repository> {
+fn parse_repository(key: &[u8]) -> Option<Repository> {
     let (registry, repository) = std::str::from_utf8(key).ok()?.split_once('/')?;
     Some(Repository {
         registry: registry.parse().ok()?,
@@ -371,7 +371,7 @@ fn parse_source(key: &[u8]) -> Option<Repository> {
 
 pub(super) fn split(key: &[u8]) -> Option<(Repository, &[u8])> {
     let end = key.iter().position(|byte| *byte == 0)?;
-    Some((parse_source(&key[..end])?, &key[end + 1..]))
+    Some((parse_repository(&key[..end])?, &key[end + 1..]))
 }
 
 #[cfg(test)]
