@@ -10,8 +10,9 @@ use darner_e2e::darner::Darner;
 use darner_e2e::image::TestImage;
 use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
+use reqwest::Method;
 
 const USER: &str = "alice";
 const PASSWORD: &str = "canary-password-of-a-caller";
@@ -100,6 +101,13 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         cluster
             .wait_for_status_everywhere(&manifest(image), 200)
             .await?;
+        // The login is used when anonymous requests are limited.
+        let limit = || {
+            InjectionRule::new("/blobs/", InjectedFault::Status(429))
+                .method(Method::GET)
+                .times(1)
+        };
+        upstream.rule(limit());
         for mirror in &cluster.mirrors {
             let pulled = TestClient::new(mirror, NAME)?.pull(image).await;
             pulled.with_context(|| mirror.name().to_owned())?;
@@ -142,6 +150,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         wait_for_nodes(&cluster.scheduler, 2).await?;
         cluster.seed.restart().await?;
         wait_for_nodes(&cluster.scheduler, 3).await?;
+        upstream.rule(limit());
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&upstream.images.multi)
             .await?;
