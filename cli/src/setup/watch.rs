@@ -137,13 +137,14 @@ impl RuntimeWatch {
             let found = self.check_once();
             let is_new = findings.lock().runtime != found;
             if is_new && found == before {
+                // First, so that `/readyz` agrees with the log.
+                findings.lock().runtime.clone_from(&found);
                 match &found {
                     Some(found) => {
                         tracing::warn!(found, "a container runtime does not use the mirror")
                     }
                     None => tracing::info!("the container runtimes pull through the mirror again"),
                 }
-                findings.lock().runtime.clone_from(&found);
             }
             before = found;
             tokio::time::sleep(CHECK_INTERVAL).await;
