@@ -8,6 +8,7 @@ mod content;
 mod gates;
 mod list;
 mod request;
+mod timing;
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -23,6 +24,7 @@ use parking_lot::Mutex;
 pub use gates::{ACCOUNT, ACCOUNT_TOKEN, GATES};
 pub use list::LIST;
 pub use request::QuirkRequest;
+pub use timing::{PullTimes, time_of};
 
 use crate::image::TestImage;
 
