@@ -144,7 +144,7 @@ mirror:
   hostPath: /var/lib/darner
   # Leaves it there when the chart is uninstalled.
   keepData: false
-  # A third of it is for private content, unless `settings` has store.private_capacity.
+  # For public and private content together. store.private_capacity in `settings` gives private content separate space.
   capacity: 20GiB
   # Percent of the node's disk that the mirror keeps free, whatever its capacity. It must be above the kubelet's eviction
   # thresholds, which are 15 % and 10 % by default. null: 20.

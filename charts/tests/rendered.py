@@ -133,6 +133,7 @@ def check_container(where, container, volumes, settings, user):
         text = settings.get(path.name, "")
         files = check_files(where, container, volumes, parsed(path.name, text))
         check_settings(where, container, text, files)
+        must("private_capacity" not in text, f"{where}: the chart divides the capacity")
     context = container["securityContext"]
     must(context["readOnlyRootFilesystem"], f"{where}: can write to its image")
     must(context["capabilities"]["drop"] == ["ALL"], f"{where}: keeps capabilities")

@@ -376,11 +376,12 @@ pub struct RuntimesSettings {
 /// `[store]`
 #[derive(Debug, Clone)]
 pub struct StoreSettings {
-    /// Disk space for public content. Default: half of the free space, where content of the store counts as
+    /// Disk space for public and private content together. Default: half of the free space, where content of the store counts as
     /// free; at most 100 GiB.
     pub capacity: Option<u64>,
-    /// Disk space for private content, in addition to `capacity`; `0` stores none. Default: `"10 GiB"`.
-    pub private_capacity: u64,
+    /// Separate disk space for private content, which leaves all of `capacity` to public content; `0` stores no private
+    /// content. Default: none.
+    pub private_capacity: Option<u64>,
     /// Percent of the disk to keep free for other programs. The stores evict everything for it, pinned content last.
     /// Default: 20 on a disk of the kubelet or of `runtime_content`, and for a mirror in a pod; elsewhere about 5, and
     /// pinned content stays.

@@ -86,20 +86,13 @@ host_root = "/host"
 {{- end }}
 {{- end }}
 
-{{/* [store], of the disk space for all content: a third of it is for private content. */}}
+{{/* [store], from the values of a role. */}}
 {{- define "darner.store" -}}
 [store]
 {{- if not (kindIs "invalid" .keepFree) }}
 keep_free = {{ int .keepFree }}
 {{- end }}
-{{- if hasKey (.settings | default dict) "store.private_capacity" }}
 capacity = {{ .capacity | quote }}
-{{- else }}
-{{- $unit := regexFind "[KMGT]?i?B$" .capacity }}
-{{- $third := divf (trimSuffix $unit .capacity | trim | float64) 3 }}
-capacity = "{{ mulf $third 2 | printf "%.3f" }} {{ $unit }}"
-private_capacity = "{{ printf "%.3f" $third }} {{ $unit }}"
-{{- end }}
 {{- end }}
 
 {{/* Registries. Passwords and certificates are files: see darner.upstreamFiles. */}}

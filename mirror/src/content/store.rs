@@ -5,8 +5,8 @@
 //! it is durable. The order is: verify, sync, rename, sync the directory, add to the index,
 //! announce; for small content, the index is not waited for, see [`publish`]. After a crash, files
 //! that are not in the index are hashed before they are used. To make room, the least recently used
-//! content is evicted: [`ledger`] selects it and accounts for all space, and [`shared_disk`] keeps
-//! space free for other programs. [`retention`] pins content for a time. Open content can be read to
+//! content is evicted: [`ledger`] selects it and accounts for all space, [`capacity`] limits that space, and
+//! [`shared_disk`] keeps space free for other programs. [`retention`] pins content for a time. Open content can be read to
 //! its end even after eviction. [`scrub`] finds corrupt files. A file that cannot be read is withdrawn
 //! and left in place, since the error says nothing about its bytes.
 //!
@@ -14,6 +14,7 @@
 //! look-up opens one file, and piece maps are read from the index.
 
 mod begin;
+mod capacity;
 mod catalog;
 mod check;
 mod content;
@@ -21,6 +22,7 @@ mod disk;
 mod encoding;
 mod error;
 mod failures;
+mod group;
 mod hash_cache;
 mod index;
 mod inner;
@@ -64,14 +66,13 @@ pub(crate) use disk::is_same_file_system;
 pub use error::StoreError;
 pub(crate) use hash_cache::MAX_HOT;
 use index::{IndexChange, IndexTable};
-use inner::StoreInner;
+use inner::{StoreInner, StoreNeighbour};
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
 pub use removal::RecordsToRemove;
 pub(crate) use retention::MAX_TERM_SECONDS;
 pub use retention::RetentionTerm;
 pub(crate) use runtime::RuntimeFileOutcome;
 pub use scrub::ScrubSchedule;
-use shared_disk::SharedDisk;
 pub use span::{FileSpan, MAX_SPAN};
 
 #[derive(Debug, Clone)]
@@ -79,7 +80,7 @@ pub struct StoreOptions {
     path: PathBuf,
     capacity: Option<u64>,
     keep_free: Option<u32>,
-    neighbour: Option<Arc<SharedDisk>>,
+    neighbour: Option<StoreNeighbour>,
     scrub: Option<ScrubSchedule>,
 }
 
@@ -112,9 +113,10 @@ impl StoreOptions {
         self
     }
 
-    /// Keeps one reserve together with `other`, if both are on the same file system.
+    /// Counts in the metrics of `other`, and keeps one reserve with it if both are on the same file system. A store
+    /// without a capacity of its own shares that of `other`.
     pub fn beside(mut self, other: &ContentStore) -> Self {
-        self.neighbour = Some(other.inner.disk.clone());
+        self.neighbour = Some(other.inner.as_neighbour());
         self
     }
 }
@@ -188,12 +190,15 @@ impl ContentStore {
         move || Some(disk.upgrade()?.problem()?.to_string())
     }
 
-    /// Reports a full disk for a store that is not open, or does not exist yet. Changes nothing.
-    pub fn check_disk(options: &StoreOptions) -> Option<StoreError> {
+    /// Reports a full disk for a store that is not open, or does not exist yet, and a second one in the directory
+    /// `beside`. Changes nothing.
+    pub fn check_disk(options: &StoreOptions, beside: Option<&Path>) -> Option<StoreError> {
         let space = disk::space(disk::nearest_existing(&options.path)).ok()?;
         let used = layout::size_of_blobs(&options.path);
         let reserve = reserve::DiskReserve::new(options.keep_free, space, used);
-        shared_disk::full(&options.path, reserve, space, used)
+        let beside = beside.filter(|path| is_same_file_system(&options.path, path));
+        let evictable = used + beside.map_or(0, layout::size_of_blobs);
+        shared_disk::full(&options.path, reserve, space, evictable)
     }
 
     /// Opens content for reading, which counts as a use.

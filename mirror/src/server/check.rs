@@ -1,5 +1,7 @@
 //! Checks what would prevent a mirror from starting or degrade it, without writing anything.
 
+use std::path::PathBuf;
+
 use darner_service::access::check_directory;
 use darner_service::config::StartFault;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
@@ -18,9 +20,9 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let Settings {
         data_dir, registry, ..
     } = settings;
-    let has_private = settings.store.private_capacity > 0;
-    let private = has_private.then(|| data_dir.join("private"));
-    let stores = [data_dir.join("store")].into_iter().chain(private);
+    let stores = [data_dir.join("store")]
+        .into_iter()
+        .chain(private_store(settings));
     let stores = stores.flat_map(|path| {
         [
             StartFault::of("data_dir", check_directory(&path)),
@@ -46,10 +48,16 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     faults.flatten().collect()
 }
 
+fn private_store(settings: &Settings) -> Option<PathBuf> {
+    let is_kept = settings.store.private_capacity != Some(0);
+    is_kept.then(|| settings.data_dir.join("private"))
+}
+
 /// The problems with which a mirror would start, and report itself as degraded.
 pub fn start_warnings(settings: &Settings) -> Vec<String> {
     let store = options(settings, settings.data_dir.join("store"), None);
-    let disk = ContentStore::check_disk(&store).map(|error| error.to_string());
+    let disk = ContentStore::check_disk(&store, private_store(settings).as_deref());
+    let disk = disk.map(|error| error.to_string());
     let folder = settings.store.runtime_content.as_deref();
     let folder = folder.and_then(|path| RuntimeFolder::new(path).check().err());
     let folder = folder.map(|error| error.to_string());

@@ -35,17 +35,12 @@ impl PrivateServing {
         public: &DownloadDependencies,
         metrics: &MetricsRegistry,
     ) -> Result<Option<Self>, MirrorStartError> {
-        if settings.store.private_capacity == 0 {
+        if settings.store.private_capacity == Some(0) {
             return Ok(None);
         }
         let path = settings.data_dir.join("private");
-        let capacity = Some(settings.store.private_capacity);
-        // Its metrics would be mixed up with those of the public store.
-        let store = open_at(
-            options(settings, path, capacity).beside(&public.store),
-            MetricsRegistry::default(),
-        )
-        .await?;
+        let options = options(settings, path, settings.store.private_capacity);
+        let store = open_at(options.beside(&public.store), metrics.clone()).await?;
         let access = PrivateAccess::new(store.clone()).map_err(MirrorStartError::Access)?;
         let credentials = access.credentials().clone();
         let checker = AccessChecker::new(

@@ -34,7 +34,6 @@ const SYSTEM_DATA_DIR: &str = "/var/lib/darner";
 const DEFAULT_UPSTREAM: &str = "docker.io";
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUESTS: u32 = 512;
-const PRIVATE_CAPACITY: u64 = 10 << 30;
 /// Disks corrupt data over years, not days.
 const SCRUB_EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A disk that reads 500 MB/s reads two terabytes within a day.
@@ -268,7 +267,7 @@ fn store(mut section: Section<'_>) -> StoreSettings {
     section.close();
     StoreSettings {
         capacity,
-        private_capacity: private_capacity.unwrap_or(PRIVATE_CAPACITY),
+        private_capacity,
         keep_free,
         scrub_every: scrub_every.unwrap_or(SCRUB_EVERY),
         scrub_share: scrub_share.unwrap_or(SCRUB_SHARE),

@@ -9,7 +9,7 @@ use darner_proto::digest::Digest;
 pub enum StoreError {
     /// There is no room for the content. It can still be passed through.
     #[error(
-        "there is no room for {needed} bytes: the store's capacity is {capacity} bytes, and it keeps some of its disk free; raise [store] capacity or free the disk"
+        "there is no room for {needed} bytes: the store's capacity is {capacity} bytes, and it keeps some of its disk free; raise [store] capacity (for private content private_capacity, if that is set) or free the disk"
     )]
     Full { needed: u64, capacity: u64 },
     #[error(

@@ -44,7 +44,7 @@ impl StoreInner {
     }
 
     pub(super) fn full(&self, needed: u64) -> StoreError {
-        let capacity = self.ledger.lock().capacity();
+        let capacity = self.capacity.bytes();
         self.counted(StoreError::Full { needed, capacity })
     }
 

@@ -16,16 +16,18 @@ use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::broadcast;
 
+use super::capacity::{SpaceReservation, StoreCapacity};
 use super::check::CorruptionChecks;
 use super::encoding::BlobRecord;
 use super::failures::DiskFailures;
 use super::hash_cache::HotPieceBudget;
 use super::index::{IndexChange, IndexTable, StoreIndex, damaged_name};
 use super::layout::{self, StoreLayout};
-use super::ledger::{BlobFile, Ledger, SpaceReservation, Victim};
+use super::ledger::{BlobFile, LastUse, Ledger, Victim};
 use super::metrics::StoreMetrics;
 use super::records::StoreRecords;
 use super::reserve::{DiskReserve, EvictionScope};
+use super::scrub::ScrubTurn;
 use super::shared_disk::SharedDisk;
 use super::wrong_bytes::WrongBytesRecords;
 use super::{
@@ -39,8 +41,7 @@ const EVENTS: usize = 4096;
 const MAX_ROUNDS: u32 = 8;
 /// The number of corrupt files that are kept for diagnosis.
 const MAX_QUARANTINED: usize = 8;
-/// Quarantined files may take at most 1/N of the capacity.
-const QUARANTINE_SHARE: u64 = 20;
+
 pub(super) struct StoreInner {
     // Fields are dropped in this order: the index writes its queue before the lock is released.
     pub(super) index: StoreIndex,
@@ -51,15 +52,26 @@ pub(super) struct StoreInner {
     pub(super) events: broadcast::Sender<StoreEvent>,
     pub(super) checks: CorruptionChecks,
     pub(super) wrong_bytes: WrongBytesRecords,
-    pub(super) metrics: StoreMetrics,
+    pub(super) metrics: Arc<StoreMetrics>,
     pub(super) hot: HotPieceBudget,
     pub(super) disk: Arc<SharedDisk>,
-    /// No capacity is configured, so it depends on the free space.
-    auto_capacity: bool,
+    pub(super) capacity: Arc<StoreCapacity>,
+    last_use: LastUse,
+    pub(super) scrub_turn: ScrubTurn,
     pub(super) failures: DiskFailures,
     _maintenance: SyncSender<()>,
     _scrub: SyncSender<()>,
     pub(super) layout: StoreLayout,
+}
+
+/// What a store offers to another that is opened beside it. It does not keep the store open.
+#[derive(Debug, Clone)]
+pub(super) struct StoreNeighbour {
+    disk: Arc<SharedDisk>,
+    capacity: Arc<StoreCapacity>,
+    last_use: LastUse,
+    scrub_turn: ScrubTurn,
+    metrics: Arc<StoreMetrics>,
 }
 
 /// Files that were renamed and must be removed.
@@ -88,11 +100,8 @@ impl StoreInner {
         let (index, loaded) = opened?;
         let mut recovered = recover::recover(&layout, &loaded, found);
         let space = measure(layout.root())?;
-        match options.capacity {
-            Some(capacity) => recovered.ledger.set_capacity(capacity),
-            None => recovered.ledger.grow(space.free),
-        }
-        let disk = match &options.neighbour {
+        let neighbour = options.neighbour.as_ref();
+        let disk = match neighbour.map(|neighbour| &neighbour.disk) {
             Some(disk) if disk.contains(layout.root()) => disk.clone(),
             Some(_) | None => {
                 let used = recovered.ledger.totals().bytes;
@@ -100,9 +109,17 @@ impl StoreInner {
                 SharedDisk::start(layout.root(), reserve)?
             }
         };
-        let metrics = StoreMetrics::new(metrics);
-        let capacity = recovered.ledger.capacity();
-        metrics.capacity(capacity);
+        let metrics = Arc::new(match neighbour {
+            Some(neighbour) => neighbour.metrics.for_another_store(),
+            None => StoreMetrics::new(metrics),
+        });
+        let capacity = match (options.capacity, neighbour) {
+            (None, Some(neighbour)) => neighbour.capacity.clone(),
+            (bytes, _) => StoreCapacity::new(bytes, layout.root(), metrics.capacity()),
+        };
+        let shared = neighbour.map(|one| (one.last_use.clone(), one.scrub_turn.clone()));
+        let (last_use, scrub_turn) = shared.unwrap_or_default();
+        recovered.ledger.share_last_use(last_use.clone());
         metrics.totals(recovered.ledger.totals());
         let (maintenance, stop) = sync_channel(1);
         let (scrub, scrub_stop) = sync_channel(1);
@@ -117,20 +134,23 @@ impl StoreInner {
             metrics,
             hot: HotPieceBudget::default(),
             disk,
-            auto_capacity: options.capacity.is_none(),
+            capacity,
+            last_use,
+            scrub_turn,
             failures: DiskFailures::default(),
             _maintenance: maintenance,
             _scrub: scrub,
             layout,
         });
         inner.disk.add(&inner);
+        inner.capacity.add(&inner);
         inner.submit_best_effort(recovered.changes);
         let totals = inner.ledger.lock().totals();
         tracing::info!(
             path = %options.path.display(),
             blobs = totals.blobs,
             bytes = totals.bytes,
-            capacity,
+            capacity = inner.capacity.bytes(),
             keep_free = options.keep_free,
             took_ms = started_at.elapsed().as_millis(),
             "opened the store"
@@ -140,6 +160,16 @@ impl StoreInner {
             scrub::start(&inner, schedule, scrub_stop)?;
         }
         Ok(inner)
+    }
+
+    pub(super) fn as_neighbour(&self) -> StoreNeighbour {
+        StoreNeighbour {
+            disk: self.disk.clone(),
+            capacity: self.capacity.clone(),
+            last_use: self.last_use.clone(),
+            scrub_turn: self.scrub_turn.clone(),
+            metrics: self.metrics.clone(),
+        }
     }
 
     pub(super) fn submit(&self, changes: Vec<IndexChange>) -> Result<(), StoreError> {
@@ -285,12 +315,11 @@ impl StoreInner {
         }
         let _ = self.events.send(StoreEvent::Damaged(*digest, size));
         self.metrics.totals(ledger.totals());
-        let max_bytes = ledger.capacity() / QUARANTINE_SHARE;
         drop(ledger);
         let mut changes = Vec::new();
         recover::forget(digest, &mut changes);
         self.submit_best_effort(changes);
-        self.prune_quarantine(max_bytes);
+        self.prune_quarantine(self.capacity.quarantine_limit());
     }
 
     fn move_to_quarantine(&self, digest: &Digest) {
@@ -336,26 +365,18 @@ impl StoreInner {
             })?;
             if shortage > 0 {
                 drop(admission);
-                let fits = self.ledger.lock().could_hold(size);
+                let fits = self.capacity.could_hold(size);
                 if !fits || round >= relieve_rounds || shortage > self.disk.evictable() {
                     break;
                 }
                 self.disk.evict(shortage, EvictionScope::Cache);
                 continue;
             }
-            let mut ledger = self.ledger.lock();
-            let reservation = ledger.reserve(size);
+            let reservation = self.capacity.reserve(self, size);
             drop(admission);
             match reservation {
-                SpaceReservation::Granted => {
-                    self.metrics.totals(ledger.totals());
-                    return Ok(());
-                }
-                SpaceReservation::After(victims) => {
-                    let aside = self.stage_removals(&ledger, victims);
-                    drop(ledger);
-                    self.remove_all(aside);
-                }
+                SpaceReservation::Granted => return Ok(()),
+                SpaceReservation::AfterEviction => self.capacity.evict_for(size),
                 SpaceReservation::Full => break,
             }
         }
@@ -412,24 +433,17 @@ impl StoreInner {
     /// Keeps the store within its capacity, and removes abandoned downloads and expired content.
     pub(super) fn tidy(&self) {
         self.log_trouble();
-        let Ok(space) = measure(self.layout.root()) else {
+        if measure(self.layout.root()).is_err() {
             return;
-        };
+        }
         let ended = self.take_expired_terms();
         let mut ledger = self.ledger.lock();
-        if self.auto_capacity {
-            ledger.grow(space.free);
-            self.metrics.capacity(ledger.capacity());
-        }
         let mut victims = recover::drop_stale(&mut ledger);
         victims.extend(ended.iter().filter_map(|digest| ledger.take(digest)));
-        victims.extend(ledger.shrink());
-        if victims.is_empty() {
-            return;
-        }
         let aside = self.stage_removals(&ledger, victims);
         drop(ledger);
         self.remove_all(aside);
+        self.capacity.enforce();
     }
 
     // Files that wait to be verified.
@@ -474,9 +488,8 @@ impl StoreInner {
         } else {
             self.move_to_quarantine(digest);
             self.metrics.totals(ledger.totals());
-            let max_bytes = ledger.capacity() / QUARANTINE_SHARE;
             drop(ledger);
-            self.prune_quarantine(max_bytes);
+            self.prune_quarantine(self.capacity.quarantine_limit());
         }
     }
 

@@ -6,11 +6,12 @@
 //! in the order of last use. Pinned contents stay. Blobs that are read from
 //! the container runtime's files take no space, and evicting them would free none.
 //!
-//! A full store evicts down to nine tenths of its capacity. Content that is in use is not evicted.
+//! [`super::capacity`] and [`super::shared_disk`] decide how much is evicted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use darner_proto::digest::Digest;
@@ -21,10 +22,26 @@ use super::retention::RetentionTerms;
 
 /// Files take whole blocks of this size on the file systems in use.
 const BLOCK: u64 = 4096;
-/// The highest default capacity, chosen so as not to surprise operators who configured none.
-const DEFAULT_CAPACITY: u64 = 100 << 30;
-/// Limit on victims at a time, since the ledger is locked while they are renamed.
-const VICTIMS: usize = 256;
+
+/// The time of the latest use, in Unix milliseconds. It runs ahead of the clock under load, so ledgers whose uses are
+/// compared must share it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LastUse(Arc<AtomicU64>);
+
+impl LastUse {
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn raise(&self, to_ms: u64) {
+        self.0.fetch_max(to_ms, Ordering::Relaxed);
+    }
+
+    fn next(&self, now_ms: u64) -> u64 {
+        self.raise(now_ms.saturating_sub(1));
+        self.0.fetch_add(1, Ordering::Relaxed) + 1
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LedgerTotals {
@@ -130,19 +147,9 @@ impl Victim {
     }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum SpaceReservation {
-    Granted,
-    /// Remove these, then try again.
-    After(Vec<Victim>),
-    /// Eviction cannot free enough space.
-    Full,
-}
-
 /// The contents of the store; blobs are sorted by last use.
 #[derive(Debug)]
 pub(super) struct Ledger {
-    capacity: u64,
     keeps_runtime_files: bool,
     blobs: HashMap<Digest, LedgerBlob>,
     by_use: BTreeSet<(u64, Digest)>,
@@ -153,7 +160,7 @@ pub(super) struct Ledger {
     of_runtime: u64,
     /// The part of `used` that is reserved but not yet allocated on the disk.
     unallocated: u64,
-    last_stamp: u64,
+    last_stamp: LastUse,
 }
 
 /// The disk space of a file with `size` bytes.
@@ -164,7 +171,6 @@ pub(super) fn footprint(size: u64) -> u64 {
 impl Ledger {
     pub(super) fn new() -> Self {
         Self {
-            capacity: 0,
             keeps_runtime_files: true,
             blobs: HashMap::new(),
             by_use: BTreeSet::new(),
@@ -174,24 +180,18 @@ impl Ledger {
             used: 0,
             of_runtime: 0,
             unallocated: 0,
-            last_stamp: 0,
+            last_stamp: LastUse::default(),
         }
     }
 
-    pub(super) fn set_capacity(&mut self, capacity: u64) {
-        self.capacity = capacity;
+    /// From now on this ledger's uses are in one order with those of the others that share `last_use`.
+    pub(super) fn share_last_use(&mut self, last_use: LastUse) {
+        last_use.raise(self.last_stamp());
+        self.last_stamp = last_use;
     }
 
-    /// Raises a default capacity to what suits a disk with `free` bytes. The store's own files count as free. The
-    /// capacity is never below them because the disk has filled up: that is a matter for the reserve.
-    pub(super) fn grow(&mut self, free: u64) {
-        let half = free.saturating_add(self.used) / 2;
-        let default = half.max(self.used).min(DEFAULT_CAPACITY);
-        self.capacity = self.capacity.max(default);
-    }
-
-    pub(super) fn capacity(&self) -> u64 {
-        self.capacity
+    pub(super) fn used(&self) -> u64 {
+        self.used
     }
 
     pub(super) fn totals(&self) -> LedgerTotals {
@@ -204,13 +204,12 @@ impl Ledger {
 
     /// A time that is greater than all earlier ones, so that the order of uses is unique.
     pub(super) fn stamp(&mut self, now_ms: u64) -> u64 {
-        self.last_stamp = now_ms.max(self.last_stamp + 1);
-        self.last_stamp
+        self.last_stamp.next(now_ms)
     }
 
     /// The time of the latest use, in Unix milliseconds.
     pub(super) fn last_stamp(&self) -> u64 {
-        self.last_stamp
+        self.last_stamp.get()
     }
 
     // Blobs.
@@ -250,7 +249,7 @@ impl Ledger {
         for (digest, record) in blobs {
             let BlobRecord { size, last_use } = record;
             self.used += footprint(size);
-            self.last_stamp = self.last_stamp.max(last_use);
+            self.last_stamp.raise(last_use);
             by_use.push((last_use, digest));
             let blob = LedgerBlob {
                 size,
@@ -416,7 +415,7 @@ impl Ledger {
     /// Adds an unfinished download that was found on disk.
     pub(super) fn found(&mut self, digest: Digest, size: u64, last_use: u64) {
         self.used += footprint(size);
-        self.last_stamp = self.last_stamp.max(last_use);
+        self.last_stamp.raise(last_use);
         let phase = DownloadPhase::Idle;
         let partial = LedgerDownload {
             size,
@@ -487,40 +486,10 @@ impl Ledger {
 
     // Room.
 
-    /// Whether eviction could make room for `size` bytes within the capacity.
-    pub(super) fn could_hold(&self, size: u64) -> bool {
-        let fixed = self.used - self.evictable();
-        fixed.saturating_add(footprint(size)) <= self.capacity
-    }
-
-    /// Reserves space for a file of `size` bytes within the capacity.
-    pub(super) fn reserve(&mut self, size: u64) -> SpaceReservation {
-        let needed = footprint(size);
-        let after = self.used.saturating_add(needed);
-        if after <= self.capacity {
-            self.used = after;
-            self.unallocated += needed;
-            return SpaceReservation::Granted;
-        }
-        if !self.could_hold(size) {
-            return SpaceReservation::Full;
-        }
-        let victims = self.victims(after - self.low_mark());
-        if victims.is_empty() {
-            SpaceReservation::Full
-        } else {
-            SpaceReservation::After(victims)
-        }
-    }
-
-    /// Eviction continues to this level, so that it does not run for every blob.
-    fn low_mark(&self) -> u64 {
-        self.capacity - self.capacity / 10
-    }
-
-    /// Selects what to evict from a store that is above its capacity.
-    pub(super) fn shrink(&mut self) -> Vec<Victim> {
-        self.victims(self.used.saturating_sub(self.capacity))
+    /// Reserves space for a file of `size` bytes.
+    pub(super) fn reserve(&mut self, size: u64) {
+        self.used += footprint(size);
+        self.unallocated += footprint(size);
     }
 
     pub(super) fn unallocated(&self) -> u64 {
@@ -543,20 +512,6 @@ impl Ledger {
             .filter(|partial| !matches!(partial.phase, DownloadPhase::Idle));
         let busy: u64 = busy.map(|partial| footprint(partial.size)).sum();
         self.used.saturating_sub(busy + self.pinned_bytes())
-    }
-
-    /// Removes entries with a total of at least `bytes`, within the limit on victims.
-    fn victims(&mut self, bytes: u64) -> Vec<Victim> {
-        let mut victims = Vec::new();
-        let mut freed = 0;
-        while freed < bytes && victims.len() < VICTIMS {
-            let Some(victim) = self.next_victim() else {
-                break;
-            };
-            freed += footprint(victim.size());
-            victims.push(victim);
-        }
-        victims
     }
 
     /// The next content to evict, and its last use. Abandoned downloads and unverified files count as never used.

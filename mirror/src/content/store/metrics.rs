@@ -1,7 +1,11 @@
-use std::sync::atomic::AtomicU64;
+//! The metrics of the stores. Each one counts the public and the private store together.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use darner_service::metrics::MetricsRegistry;
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -12,9 +16,44 @@ use super::error::StoreError;
 use super::ledger::LedgerTotals;
 use super::scrub::ScrubSchedule;
 
+/// One store's part in the metrics.
+#[derive(Debug)]
+pub(super) struct StoreMetrics {
+    all: MetricsOfAllStores,
+    /// This store's position in [`MetricsOfAllStores::has_scrubbed`].
+    position: usize,
+    bytes: GaugePart,
+    blobs: GaugePart,
+    of_runtime: GaugePart,
+}
+
+/// One of the values whose sum a gauge shows. Callers must not set it concurrently.
+#[derive(Debug, Default)]
+pub(super) struct GaugePart {
+    sum: Gauge<u64, AtomicU64>,
+    value: AtomicU64,
+}
+
+impl GaugePart {
+    fn of(sum: &Gauge<u64, AtomicU64>) -> Self {
+        Self {
+            sum: sum.clone(),
+            value: AtomicU64::new(0),
+        }
+    }
+
+    pub(super) fn set(&self, value: u64) {
+        let before = self.value.swap(value, Ordering::Relaxed);
+        match value.checked_sub(before) {
+            Some(more) => self.sum.inc_by(more),
+            None => self.sum.dec_by(before - value),
+        };
+    }
+}
+
 /// Clones share the counters.
 #[derive(Debug, Clone, Default)]
-pub(super) struct StoreMetrics {
+struct MetricsOfAllStores {
     bytes: Gauge<u64, AtomicU64>,
     blobs: Gauge<u64, AtomicU64>,
     of_runtime: Gauge<u64, AtomicU64>,
@@ -24,6 +63,8 @@ pub(super) struct StoreMetrics {
     quarantined: Counter,
     scrubbed_bytes: Counter,
     scrub_passes: Counter,
+    /// For each store, whether it has completed a scrub since `scrub_passes` last rose.
+    has_scrubbed: Arc<Mutex<Vec<bool>>>,
     scrub_completed: Gauge<f64, AtomicU64>,
     scrub_interval: Gauge<f64, AtomicU64>,
     scrub_share: Gauge<f64, AtomicU64>,
@@ -35,13 +76,13 @@ struct KindLabel {
     kind: &'static str,
 }
 
-impl StoreMetrics {
-    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
+impl MetricsOfAllStores {
+    fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
         metrics.register(|registry| {
             registry.register(
                 "store_bytes",
-                "Disk space used by the store, including downloads in progress",
+                "Disk space used by public and private content, including downloads in progress",
                 new.bytes.clone(),
             );
             registry.register(
@@ -56,7 +97,7 @@ impl StoreMetrics {
             );
             registry.register(
                 "store_capacity_bytes",
-                "Disk space that the store may use",
+                "Disk space that public and private content may use",
                 new.capacity.clone(),
             );
             registry.register(
@@ -117,28 +158,60 @@ impl StoreMetrics {
         );
     }
 
+    fn add_store(self) -> StoreMetrics {
+        let position = {
+            let mut has_scrubbed = self.has_scrubbed.lock();
+            has_scrubbed.push(false);
+            has_scrubbed.len() - 1
+        };
+        StoreMetrics {
+            position,
+            bytes: GaugePart::of(&self.bytes),
+            blobs: GaugePart::of(&self.blobs),
+            of_runtime: GaugePart::of(&self.of_runtime),
+            all: self,
+        }
+    }
+}
+
+impl StoreMetrics {
+    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
+        MetricsOfAllStores::new(metrics).add_store()
+    }
+
+    pub(super) fn for_another_store(&self) -> Self {
+        self.all.clone().add_store()
+    }
+
     pub(super) fn scrub_schedule(&self, schedule: ScrubSchedule) {
-        self.scrub_interval.set(schedule.every.as_secs_f64());
-        self.scrub_share.set(f64::from(schedule.share) / 100.0);
+        self.all.scrub_interval.set(schedule.every.as_secs_f64());
+        self.all.scrub_share.set(f64::from(schedule.share) / 100.0);
     }
 
     pub(super) fn scrubbed(&self, bytes: u64) {
-        self.scrubbed_bytes.inc_by(bytes);
+        self.all.scrubbed_bytes.inc_by(bytes);
     }
 
     #[cfg(test)]
     pub(super) fn passes(&self) -> u64 {
-        self.scrub_passes.get()
+        self.all.scrub_passes.get()
     }
 
+    /// A scrub counts as completed when each store has been read to its end.
     pub(super) fn scrubbed_all(&self, now_ms: u64) {
-        self.scrub_passes.inc();
+        let mut has_scrubbed = self.all.has_scrubbed.lock();
+        has_scrubbed[self.position] = true;
+        if has_scrubbed.contains(&false) {
+            return;
+        }
+        has_scrubbed.fill(false);
+        self.all.scrub_passes.inc();
         let seconds = Duration::from_millis(now_ms).as_secs_f64();
-        self.scrub_completed.set(seconds);
+        self.all.scrub_completed.set(seconds);
     }
 
-    pub(super) fn capacity(&self, bytes: u64) {
-        self.capacity.set(bytes);
+    pub(super) fn capacity(&self) -> GaugePart {
+        GaugePart::of(&self.all.capacity)
     }
 
     pub(super) fn totals(&self, totals: LedgerTotals) {
@@ -148,16 +221,17 @@ impl StoreMetrics {
     }
 
     pub(super) fn evicted(&self, bytes: u64) {
-        self.evictions.inc();
-        self.evicted_bytes.inc_by(bytes);
+        self.all.evictions.inc();
+        self.all.evicted_bytes.inc_by(bytes);
     }
 
     pub(super) fn quarantined(&self) {
-        self.quarantined.inc();
+        self.all.quarantined.inc();
     }
 
     pub(super) fn failed(&self, error: &StoreError) {
-        self.errors
+        self.all
+            .errors
             .get_or_create(&KindLabel { kind: error.kind() })
             .inc();
     }

@@ -15,8 +15,9 @@ impl ContentStore {
         size: u64,
         term: RetentionTerm,
     ) -> Result<(), StoreError> {
+        let (limit, _admission) = self.inner.capacity.pin_limit(&self.inner);
         let mut ledger = self.inner.ledger.lock();
-        let fits = !term.pinned || ledger.may_pin(digest, size);
+        let fits = !term.pinned || ledger.may_pin(digest, size, limit);
         if !fits || !ledger.terms().takes(digest) {
             return Err(self.inner.counted(StoreError::Pinned(*digest)));
         }

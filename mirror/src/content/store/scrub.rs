@@ -2,8 +2,8 @@
 //! corrupt content is found before it is requested. It is quarantined and withdrawn, and listeners
 //! are notified so that it is downloaded again.
 //!
-//! A thread reads and hashes for a limited share of the time, and pauses during downloads unless it
-//! is behind schedule. The progress is stored in the index, so that a restart continues it.
+//! Each store has a thread. Together they read and hash for a limited share of the time, and pause during downloads to
+//! their disk unless they are behind schedule. The progress is stored in the index, so that a restart continues it.
 
 use std::fs::File;
 use std::io;
@@ -13,6 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::disk::CHUNK;
@@ -61,6 +62,10 @@ impl ScrubSchedule {
     }
 }
 
+/// Held by a store's scrub while it reads a chunk and during the pause after it, so that stores share the time.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ScrubTurn(Arc<Mutex<()>>);
+
 /// The process is stopping, or the store was closed.
 struct ScrubStopped;
 
@@ -73,6 +78,7 @@ pub(super) fn start(
     store.metrics.scrub_schedule(schedule);
     let scrub = Scrub {
         store: Arc::downgrade(store),
+        turn: store.scrub_turn.clone(),
         schedule,
         stop,
     };
@@ -85,6 +91,7 @@ pub(super) fn start(
 
 struct Scrub {
     store: Weak<StoreInner>,
+    turn: ScrubTurn,
     schedule: ScrubSchedule,
     stop: Receiver<()>,
 }
@@ -159,6 +166,7 @@ impl Scrub {
         let mut at = 0;
         while at < size {
             self.wait_for_downloads(pass)?;
+            let _turn = self.turn.0.lock();
             let started_at = Instant::now();
             // At most a chunk, which fits.
             let length = usize::try_from((size - at).min(CHUNK)).unwrap_or(usize::MAX);
@@ -212,10 +220,15 @@ impl Scrub {
 
     /// Waits while there are downloads, unless the pass is late.
     fn wait_for_downloads(&self, pass: &ScrubPass) -> Result<(), ScrubStopped> {
-        while !self.schedule.is_late(pass, now_ms()) && self.store()?.ledger.lock().is_busy() {
+        while !self.schedule.is_late(pass, now_ms()) && self.is_disk_busy()? {
             self.pause(BUSY_POLL_INTERVAL)?;
         }
         Ok(())
+    }
+
+    fn is_disk_busy(&self) -> Result<bool, ScrubStopped> {
+        let stores = self.store()?.disk.stores();
+        Ok(stores.iter().any(|store| store.ledger.lock().is_busy()))
     }
 
     fn store(&self) -> Result<Arc<StoreInner>, ScrubStopped> {

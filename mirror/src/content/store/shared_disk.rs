@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::disk::{self, DiskSpace};
-use super::ledger::{Ledger, Victim, footprint};
+use super::group::StoreGroup;
+use super::ledger::{Ledger, footprint};
 use super::reserve::{DiskPressure, DiskReserve, EvictionScope};
 use super::{StoreError, StoreInner};
 
@@ -26,7 +27,7 @@ pub(super) struct SharedDisk {
     /// The directory of the first store.
     path: PathBuf,
     reserve: DiskReserve,
-    stores: Mutex<Vec<Weak<StoreInner>>>,
+    stores: StoreGroup,
     admission: Mutex<()>,
     /// The container runtime's blobs, which may be on another disk.
     runtime_folder: OnceLock<PathBuf>,
@@ -39,7 +40,7 @@ impl SharedDisk {
         let disk = Arc::new(Self {
             path: path.to_owned(),
             reserve,
-            stores: Mutex::default(),
+            stores: StoreGroup::default(),
             admission: Mutex::default(),
             runtime_folder: OnceLock::new(),
             _thread: thread,
@@ -53,7 +54,7 @@ impl SharedDisk {
     }
 
     pub(super) fn add(&self, store: &Arc<StoreInner>) {
-        self.stores.lock().push(Arc::downgrade(store));
+        self.stores.add(store);
     }
 
     pub(super) fn contains(&self, path: &Path) -> bool {
@@ -65,26 +66,20 @@ impl SharedDisk {
     }
 
     pub(super) fn stores(&self) -> Vec<Arc<StoreInner>> {
-        let stores = self.stores.lock();
-        stores.iter().filter_map(Weak::upgrade).collect()
-    }
-
-    fn sum(&self, of: impl Fn(&Ledger) -> u64) -> u64 {
-        let stores = self.stores();
-        stores.iter().map(|store| of(&store.ledger.lock())).sum()
+        self.stores.all()
     }
 
     /// The bytes to free before a file of `size` bytes fits. No other file is admitted while the guard lives.
     pub(super) fn admit(&self, size: u64) -> io::Result<(u64, MutexGuard<'_, ()>)> {
         let admission = self.admission.lock();
-        let needed = footprint(size).saturating_add(self.sum(Ledger::unallocated));
+        let needed = footprint(size).saturating_add(self.stores.sum(Ledger::unallocated));
         let shortage = self.reserve.shortage(disk::space(&self.path)?, needed);
         Ok((shortage, admission))
     }
 
     /// The bytes that [`EvictionScope::Cache`] can free.
     pub(super) fn evictable(&self) -> u64 {
-        self.sum(Ledger::evictable)
+        self.stores.sum(Ledger::evictable)
     }
 
     /// [`StoreError::DiskFull`] if eviction cannot restore the reserve.
@@ -101,7 +96,7 @@ impl SharedDisk {
             evicted += store.prune_quarantine(0);
         }
         while evicted < bytes {
-            let next = evict_least_recently_used(&stores).or_else(|| match scope {
+            let next = self.stores.evict_next().or_else(|| match scope {
                 EvictionScope::Cache => None,
                 EvictionScope::Everything => {
                     let cancelled = stores.iter().find_map(|store| store.cancel_download());
@@ -157,25 +152,7 @@ pub(super) fn full(
     })
 }
 
-/// Returns the victim's size.
-fn evict_least_recently_used(stores: &[Arc<StoreInner>]) -> Option<u64> {
-    let uses = stores
-        .iter()
-        .filter_map(|store| Some((store.ledger.lock().oldest_use()?, store)));
-    let (_, store) = uses.min_by_key(|(last_use, _)| *last_use)?;
-    store.evict_one(Ledger::next_victim)
-}
-
 impl StoreInner {
-    fn evict_one(&self, select: impl FnOnce(&mut Ledger) -> Option<Victim>) -> Option<u64> {
-        let mut ledger = self.ledger.lock();
-        let victim = select(&mut ledger)?;
-        let aside = self.stage_removals(&ledger, [victim]);
-        drop(ledger);
-        self.remove_all(aside);
-        Some(victim.size())
-    }
-
     /// Cancels the largest running download. Its clients retry, and the content is then passed through.
     fn cancel_download(&self) -> Option<u64> {
         let live = self.ledger.lock().live();

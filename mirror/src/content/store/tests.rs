@@ -1,4 +1,5 @@
 mod blobs;
+mod capacity;
 mod crash;
 mod damage;
 mod eviction;

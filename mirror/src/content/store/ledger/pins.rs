@@ -3,9 +3,6 @@ use darner_proto::digest::Digest;
 use super::{Ledger, footprint};
 use crate::content::store::retention::RetentionTerms;
 
-/// At most 1/N of the store may be pinned. The rest is for pulls.
-const PINNED_SHARE: u64 = 2;
-
 impl Ledger {
     pub(in crate::content::store) fn terms(&mut self) -> &mut RetentionTerms {
         &mut self.terms
@@ -24,13 +21,18 @@ impl Ledger {
         self.terms.is_pinned(digest)
     }
 
-    /// Whether `digest` with `size` bytes can be pinned.
-    pub(in crate::content::store) fn may_pin(&self, digest: &Digest, size: u64) -> bool {
+    /// Whether `digest` with `size` bytes can be pinned, if pins may take `limit` bytes.
+    pub(in crate::content::store) fn may_pin(
+        &self,
+        digest: &Digest,
+        size: u64,
+        limit: u64,
+    ) -> bool {
         let more = match self.terms.is_pinned(digest) && self.size_of(digest).is_some() {
             true => 0,
             false => footprint(size),
         };
-        self.pinned_bytes() + more <= self.capacity / PINNED_SHARE
+        self.pinned_bytes() + more <= limit
     }
 
     /// The least recently used blob that may be evicted, with its last use. Pinned blobs that are

@@ -3,37 +3,9 @@ use proptest::prelude::*;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
 
 fn digest(number: u32) -> Digest {
     Digest::sha256(&number.to_be_bytes())
-}
-
-#[test]
-fn the_default_capacity_suits_large_and_small_disks() {
-    for (free, used, expected) in [
-        (900 * GIB, 0, 100 * GIB),
-        (40 * GIB, 0, 20 * GIB),
-        (64 * MIB, 0, 32 * MIB),
-        // A restart with a full store changes nothing.
-        (24 * GIB, 16 * GIB, 20 * GIB),
-        // Neither does a restart while other programs fill the disk.
-        (0, 16 * GIB, 16 * GIB),
-    ] {
-        let mut ledger = Ledger::new();
-        ledger.used = used;
-        ledger.grow(free);
-        assert_eq!(ledger.capacity(), expected);
-    }
-}
-
-#[test]
-fn a_store_that_began_on_a_full_disk_grows_when_there_is_room() {
-    let mut ledger = Ledger::new();
-    for (free, capacity) in [(GIB, GIB / 2), (40 * GIB, 20 * GIB), (GIB, 20 * GIB)] {
-        ledger.grow(free);
-        assert_eq!(ledger.capacity(), capacity);
-    }
 }
 
 #[derive(Debug, Clone)]
@@ -66,13 +38,15 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// Reserves space like the store. Returns whether there was enough.
 fn evict_and_reserve(ledger: &mut Ledger, size: u64) -> bool {
-    loop {
-        match ledger.reserve(size) {
-            SpaceReservation::Granted => break,
-            SpaceReservation::Full => return false,
-            SpaceReservation::After(victims) => assert!(!victims.is_empty()),
-        }
+    while ledger.used() + footprint(size) > MIB {
+        let evictable = ledger.evictable();
+        let Some(victim) = ledger.next_victim() else {
+            assert_eq!(evictable, 0);
+            return false;
+        };
+        assert!(footprint(victim.size()) <= evictable);
     }
+    ledger.reserve(size);
     ledger.allocated(size);
     true
 }
@@ -127,19 +101,13 @@ proptest! {
     #[test]
     fn used_space_equals_the_sum_of_entries(steps in steps()) {
         let mut ledger = Ledger::new();
-        ledger.set_capacity(MIB);
         for step in &steps {
-            let before = ledger.used;
             apply(&mut ledger, step);
             let blobs: u64 = ledger.blobs.values().map(|blob| footprint(blob.size)).sum();
             let unverified: u64 = ledger.unverified.values().copied().map(footprint).sum();
             let partials: u64 = ledger.partials.values().map(|partial| footprint(partial.size)).sum();
             prop_assert_eq!(ledger.used, blobs + unverified + partials, "after {:?}", step);
             prop_assert_eq!(ledger.unallocated, 0);
-            // Only content that is found on the disk may exceed the limit.
-            if !matches!(step, Step::Suspect(..)) {
-                prop_assert!(ledger.used <= MIB.max(before));
-            }
             let order: Vec<_> = ledger.by_use.iter().map(|(_, digest)| *digest).collect();
             prop_assert_eq!(order.len(), ledger.blobs.len());
             prop_assert!(order.iter().all(|digest| ledger.blobs.contains_key(digest)));

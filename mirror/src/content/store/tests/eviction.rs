@@ -168,8 +168,6 @@ async fn stores_on_one_disk_are_evicted_in_one_order() {
     let mut held = Vec::new();
     for (seed, store) in (0..).zip([public, private, public, private]) {
         held.push((store, put(store, PIECE, seed).await));
-        // Uses are compared by the millisecond.
-        std::thread::sleep(std::time::Duration::from_millis(5));
     }
     let term = RetentionTerm::lasting(std::time::Duration::from_secs(600), true);
     public.set_term(&held[0].1, PIECE, term).unwrap();

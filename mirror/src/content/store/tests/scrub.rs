@@ -176,3 +176,40 @@ async fn a_corrupt_file_of_the_runtime_is_found() {
     rot(&path, MIB);
     assert_eq!(until_damaged(&mut events).await, (digest, MIB + 1));
 }
+
+#[tokio::test]
+async fn scrubs_of_two_stores_count_together_and_pause_for_downloads_to_either() {
+    let directory = tempfile::tempdir().unwrap();
+    let metrics = MetricsRegistry::default();
+    let schedule = |every| ScrubSchedule { every, share: 100 };
+    let first = options(&directory.path().join("store"), 1 << 30).scrubbed(schedule(SOON));
+    let public = ContentStore::open(first, &metrics).unwrap();
+    let path = directory.path().join("private");
+    let second = StoreOptions::new(path.clone(), None).beside(&public);
+    let private = ContentStore::open(second, &metrics).unwrap();
+    let passes = public.inner.metrics.passes();
+    let digest = put(&private, 9000, 1).await;
+    rot(&blob(&path, &digest), 5);
+    let started = ScrubPass {
+        began_ms: now_ms(),
+        after: None,
+        done: false,
+    };
+    let change = IndexChange::set(IndexTable::State, b"scrub".to_vec(), started.encode());
+    private.inner.index.commit(vec![change]).unwrap();
+    let sample = Sample::new(9000, 7);
+    let download = public.begin(&sample.digest, sample.size()).await.unwrap();
+    let (_running, stop) = std::sync::mpsc::sync_channel(1);
+    let (mut events, hourly) = (private.events(), schedule(Duration::from_secs(3600)));
+    crate::content::store::scrub::start(&private.inner, hourly, stop).unwrap();
+    let reported = tokio::time::timeout(Duration::from_secs(1), until_damaged(&mut events));
+    assert!(reported.await.is_err(), "the scrub reads beside a download");
+    assert_eq!(public.inner.metrics.passes(), passes);
+    drop(download);
+    assert_eq!(until_damaged(&mut events).await.0, digest);
+    until("a pass of both", || public.inner.metrics.passes() > passes).await;
+    let text = metrics.encode().unwrap();
+    for line in ["quarantined_total 1", "scrubbed_bytes_total 9000"] {
+        assert!(text.contains(&format!("\ndarner_store_{line}\n")), "{text}");
+    }
+}
