@@ -175,7 +175,12 @@ impl MirrorServer {
             blocked,
             metrics,
         );
-        let repair = Repair::new(store.clone(), content.clone(), metrics);
+        let repair = Repair::new(
+            &store,
+            private.as_ref().map(PrivateServing::store),
+            &content,
+            metrics,
+        );
         let clients = ClientListeners::bind(settings, &content, &downloads, metrics).await?;
         let serving = serving(
             settings,

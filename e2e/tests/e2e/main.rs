@@ -7,6 +7,7 @@ mod api_description;
 mod bad_input;
 mod blocks;
 mod canaries;
+mod capacity;
 mod clients;
 mod cluster;
 mod clusters;

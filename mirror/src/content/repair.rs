@@ -1,7 +1,8 @@
 //! Fetches corrupt or missing content again, from other nodes or upstream, before a client asks for it. The store
 //! reports the damage. Content that cannot be fetched now is fetched on demand.
 //!
-//! Private content is only quarantined; the next client that requests it fetches it again.
+//! No client waits, so private content is fetched with the operator's credentials, as in a preheat. Without them, the next
+//! client that requests it fetches it.
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::future::join_all;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -17,7 +19,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::content::service::{Caller, ContentService, Descriptor};
+use crate::content::service::{Caller, ContentService, Descriptor, ResolveError};
 use crate::content::store::{ContentStore, LinkRecord, StoreEvent};
 
 /// The length of the repair queue; further damaged content is fetched on demand.
@@ -32,9 +34,18 @@ const MANIFEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Fetches damaged content again.
 #[derive(Debug)]
 pub(crate) struct Repair {
-    store: ContentStore,
+    public: ContentStore,
+    private: Option<ContentStore>,
     content: ContentService,
     repairs: Family<RepairOutcomeLabel, Counter>,
+}
+
+#[derive(Debug)]
+struct DamagedContent<'a> {
+    store: &'a ContentStore,
+    is_private: bool,
+    digest: Digest,
+    size: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -43,10 +54,11 @@ struct RepairOutcomeLabel {
 }
 
 impl Repair {
-    /// Repairs `store`, the public store of `content`.
+    /// Repairs the stores of `content`.
     pub(crate) fn new(
-        store: ContentStore,
-        content: ContentService,
+        public: &ContentStore,
+        private: Option<&ContentStore>,
+        content: &ContentService,
         metrics: &MetricsRegistry,
     ) -> Self {
         let repairs = Family::<RepairOutcomeLabel, Counter>::default();
@@ -62,8 +74,9 @@ impl Repair {
             );
         });
         Self {
-            store,
-            content,
+            public: public.clone(),
+            private: private.cloned(),
+            content: content.clone(),
             repairs,
         }
     }
@@ -71,17 +84,20 @@ impl Repair {
     /// Repairs until the process drains.
     pub(crate) async fn run(self, shutdown: ProcessShutdown) {
         let (lost, waiting) = mpsc::channel(QUEUE_LENGTH);
-        let listening = listen(self.store.clone(), lost);
+        let private = self.private.iter().map(|store| (store, true));
+        let stores = [(&self.public, false)].into_iter().chain(private);
+        let listening = stores.map(|(store, is_private)| listen(store, is_private, lost.clone()));
         tokio::select! {
-            () = listening => {}
+            _ = join_all(listening) => {}
             () = self.work(waiting) => {}
             () = shutdown.draining() => {}
         }
     }
 
-    async fn work(&self, mut waiting: mpsc::Receiver<(Digest, u64)>) {
-        while let Some((digest, size)) = waiting.recv().await {
-            let repaired = self.repair(&digest, size).await;
+    async fn work(&self, mut waiting: mpsc::Receiver<DamagedContent<'_>>) {
+        while let Some(damaged) = waiting.recv().await {
+            let DamagedContent { digest, size, .. } = damaged;
+            let repaired = self.repair(&damaged).await;
             let outcome = if repaired { "repaired" } else { "failed" };
             self.repairs
                 .get_or_create(&RepairOutcomeLabel { outcome })
@@ -94,59 +110,90 @@ impl Repair {
         }
     }
 
-    async fn repair(&self, digest: &Digest, size: u64) -> bool {
-        let repositories = self.repositories(digest);
-        let attempts = 0..=RETRY_DELAYS.len();
-        for attempt in attempts {
-            if let Some(pause) = attempt
-                .checked_sub(1)
-                .and_then(|last| RETRY_DELAYS.get(last))
-            {
-                tokio::time::sleep(*pause).await;
+    async fn repair(&self, damaged: &DamagedContent<'_>) -> bool {
+        let mut repositories = damaged.repositories();
+        for delay in [Duration::ZERO].into_iter().chain(RETRY_DELAYS) {
+            if repositories.is_empty() {
+                break;
             }
-            for (repository, link) in &repositories {
-                self.fetch(digest, size, repository, link.manifest).await;
-                if self.store.size_of(digest).is_some() {
+            tokio::time::sleep(delay).await;
+            for (repository, link) in std::mem::take(&mut repositories) {
+                let fetched = self.fetch(damaged, &repository, &link).await;
+                if damaged.store.size_of(&damaged.digest).is_some() {
                     return true;
+                }
+                if let Err(error) = &fetched {
+                    tracing::debug!(digest = %damaged.digest, source = %repository, ?error, "cannot resolve lost content");
+                }
+                // A refusal will not change within minutes, and other repairs wait meanwhile.
+                if !matches!(fetched, Err(ResolveError::NotPublic | ResolveError::Denied)) {
+                    repositories.push((repository, link));
                 }
             }
         }
         false
     }
 
+    async fn fetch(
+        &self,
+        damaged: &DamagedContent<'_>,
+        repository: &Repository,
+        link: &LinkRecord,
+    ) -> Result<(), ResolveError> {
+        let DamagedContent { digest, size, .. } = *damaged;
+        let target = match link.manifest {
+            true => ResolveTarget::Manifest(Reference::Digest(digest)),
+            false => ResolveTarget::Blob(digest),
+        };
+        let mut content = Descriptor::public(digest, size, Some(repository.clone().into()));
+        // Resolving a manifest stores it.
+        if damaged.is_private {
+            let (private, operator) = (content.into_private(), self.content.operator(repository));
+            content = self
+                .content
+                .resolve_listed(&private, &target, operator)
+                .await?;
+        } else if link.manifest {
+            let caller = Caller::anonymous(Instant::now() + MANIFEST_TIMEOUT);
+            content = self.content.resolve(repository, &target, caller).await?;
+        }
+        if !link.manifest
+            && let Err(error) = self.content.fetch(&content, None).await
+        {
+            tracing::debug!(%digest, source = %repository, %error, "cannot fetch lost content");
+        }
+        Ok(())
+    }
+}
+
+impl DamagedContent<'_> {
     /// The repositories to fetch it from, the most recently public first.
-    fn repositories(&self, digest: &Digest) -> Vec<(Repository, LinkRecord)> {
-        let mut links = self.store.links_to(digest);
+    fn repositories(&self) -> Vec<(Repository, LinkRecord)> {
+        let mut links = self.store.links_to(&self.digest);
         let public = |repository: &Repository| self.store.public_since(repository).unwrap_or(0);
         links.sort_by_key(|(repository, _)| std::cmp::Reverse(public(repository)));
         links.truncate(MAX_SOURCES);
         links
     }
-
-    async fn fetch(&self, digest: &Digest, size: u64, repository: &Repository, manifest: bool) {
-        if manifest {
-            let target = ResolveTarget::Manifest(Reference::Digest(*digest));
-            let caller = Caller::anonymous(Instant::now() + MANIFEST_TIMEOUT);
-            if let Err(error) = self.content.resolve(repository, &target, caller).await {
-                tracing::debug!(%digest, source = %repository, ?error, "cannot fetch a lost manifest");
-            }
-            return;
-        }
-        let blob = Descriptor::public(*digest, size, Some(repository.clone().into()));
-        if let Err(error) = self.content.fetch(&blob, None).await {
-            tracing::debug!(%digest, source = %repository, %error, "cannot fetch lost content");
-        }
-    }
 }
 
 /// Queues damaged content, also while a repair is running.
-async fn listen(store: ContentStore, lost: mpsc::Sender<(Digest, u64)>) {
+async fn listen<'a>(
+    store: &'a ContentStore,
+    is_private: bool,
+    lost: mpsc::Sender<DamagedContent<'a>>,
+) {
     let mut events = store.events();
     loop {
         match events.recv().await {
             Ok(StoreEvent::Damaged(digest, size)) => {
                 // If the queue is full, the content is fetched on demand.
-                let _ = lost.try_send((digest, size));
+                let _ = lost.try_send(DamagedContent {
+                    store,
+                    is_private,
+                    digest,
+                    size,
+                });
             }
             Ok(StoreEvent::Held(_) | StoreEvent::Withdrawn(_)) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,

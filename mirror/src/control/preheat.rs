@@ -8,7 +8,6 @@
 //! a file, when the store holds the version that its host had when the order began.
 
 mod failure;
-mod operator;
 mod resolve;
 
 use std::collections::{BTreeMap, HashMap, HashSet};

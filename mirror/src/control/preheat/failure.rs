@@ -7,7 +7,8 @@ use darner_proto::oci::Platform;
 use http::StatusCode;
 use httpdate::fmt_http_date;
 
-use crate::content::service::FetchError;
+use crate::content::access::manifests::ManifestError;
+use crate::content::service::{FetchError, ResolveError};
 use crate::sources::upstream::UpstreamError;
 
 #[derive(Debug, thiserror::Error)]
@@ -83,4 +84,26 @@ fn is_transient(status: StatusCode) -> bool {
         StatusCode::TOO_MANY_REQUESTS,
     ];
     status.is_server_error() || retryable.contains(&status)
+}
+
+impl From<ResolveError> for PreheatError {
+    fn from(error: ResolveError) -> Self {
+        match error {
+            ResolveError::Blocked => Self::Blocked,
+            ResolveError::NotFound | ResolveError::Removed(_) => Self::NotFound(SystemTime::now()),
+            ResolveError::NotPublic => Self::NotPublic,
+            ResolveError::Denied => Self::Denied,
+            ResolveError::AccessUnknown(Some(cause))
+            | ResolveError::Manifest(ManifestError::Failed(cause)) => {
+                Self::Unavailable(cause.to_string())
+            }
+            ResolveError::Undescribed | ResolveError::AccessUnknown(None) => {
+                Self::Unavailable("the registry does not describe the image".to_owned())
+            }
+            ResolveError::Manifest(_) => {
+                Self::Unavailable("the manifest was not received".to_owned())
+            }
+            ResolveError::Unavailable(failure) => Self::Unavailable(failure.detail),
+        }
+    }
 }

@@ -47,7 +47,7 @@ impl Preheater {
         let target = ResolveTarget::Manifest(image.reference.clone());
         let mut found = self
             .content
-            .resolve(repository, &target, self.operator(repository))
+            .resolve(repository, &target, self.content.operator(repository))
             .await?;
         let branch = Revision::of_repository(repository);
         let commit = branch.and_then(|branch| branch.commit_in(&found.manifest_bytes()));
@@ -68,9 +68,9 @@ impl Preheater {
                 available: walk.offered().unwrap_or_else(|| "no platform".to_owned()),
             })?;
             let listed = ResolveTarget::Manifest(Reference::Digest(entry.digest));
-            let listed = self
-                .content
-                .resolve_listed(&found, &listed, self.operator(repository));
+            let listed =
+                self.content
+                    .resolve_listed(&found, &listed, self.content.operator(repository));
             found = listed.await?;
             manifests.push(found.clone());
             manifest = Manifest::parse(&found.manifest_bytes())?;
@@ -138,7 +138,7 @@ impl Preheater {
             let target = ResolveTarget::Blob(blob.digest);
             blob = self
                 .content
-                .resolve_listed(&blob, &target, self.operator(repository))
+                .resolve_listed(&blob, &target, self.content.operator(repository))
                 .await?;
         }
         self.content.fetch(&blob, limit).await?;
