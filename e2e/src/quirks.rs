@@ -4,6 +4,7 @@
 //! [`LIST`] has all quirks. Each is a function from a request and the normal answer to the answer
 //! that is sent. A registry can turn private; [`GATES`] has the ways in which it then refuses strangers.
 
+pub mod cluster;
 mod content;
 mod gates;
 mod list;

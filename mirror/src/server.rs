@@ -46,7 +46,7 @@ use crate::frontends::proxy::ProxyError;
 use crate::frontends::registry::RegistryError;
 use crate::http_server::ListenMetrics;
 use crate::sources::bandwidth::Bandwidth;
-use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
+use crate::sources::swarm::{PeerError, Peers, PortCheck, SwarmHandle};
 use crate::sources::upstream::{UpstreamError, Upstreams};
 use private::PrivateServing;
 
@@ -163,6 +163,7 @@ impl MirrorServer {
             shutdown: shutdown.clone(),
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
+        PortCheck::start(&swarm, &peers, health, shutdown);
         let private = PrivateServing::open(settings, &identity, &downloads, metrics).await?;
         let downloads = Downloads::new(downloads);
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);

@@ -1,6 +1,7 @@
 //! The messages between nodes and schedulers: the parsed form of `scheduler.proto`.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use crate::digest::Digest;
 use crate::geometry::{Geometry, MAX_SIZE};
@@ -16,6 +17,8 @@ pub const MAX_KEYS_PER_MESSAGE: usize = 4096;
 pub const MAX_SOURCES: usize = 16;
 /// Parents in one progress report: as many as a scheduler assigns.
 pub const MAX_RATES: usize = 8;
+/// Nodes with one address that are named.
+pub const MAX_SAME_ADDRESS: usize = 4;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum NodeMessage {
@@ -59,6 +62,31 @@ pub enum NodeMessage {
         request: u64,
         key: Digest,
     },
+    /// Asks to be pinged by other nodes. Schedulers of earlier versions take it for a heartbeat.
+    PingMe {
+        /// Selects the nodes.
+        round: u32,
+    },
+    /// The result of a [`SchedulerMessage::Ping`].
+    Pinged {
+        host: HostId,
+        failure: Option<PingFailure>,
+    },
+}
+
+/// Why a node's pieces listener could not be reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PingFailure {
+    /// The connection is refused, or the address has no route or does not resolve.
+    #[error("no connection")]
+    NoConnection,
+    #[error("no answer")]
+    Silent,
+    #[error("another node answers")]
+    AnotherNode,
+    /// The handshake fails, or the connection is closed without a response.
+    #[error("no member of the cluster answers")]
+    NotAMember,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -174,6 +202,20 @@ pub enum SchedulerMessage {
         task: TaskId,
         /// The reason of the last node that tried.
         reason: ReturnReason,
+    },
+    /// The node is to ping this host.
+    Ping(Host),
+    /// The reply to [`NodeMessage::PingMe`].
+    PingsOrdered {
+        /// Some of the nodes that advertise the node's address; empty unless there are several.
+        same_address: Vec<HostId>,
+        /// The time until the node's next round.
+        interval: Duration,
+    },
+    /// Another node has pinged this one.
+    Pinged {
+        by: HostId,
+        failure: Option<PingFailure>,
     },
 }
 

@@ -66,6 +66,16 @@ pub const NO_SCHEDULER: Timeout = millis(1000);
 
 // A node waits for another node.
 
+/// For the response to a request, before the node is pinged.
+pub const PING_AFTER: Timeout = millis(500);
+/// For the answer to a ping. It allows for one lost packet while connecting.
+pub const PING: Timeout = millis(1500);
+/// For the owners together, before a look-up asks upstream too.
+pub const OWNER_LOOKUP: Timeout = millis(3000);
+/// Replaces that and [`FALL_BACK_TO_UPSTREAM`] after the cluster has failed: enough for a healthy node to respond.
+pub const FAILING_CLUSTER: Timeout = millis(50);
+/// The same for the first piece that a parent has offered.
+pub const FAILING_CLUSTER_PIECE: Timeout = millis(250);
 /// From a request to the response headers.
 pub const PEER_RESPONSE: Timeout = millis(3000);
 /// An availability stream sends a frame at least every second; one that is silent this long is dead.

@@ -83,7 +83,10 @@ impl Role {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeMessage {
-    #[prost(oneof = "node_message::Body", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "node_message::Body",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+    )]
     pub body: ::core::option::Option<node_message::Body>,
 }
 /// Nested message and enum types in `NodeMessage`.
@@ -112,6 +115,8 @@ pub mod node_message {
         Find(super::Find),
         #[prost(message, tag = "11")]
         Load(super::Load),
+        #[prost(message, tag = "12")]
+        Pinged(super::Pinged),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -122,7 +127,21 @@ pub struct Hello {
     pub host: ::core::option::Option<Host>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Heartbeat {}
+pub struct Heartbeat {
+    /// Asks the scheduler to have other nodes ping this one; the number selects them. It is no message
+    /// of its own because schedulers of earlier versions end a session after some unknown messages.
+    #[prost(uint32, optional, tag = "1")]
+    pub ping_round: ::core::option::Option<u32>,
+}
+/// The result of a ping. The scheduler passes it on to the node that asked for it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pinged {
+    /// To a scheduler: the node that was pinged. From a scheduler: the node that pinged.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(enumeration = "PingFailure", tag = "2")]
+    pub failure: i32,
+}
 /// Sent in place of a heartbeat by a node that uploads pieces.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Load {
@@ -234,7 +253,10 @@ pub struct Find {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SchedulerMessage {
-    #[prost(oneof = "scheduler_message::Body", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(
+        oneof = "scheduler_message::Body",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
     pub body: ::core::option::Option<scheduler_message::Body>,
 }
 /// Nested message and enum types in `SchedulerMessage`.
@@ -257,6 +279,13 @@ pub mod scheduler_message {
         Found(super::Found),
         #[prost(message, tag = "8")]
         NoSource(super::NoSource),
+        /// Asks the node to ping this host at its pieces listener. Answered with Pinged.
+        #[prost(message, tag = "9")]
+        Ping(super::Host),
+        #[prost(message, tag = "10")]
+        PingsOrdered(super::PingsOrdered),
+        #[prost(message, tag = "11")]
+        Pinged(super::Pinged),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -345,6 +374,51 @@ pub struct NoSource {
     pub task: ::prost::bytes::Bytes,
     #[prost(enumeration = "LeaseReturnReason", tag = "2")]
     pub reason: i32,
+}
+/// The reply to a heartbeat with a ping_round.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PingsOrdered {
+    /// Some of the nodes that advertise the node's address, if there are several.
+    #[prost(string, repeated, tag = "1")]
+    pub same_address: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The time until the node's next round. It grows with the cluster.
+    #[prost(uint32, tag = "2")]
+    pub interval_ms: u32,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PingFailure {
+    None = 0,
+    NoConnection = 1,
+    Silent = 2,
+    AnotherNode = 3,
+    NotAMember = 4,
+}
+impl PingFailure {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::None => "PING_FAILURE_NONE",
+            Self::NoConnection => "PING_FAILURE_NO_CONNECTION",
+            Self::Silent => "PING_FAILURE_SILENT",
+            Self::AnotherNode => "PING_FAILURE_ANOTHER_NODE",
+            Self::NotAMember => "PING_FAILURE_NOT_A_MEMBER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PING_FAILURE_NONE" => Some(Self::None),
+            "PING_FAILURE_NO_CONNECTION" => Some(Self::NoConnection),
+            "PING_FAILURE_SILENT" => Some(Self::Silent),
+            "PING_FAILURE_ANOTHER_NODE" => Some(Self::AnotherNode),
+            "PING_FAILURE_NOT_A_MEMBER" => Some(Self::NotAMember),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

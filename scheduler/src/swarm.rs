@@ -24,12 +24,14 @@
 //!
 //! Work on many nodes is done in batches, so that no event takes long.
 
+mod failing_readers;
 mod hosts;
 mod inventory;
 mod leases;
 mod numbers;
 mod overlay;
 mod parents;
+mod pings;
 mod reputation;
 mod search;
 mod tasks;
@@ -42,6 +44,7 @@ use darner_proto::id::{HostId, Role, TaskId};
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
 use darner_proto::timeouts;
 
+use failing_readers::FailingReaders;
 use hosts::{ConnectedNode, Hosts};
 use inventory::HolderIndex;
 use numbers::Digests;
@@ -168,6 +171,7 @@ pub struct SchedulerState {
     numbers: Digests,
     searches: HolderSearches,
     reputation: Reputation,
+    failing_readers: FailingReaders,
     updates: ParentUpdates,
     next_lease: u64,
     out: Vec<SchedulerAction>,
@@ -188,6 +192,7 @@ impl SchedulerState {
             numbers: Digests::default(),
             searches: HolderSearches::default(),
             reputation: Reputation::default(),
+            failing_readers: FailingReaders::default(),
             updates: ParentUpdates::default(),
             next_lease: options.first_lease,
             options,
@@ -294,6 +299,8 @@ impl SchedulerState {
                 reason,
             } => self.lease_returned(session, &task, lease, reason),
             NodeMessage::Find { request, key } => self.find(session, request, key),
+            NodeMessage::PingMe { round } => self.order_pings(session, round),
+            NodeMessage::Pinged { host, failure } => self.pinged(session, &host, failure),
         }
     }
 

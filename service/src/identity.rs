@@ -50,7 +50,6 @@ mod stream;
 mod tests;
 mod tls;
 pub mod token;
-mod unreachable;
 
 pub use connector::{ConnectError, Connector};
 pub use join::JoinError;

@@ -269,6 +269,7 @@ impl World {
             SessionOutput::Connect(..)
             | SessionOutput::Disconnect(_)
             | SessionOutput::Owners(_)
+            | SessionOutput::Ping(..)
             | SessionOutput::Found(..) => {}
         }
     }

@@ -209,6 +209,8 @@ impl World {
             DownloadAction::Report(input) => {
                 self.todo.push_back(SimPendingWork::Input(host, input))
             }
+            // In the model, the registry is the same for all hosts.
+            DownloadAction::Probe { .. } => {}
             // The model only counts doubts: a liar would not check its copy.
             DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
             DownloadAction::MarkUntrusted => self.counts.untrusted += 1,

@@ -65,7 +65,11 @@ fn missing(part: &str, why: String) -> Finding {
             "check [gossip] join, that this node can reach its peers' pieces.listen, and that all \
              have the same cluster key",
         ),
-        "store" => Finding::failure("state", part, why),
+        "peers" => failure(
+            "open these ports in firewalls and network policies, or correct those nodes' [pieces] \
+             advertise; meanwhile upstream is asked more",
+        ),
+        "store" | "pieces_port" => Finding::failure("state", part, why),
         "membership" => Finding::warning("state", part, why).fix(
             "start the manager, allow this node to reach it, or correct [manager] address; its last \
              settings stay in effect",

@@ -374,7 +374,10 @@ impl MembershipSimulation {
                 self.execute(name, SessionOutput::Send(scheduler, message));
             }
             SessionOutput::Found(request, holders) => self.found(request, &holders),
-            SessionOutput::Notify(..) | SessionOutput::Begin(..) | SessionOutput::Owners(_) => {}
+            SessionOutput::Notify(..)
+            | SessionOutput::Begin(..)
+            | SessionOutput::Owners(_)
+            | SessionOutput::Ping(..) => {}
         }
         Some(())
     }

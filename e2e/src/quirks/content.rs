@@ -19,6 +19,16 @@ pub(super) fn image(
     length: usize,
     tags: &[&str],
 ) -> Result<TestImage> {
+    image_of(content, name, &[1000, length], tags)
+}
+
+/// Adds an image with layers of these lengths, which must differ.
+pub(super) fn image_of(
+    content: &RegistryContent,
+    name: &str,
+    lengths: &[usize],
+    tags: &[&str],
+) -> Result<TestImage> {
     let add = |bytes: Vec<u8>, media_type: &str| {
         let served_as = if media_type == MANIFEST {
             MANIFEST
@@ -31,7 +41,10 @@ pub(super) fn image(
             media_type: media_type.to_owned(),
         }
     };
-    let layers = [1000, length].map(|length| add(layer(name, length), LAYER));
+    let layers = lengths
+        .iter()
+        .map(|length| add(layer(name, *length), LAYER));
+    let mut layers: Vec<_> = layers.collect();
     let ids = layers.iter().map(|layer| layer.digest.to_string());
     let config = json!({
         "architecture": "amd64",
@@ -50,13 +63,13 @@ pub(super) fn image(
     for tag in tags {
         content.tag(REPOSITORY, tag, manifest.digest);
     }
-    let [small, large] = layers;
+    layers.push(config);
     Ok(TestImage {
         repository: REPOSITORY.to_owned(),
         tag: tags.first().copied().unwrap_or_default().to_owned(),
         digest: manifest.digest,
         manifests: vec![manifest],
-        blobs: vec![small, large, config],
+        blobs: layers,
     })
 }
 

@@ -10,6 +10,7 @@ mod canaries;
 mod capacity;
 mod clients;
 mod cluster;
+mod cluster_states;
 mod clusters;
 mod commands;
 mod console;

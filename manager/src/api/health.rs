@@ -148,10 +148,9 @@ pub(crate) fn problems(
     now: i64,
 ) -> Vec<HealthProblem> {
     let mut problems = member_problems(facts, now);
-    let shortcomings = board
-        .shortcomings_by_kind()
-        .into_iter()
-        .take(MAX_SHORTCOMINGS);
+    let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
+    shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
+    let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
     problems.extend(shortcomings.map(|(shortcoming, members)| {
         let what = format!("{}: {}", format_members(&members), shortcoming.reason);
         let page = match members[..] {

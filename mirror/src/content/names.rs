@@ -18,6 +18,7 @@ mod flights;
 mod freshness;
 mod nodes;
 mod outage_probe;
+mod own_request;
 mod plan;
 mod records;
 #[cfg(test)]
@@ -33,10 +34,10 @@ use darner_proto::digest::Digest;
 use darner_proto::id::{Role, repository_key};
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{
-    FailureCause, RESOLVE_DEADLINE, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest,
-    ResolveTarget,
+    FailureCause, RESOLVE_DEADLINE, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
 };
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
 
 pub use answer::{LookupAnswer, PublicContent};
@@ -44,6 +45,7 @@ pub(crate) use children::links;
 use flights::{Flight, Flights};
 pub(crate) use freshness::MAX_STALE_AGE;
 use freshness::PUBLIC_FOR;
+use own_request::OwnerLookup;
 use plan::{LookupPlan, LookupStep};
 use records::{RecordLifetimes, Records, StalenessLimit};
 
@@ -358,12 +360,19 @@ impl Resolver {
             LookupKind::Peer | LookupKind::Upstream => Vec::new(),
         };
         let mut search = LookupPlan::new(owners);
+        let at_owners = OwnerLookup {
+            resolver: self,
+            repository,
+            target,
+            since: Instant::now(),
+        };
+        let mut overtaking = Box::pin(at_owners.overtake().fuse());
         while let Some(step) = search.next(self.all_endpoints_down(repository)) {
             let answer = match &step {
-                LookupStep::Owner(host) => {
-                    let request = self.request(repository, target, ResolveMode::Owner);
-                    self.ask_node(host, &request, RESOLVE_TIMEOUT).await
-                }
+                LookupStep::Owner(host) => tokio::select! {
+                    answer = at_owners.ask(host) => answer,
+                    Some(answer) = &mut overtaking => Some(answer),
+                },
                 LookupStep::Upstream => Some(self.ask_upstream(repository, target).await),
                 LookupStep::LastKnown => self
                     .last_known(repository, target)

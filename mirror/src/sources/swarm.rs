@@ -3,11 +3,13 @@
 //! [`sessions`] decides what to send to each scheduler and [`keepers`] which hosts act as schedulers (both pure).
 //! [`link`] maintains one connection, [`peers`] fetches from other nodes, and [`private`] replaces the schedulers for
 //! private content. This file is the driver that connects them. Tasks decide what to do with pieces, parents and
-//! leases; this module does not use the store.
+//! leases; this module does not use the store. [`failures`] and [`port_check`] notice a broken cluster.
 
+mod failures;
 pub mod keepers;
 mod link;
 pub mod peers;
+mod port_check;
 mod private;
 pub mod sessions;
 
@@ -19,20 +21,22 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::gossip::Member;
 use darner_proto::id::{Host, HostId, TaskId};
-use darner_proto::scheduler::{Join, Lease, NodeMessage};
+use darner_proto::scheduler::{Join, Lease, NodeMessage, SchedulerMessage};
 use darner_proto::timeouts;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub use failures::{COSTLY_WAIT, ClusterCondition, ClusterFailures, ClusterService};
 use keepers::SchedulerSelector;
 use link::{SchedulerLinkEvent, SchedulerSession};
 pub use peers::{Credential, PeerError, Peers};
+pub use port_check::PortCheck;
 pub use private::Seeds;
 use sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 
@@ -42,6 +46,8 @@ const INPUTS: usize = 4096;
 const TASK_EVENTS: usize = 256;
 /// The length of the queue of leases for tasks that this node does not have yet.
 const NEW_LEASES: usize = 1024;
+/// The length of the queue of messages about pings; a round has five.
+const PING_MESSAGES: usize = 32;
 /// The tick of the state machines, which paces announcements.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -82,6 +88,9 @@ pub struct SwarmHandle {
     unreachable_urls: Arc<Mutex<Vec<String>>>,
     /// When a scheduler last reported that another machine has this node's id, and its message.
     duplicate_id: DuplicateIdReport,
+    failures: ClusterFailures,
+    /// The schedulers' messages about pings.
+    ping_messages: broadcast::Sender<(HostId, SchedulerMessage)>,
 }
 
 type DuplicateIdReport = Arc<Mutex<Option<(Instant, String)>>>;
@@ -110,6 +119,8 @@ impl SwarmHandle {
             stopped: CancellationToken::new(),
             unreachable_urls: Arc::default(),
             duplicate_id: Arc::default(),
+            failures: ClusterFailures::default(),
+            ping_messages: broadcast::Sender::new(PING_MESSAGES),
         };
         let driver = SwarmDriver {
             swarm: swarm.clone(),
@@ -380,6 +391,10 @@ impl SwarmDriver {
                     NodeMessage::Withdraw(vec![key])
                 };
                 self.send(&scheduler, answer);
+            }
+            SessionOutput::Ping(scheduler, message) => {
+                // Fails only if no port check runs.
+                let _ = self.swarm.ping_messages.send((scheduler, message));
             }
             SessionOutput::Found(request, holders) => {
                 if let Some(answer) = self.swarm.finds.lock().remove(&request) {

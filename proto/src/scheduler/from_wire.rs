@@ -13,7 +13,14 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
                 check_protocol(hello.protocol)?;
                 Self::Hello(required("host", hello.host)?.try_into()?)
             }
-            NodeBody::Heartbeat(_) => Self::Heartbeat,
+            NodeBody::Heartbeat(heartbeat) => match heartbeat.ping_round {
+                None => Self::Heartbeat,
+                Some(round) => Self::PingMe { round },
+            },
+            NodeBody::Pinged(pinged) => Self::Pinged {
+                failure: ping_failure(pinged.failure()),
+                host: pinged.host.parse()?,
+            },
             NodeBody::Load(load) => Self::Load(Load {
                 busy: load.busy,
                 sent_bytes: load.sent_bytes,
@@ -138,6 +145,18 @@ impl TryFrom<wire::SchedulerMessage> for SchedulerMessage {
             SchedulerBody::NoSource(none) => Self::NoSource {
                 task: Digest::from_wire(&none.task)?,
                 reason: none.reason().try_into()?,
+            },
+            SchedulerBody::Ping(host) => Self::Ping(host.try_into()?),
+            SchedulerBody::PingsOrdered(ordered) => {
+                let ids = ordered.same_address.iter().take(MAX_SAME_ADDRESS);
+                Self::PingsOrdered {
+                    same_address: ids.map(|id| id.parse()).collect::<Result<_, _>>()?,
+                    interval: Duration::from_millis(ordered.interval_ms.into()),
+                }
+            }
+            SchedulerBody::Pinged(pinged) => Self::Pinged {
+                failure: ping_failure(pinged.failure()),
+                by: pinged.host.parse()?,
             },
         })
     }
@@ -264,6 +283,16 @@ fn rates(rates: Vec<wire::ParentRate>) -> Result<Vec<ParentRate>, Invalid> {
         return Err(Invalid::new("rates", "are more than 8"));
     }
     collect(rates)
+}
+
+fn ping_failure(failure: wire::PingFailure) -> Option<PingFailure> {
+    match failure {
+        wire::PingFailure::None => None,
+        wire::PingFailure::NoConnection => Some(PingFailure::NoConnection),
+        wire::PingFailure::Silent => Some(PingFailure::Silent),
+        wire::PingFailure::AnotherNode => Some(PingFailure::AnotherNode),
+        wire::PingFailure::NotAMember => Some(PingFailure::NotAMember),
+    }
 }
 
 fn hosts(hosts: Vec<wire::Host>) -> Result<Vec<Host>, Invalid> {

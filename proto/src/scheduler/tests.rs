@@ -26,6 +26,11 @@ fn node_messages() -> Vec<NodeMessage> {
     vec![
         NodeMessage::Hello(host()),
         NodeMessage::Heartbeat,
+        NodeMessage::PingMe { round: 0 },
+        NodeMessage::Pinged {
+            host: host().id,
+            failure: Some(PingFailure::Silent),
+        },
         NodeMessage::Inventory {
             keys: vec![task],
             listed: true,
@@ -98,6 +103,15 @@ fn scheduler_messages() -> Vec<SchedulerMessage> {
         }),
         SchedulerMessage::LeaseRevoked { task, lease: 2 },
         SchedulerMessage::Ask(task),
+        SchedulerMessage::Ping(host()),
+        SchedulerMessage::PingsOrdered {
+            same_address: vec![host().id],
+            interval: Duration::from_secs(10),
+        },
+        SchedulerMessage::Pinged {
+            by: host().id,
+            failure: None,
+        },
         SchedulerMessage::Found {
             request: 3,
             holders: vec![host()],

@@ -11,7 +11,11 @@ impl From<&NodeMessage> for wire::NodeMessage {
                 protocol: crate::PROTOCOL,
                 host: Some(host.into()),
             }),
-            NodeMessage::Heartbeat => NodeBody::Heartbeat(wire::Heartbeat {}),
+            NodeMessage::Heartbeat => NodeBody::Heartbeat(wire::Heartbeat::default()),
+            NodeMessage::PingMe { round } => NodeBody::Heartbeat(wire::Heartbeat {
+                ping_round: Some(*round),
+            }),
+            NodeMessage::Pinged { host, failure } => NodeBody::Pinged(pinged(host, *failure)),
             NodeMessage::Load(load) => NodeBody::Load(wire::Load {
                 busy: load.busy,
                 sent_bytes: load.sent_bytes,
@@ -129,6 +133,15 @@ impl From<&SchedulerMessage> for wire::SchedulerMessage {
                 request: *request,
                 holders: holders.iter().map(Into::into).collect(),
             }),
+            SchedulerMessage::Ping(host) => SchedulerBody::Ping(host.into()),
+            SchedulerMessage::PingsOrdered {
+                same_address,
+                interval,
+            } => SchedulerBody::PingsOrdered(wire::PingsOrdered {
+                same_address: same_address.iter().map(HostId::to_string).collect(),
+                interval_ms: u32::try_from(interval.as_millis()).unwrap_or(u32::MAX),
+            }),
+            SchedulerMessage::Pinged { by, failure } => SchedulerBody::Pinged(pinged(by, *failure)),
             SchedulerMessage::NoSource { task, reason } => {
                 SchedulerBody::NoSource(wire::NoSource {
                     task: wire_digest(task),
@@ -137,6 +150,20 @@ impl From<&SchedulerMessage> for wire::SchedulerMessage {
             }
         };
         Self { body: Some(body) }
+    }
+}
+
+fn pinged(host: &HostId, failure: Option<PingFailure>) -> wire::Pinged {
+    let failure = match failure {
+        None => wire::PingFailure::None,
+        Some(PingFailure::NoConnection) => wire::PingFailure::NoConnection,
+        Some(PingFailure::Silent) => wire::PingFailure::Silent,
+        Some(PingFailure::AnotherNode) => wire::PingFailure::AnotherNode,
+        Some(PingFailure::NotAMember) => wire::PingFailure::NotAMember,
+    };
+    wire::Pinged {
+        host: host.to_string(),
+        failure: failure.into(),
     }
 }
 

@@ -10,6 +10,7 @@ use darner_proto::rendezvous;
 
 use super::numbers::{HostNumber, NumberMap, TaskNumber};
 use super::overlay::OverlayNode;
+use super::pings::PingRound;
 use super::{MAX_HOSTS, SessionId};
 
 /// A node's base rate limit. It may fetch fifty small files a second, and sends four messages for each: join, progress,
@@ -40,6 +41,7 @@ pub(super) struct ConnectedNode {
     pub(super) tasks: Vec<TaskNumber>,
     /// Tasks it holds a lease of.
     pub(super) leases: BTreeSet<TaskId>,
+    pub(super) pings: PingRound,
     /// The rate limiter's tokens, in thousandths of a message.
     tokens: u64,
 }
@@ -55,6 +57,7 @@ impl ConnectedNode {
             last_message_at: now,
             tasks: Vec::new(),
             leases: BTreeSet::new(),
+            pings: PingRound::default(),
             tokens: MESSAGE_BURST * 1000,
         }
     }
@@ -170,7 +173,7 @@ impl Hosts {
         self.live().map(|node| node.session)
     }
 
-    fn live(&self) -> impl Iterator<Item = &ConnectedNode> {
+    pub(super) fn live(&self) -> impl Iterator<Item = &ConnectedNode> {
         self.slots.iter().flatten()
     }
 

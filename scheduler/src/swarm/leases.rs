@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
+use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{self, LeaseClaim, Progress, ReturnReason, SchedulerMessage};
 use darner_proto::timeouts;
@@ -183,6 +184,12 @@ impl SchedulerState {
             return;
         };
         if gained {
+            if let Some(Repository { registry, .. }) = task.repositories.first() {
+                for host in task.sourcing.without_upstream() {
+                    self.failing_readers.failed(now, host, registry);
+                }
+                self.failing_readers.succeeded(&lease.host, registry);
+            }
             task.sourcing.gained(&lease.host);
             for index in progress.gained.iter().cloned().flatten() {
                 lease.missing.remove(index);
@@ -317,6 +324,13 @@ impl Sourcing {
         last.unwrap_or(ReturnReason::Unavailable)
     }
 
+    /// The hosts that have failed since the last piece, if upstream was unavailable to the last of them.
+    fn without_upstream(&self) -> impl Iterator<Item = &HostId> {
+        let search = self.search().filter(|search| search.tries > 0);
+        let search = search.filter(|one| one.last_reason == Some(ReturnReason::Unavailable));
+        search.into_iter().flat_map(|search| search.tried.keys())
+    }
+
     fn tries_of(&self, host: &HostId) -> u32 {
         let search = self.search();
         search
@@ -406,14 +420,19 @@ impl SchedulerState {
         let seeds = self.hosts.seeds_for(id);
         let seeds = seeds.into_iter().map(ConnectedNode::session);
         let mirrors = task.order.iter().copied();
+        let is_failing = |host| {
+            let source = task.repositories.first();
+            source.is_some_and(|it| self.failing_readers.contains(self.now, host, &it.registry))
+        };
         let mut ranked: Vec<_> = seeds
             .chain(mirrors.filter(|session| !self.is_seed(*session)))
             .filter(|session| !task.excluded.contains(session) && !self.is_unusable(id, *session))
             .filter_map(|session| Some((&self.hosts.get(session)?.host.id, session)))
             // This also skips a host whose orphaned lease waits to be claimed.
             .filter(|(host, _)| task.leases.iter().all(|lease| lease.host != **host))
-            .map(|(host, session)| (task.sourcing.tries_of(host), session))
-            .filter(|(tries, _)| *tries < MAX_TRIES_PER_HOST)
+            .map(|(host, session)| (task.sourcing.tries_of(host), host, session))
+            .filter(|(tries, ..)| *tries < MAX_TRIES_PER_HOST)
+            .map(|(tries, host, session)| (tries + u32::from(is_failing(host)), session))
             .collect();
         ranked.sort_by_key(|(tries, _)| *tries);
         ranked.into_iter().map(|(_, session)| session).collect()

@@ -14,10 +14,12 @@ use darner_proto::scheduler::{
 
 use super::*;
 
+mod failing_readers;
 mod large_swarm;
 mod leasing;
 mod lookups;
 mod parent_assignment;
+mod pings;
 mod pull;
 mod simulation;
 mod view;

@@ -20,7 +20,6 @@ use super::peer::PeerRole;
 use super::read_ahead::ReadAhead;
 use super::stream::PeerStream;
 use super::tls::Protocol;
-use super::unreachable::UnreachableHosts;
 use super::{ProcessIdentity, session_name};
 
 /// Clones share the identity.
@@ -31,7 +30,6 @@ pub struct Connector {
     roles: &'static [PeerRole],
     /// The only host to accept, if it is known beforehand.
     only: Option<HostId>,
-    unreachable: Option<UnreachableHosts>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +45,6 @@ pub enum ConnectError {
     /// Connecting or the handshake timed out.
     #[error("the connection timed out")]
     Timeout,
-    /// The address timed out recently and is in back-off.
-    #[error("recent connections to it timed out")]
-    Silent,
     /// The certificate names another host.
     #[error("the peer at this address is {0}")]
     Another(HostId),
@@ -81,7 +76,6 @@ impl Connector {
             protocol,
             roles,
             only: None,
-            unreachable: None,
         }
     }
 
@@ -89,14 +83,6 @@ impl Connector {
     pub fn only(self, id: HostId) -> Self {
         Self {
             only: Some(id),
-            ..self
-        }
-    }
-
-    /// Remembers addresses that time out: connections to them fail at once for a while.
-    pub fn with_backoff(self) -> Self {
-        Self {
-            unreachable: Some(UnreachableHosts::default()),
             ..self
         }
     }
@@ -121,18 +107,7 @@ impl Connector {
     async fn connect(&self, authority: &Authority) -> Result<PeerStream, ConnectError> {
         let host = authority.host().trim_matches(['[', ']']);
         let port = authority.port_u16().ok_or(ConnectError::Address)?;
-        let address = authority.as_str();
-        let unreachable = self.unreachable.as_ref();
-        if unreachable.is_some_and(|hosts| !hosts.may_connect(address)) {
-            return Err(ConnectError::Silent);
-        }
         let tcp = timeout(timeouts::CONNECT.get(), TcpStream::connect((host, port))).await;
-        if let Some(hosts) = unreachable {
-            match &tcp {
-                Ok(_) => hosts.answered(address),
-                Err(_) => hosts.timed_out(address),
-            }
-        }
         let tcp = tcp.map_err(|_| ConnectError::Timeout)?;
         let tcp = tcp.map_err(ConnectError::Tcp)?;
         if let Err(error) = tcp.set_nodelay(true) {

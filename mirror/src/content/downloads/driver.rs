@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
-use darner_proto::name::Repository;
+use darner_proto::name::{RegistryName, Repository};
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
@@ -22,14 +22,14 @@ use super::buffers::Buffers;
 use super::metrics::DownloadMetrics;
 use super::priority::{AwaitedDownloads, DownloadPriority};
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::state::{DownloadAction, DownloadEvent, DownloadState};
+use super::state::{ClusterFinding, DownloadAction, DownloadEvent, DownloadState};
 use super::upstream_totals::UpstreamIntake;
 use super::{ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::store::StoreError;
 use crate::sources::bandwidth::{Bandwidth, Urgency};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
-use crate::sources::swarm::{Peers, SwarmHandle};
+use crate::sources::swarm::{ClusterService, Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 
 /// The resolution of a download's timers.
@@ -312,6 +312,7 @@ async fn download(
     let ended = loop {
         let now = started.elapsed();
         driver.update_priority(now);
+        driver.record_cluster_finding();
         actions.extend(driver.share(now));
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
@@ -331,6 +332,7 @@ async fn download(
                 if context.shutdown.is_draining() && !driver.state.has_readers() {
                     break Err(DownloadFailure::Stopping);
                 }
+                driver.update_cluster_condition();
                 DownloadEvent::Tick
             }
             () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
@@ -366,6 +368,29 @@ impl DownloadDriver {
         self.context.urgency.set(awaited);
         let is_low_priority = self.priority.must_yield(awaited);
         self.state.set_low_priority(is_low_priority);
+    }
+
+    /// The registry of the best source; `None` for a file.
+    fn registry(&self) -> Option<&RegistryName> {
+        let repository = self.state.origins().first()?.repository()?;
+        Some(&repository.registry)
+    }
+
+    fn update_cluster_condition(&mut self) {
+        let DownloadContext { swarm, peers, .. } = &*self.context;
+        let condition = swarm.condition(peers, self.registry());
+        self.state.set_cluster_condition(condition);
+    }
+
+    fn record_cluster_finding(&mut self) {
+        let Some(finding) = self.state.take_cluster_finding() else {
+            return;
+        };
+        let (failures, service) = (self.context.swarm.failures(), ClusterService::Content);
+        match finding {
+            ClusterFinding::Delivers => failures.delivered(service, self.registry()),
+            ClusterFinding::Fails => failures.failed(service, self.registry()),
+        }
     }
 
     /// Tells the download how many downloads share this node, if that has changed.
@@ -450,6 +475,10 @@ impl DownloadDriver {
                     stop,
                     read::read(context, read, pieces, origins, is_additional),
                 );
+            }
+            DownloadAction::Probe { read, origins } => {
+                let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
+                self.spawn(stop, read::probe(context, read, origins));
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
             DownloadAction::Report(input) => context.swarm.send_input(input).await,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
-use darner_proto::peer::Wait;
+use darner_proto::peer::{Wait, Waiting};
 use darner_proto::piece_map::{self, PieceRun};
 use darner_service::traces::TraceParent;
 use futures_util::StreamExt as _;
@@ -39,6 +39,10 @@ pub(super) async fn subscribe(
             Some(failure_of(&error))
         }
     };
+    if failure.is_some() && context.peers.reachability().is_cut_off_from(&parent) {
+        let unreachable = DownloadEvent::ParentUnreachable(parent.id.clone());
+        context.send(unreachable).await;
+    }
     context
         .send(DownloadEvent::LinkClosed {
             parent: parent.id,
@@ -61,6 +65,10 @@ async fn follow(
         }
         if let Some(waiting) = frame.waiting {
             context.waited(waiting, frame.waiting_age).await;
+        }
+        if frame.waiting == Some(Waiting::Answer) && frame.received_bytes == 0 {
+            let age = frame.waiting_age;
+            context.send(DownloadEvent::ParentUnanswered { age }).await;
         }
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();

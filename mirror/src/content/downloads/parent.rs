@@ -116,6 +116,7 @@ pub(super) fn failure_of(error: &PeerError) -> FailureKind {
         PeerError::Silent => FailureKind::Slow,
         PeerError::Invalid(_) => FailureKind::WrongLength,
         PeerError::Unreachable(_)
+        | PeerError::NoPing
         | PeerError::Broken(_)
         | PeerError::Another(_)
         | PeerError::Busy { .. }

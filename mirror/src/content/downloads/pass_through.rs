@@ -19,6 +19,7 @@ use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::rendezvous;
 use darner_proto::scheduler::FailureKind;
+use darner_proto::timeouts;
 use futures_util::StreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
@@ -35,6 +36,8 @@ pub(super) const MAX_PASS_THROUGHS: usize = 64;
 const MAX_OWNERS_ASKED: usize = 2;
 /// Fail over to the next node when one makes no progress, or stays busy, for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a node that waits for the registry.
+const MAX_WAIT_FOR_READER: Duration = Duration::from_secs(30);
 /// The minimum delay before retrying a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -118,6 +121,9 @@ impl PeerPassThrough {
     pub(crate) async fn next(&mut self, range: &Range<u64>) -> Option<(Bytes, ServedFrom)> {
         let index = self.geometry.piece_at(range.start);
         let bytes = self.geometry.bytes_of(index);
+        // From the second failure on, no further node is tried after this time.
+        let give_up_at = Instant::now() + timeouts::FALL_BACK_TO_UPSTREAM.get();
+        let mut failed = 0;
         while let Some(host) = self.hosts.front().cloned() {
             let error = match self.piece(&host, index).await {
                 Ok(piece) => {
@@ -142,6 +148,10 @@ impl PeerPassThrough {
             }
             self.hosts.pop_front();
             self.offer = None;
+            failed += 1;
+            if failed > 1 && Instant::now() >= give_up_at {
+                break;
+            }
         }
         None
     }
@@ -197,10 +207,11 @@ impl PeerPassThrough {
                 return Ok(hash);
             }
             let frame = offer.frames.next().await.ok_or(PeerError::NotHeld)??;
-            if frame.received_bytes > offer.received_bytes || frame.waiting.is_some() {
+            if frame.received_bytes > offer.received_bytes {
                 progressed_at = Instant::now();
             }
-            if progressed_at.elapsed() > STALL_TIMEOUT {
+            let limit = frame.waiting.map_or(STALL_TIMEOUT, |_| MAX_WAIT_FOR_READER);
+            if progressed_at.elapsed() > limit {
                 return Err(FetchError::Slow);
             }
             offer.received_bytes = frame.received_bytes;

@@ -95,6 +95,19 @@ pub(super) async fn read(
         .await;
 }
 
+/// Requests the first byte, and reports if one of `origins` sends it.
+pub(super) async fn probe(context: Arc<DownloadContext>, read: u64, origins: Vec<ContentOrigin>) {
+    let mut reader = UpstreamRangeReader::new(context, read, 0..1);
+    reader.end = 1;
+    for origin in &origins {
+        if let Ok(mut body) = reader.opened(origin).await
+            && let Some(Ok(_)) = body.stream.next().await
+        {
+            return reader.context.send(DownloadEvent::ProbeAnswered).await;
+        }
+    }
+}
+
 /// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read with a client's
 /// credential that upstream recently accepted.
 pub(crate) async fn open_blob(

@@ -30,13 +30,16 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::piece_set::PieceSet;
+use darner_proto::scheduler::{FailureKind, ReturnReason};
 
+use crate::sources::swarm::ClusterCondition;
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use demand::DownloadDemand;
 pub use events::{DownloadAction, DownloadEvent, NodeUpstreamTotals, RequestEnd, SourceFailure};
 use exchange::PeerExchange;
 use report::ProgressReporter;
-use stalls::{FallbackStep, NoSchedulerFallback, StallTimers};
+pub use stalls::ClusterFinding;
+use stalls::{FallbackStep, NoSchedulerFallback, SourceActivity, StallTimers};
 use upstream::{LeaseKind, UpstreamReader};
 
 #[derive(Debug)]
@@ -47,6 +50,8 @@ pub struct DownloadState {
     stalls: StallTimers,
     /// `None` while the task has a scheduler.
     fallback: Option<NoSchedulerFallback>,
+    /// The scheduler's verdict that no node can deliver, while this node tries upstream nevertheless.
+    no_source: Option<ReturnReason>,
     reporter: ProgressReporter,
     ended: bool,
 }
@@ -102,15 +107,30 @@ impl DownloadState {
             upstream: UpstreamReader::new(&core, origins),
             stalls: StallTimers::new(now),
             fallback: None,
+            no_source: None,
             reporter: ProgressReporter::new(&core),
             ended: false,
             core,
         }
     }
 
-    /// When the next busy parent can be retried. The driver should send [`DownloadEvent::Tick`] then.
+    /// When the next busy parent can be retried, or the short wait for a failing cluster ends. The driver should send
+    /// [`DownloadEvent::Tick`] then.
     pub fn wake_at(&self) -> Option<Duration> {
-        self.exchange.next_retry(self.core.now)
+        let is_failing = self.stalls.condition == ClusterCondition::Failing;
+        let fallback_at = self.fallback_at().filter(|_| is_failing);
+        let retry_at = self.exchange.next_retry(self.core.now);
+        retry_at.into_iter().chain(fallback_at).min()
+    }
+
+    /// Sets how long the download waits for the cluster.
+    pub fn set_cluster_condition(&mut self, condition: ClusterCondition) {
+        self.stalls.condition = condition;
+    }
+
+    /// What the download has found out about the cluster since the last call.
+    pub fn take_cluster_finding(&mut self) -> Option<ClusterFinding> {
+        self.stalls.finding.take()
     }
 
     /// Whether an offer from a parent can cause no action before the next other event. The simulator delivers offers in
@@ -183,12 +203,26 @@ impl DownloadState {
                     self.fall_back_without_scheduler();
                 }
             }
+            // A report would have the next seed read what this node is about to read itself.
+            DownloadEvent::ParentUnreachable(_)
+                if self.stalls.condition == ClusterCondition::Failing => {}
+            DownloadEvent::ParentUnreachable(parent) => {
+                let kind = FailureKind::Unreachable;
+                core.report(SessionInput::ParentFailed(core.id, parent, kind));
+            }
+            DownloadEvent::ParentUnanswered { age } => {
+                self.stalls.reader_unanswered(now.saturating_sub(age));
+            }
+            DownloadEvent::ProbeAnswered => self.stalls.probe_answered(now),
             DownloadEvent::PartialPiece => self.stalls.progressed(now),
             DownloadEvent::Waiting => self.waiting(),
             DownloadEvent::Chosen { request, pieces } => {
                 self.exchange.chosen(core, request, pieces)
             }
             DownloadEvent::Arrived { index } => {
+                self.no_source = None;
+                self.stalls
+                    .parent_delivered(!self.exchange.accepts_untrusted_hashes());
                 self.upstream.parent_delivered();
                 self.gain(index);
             }
@@ -213,12 +247,11 @@ impl DownloadState {
             }
             DownloadEvent::ReadPiece { index } => {
                 self.upstream.piece_read(core, index);
+                self.stalls.upstream_delivered();
                 self.gain(index);
             }
             DownloadEvent::ReadEnded { read, result } => {
-                if let Err(reason) = self.upstream.read_ended(core, read, result) {
-                    self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
-                }
+                self.read_ended(read, result);
             }
             DownloadEvent::Supplied(origin) => self.upstream.add_origin(core, origin),
             DownloadEvent::Copied { pieces } => self.upstream.lead.copied(now, pieces),
@@ -244,22 +277,59 @@ impl DownloadState {
             }
             TaskEvent::Parents { parents, signers } => {
                 if self.exchange.set_parents(core, parents) {
-                    self.stalls.parent_added(core.now);
+                    self.stalls.source_added(core.now);
                 }
                 self.exchange.set_signers(core, signers);
             }
             TaskEvent::Lease(lease) => {
                 if self.upstream.leased(core, lease) {
-                    self.stalls.progressed(core.now);
+                    self.stalls.source_added(core.now);
                 }
             }
             TaskEvent::LeaseRevoked(number) => self.upstream.revoked(core, number),
-            TaskEvent::NoSource(reason) => {
-                if self.is_idle() {
+            TaskEvent::NoSource(reason) if self.is_idle() => {
+                // Upstream may accept this node although it has failed the others.
+                if self.upstream.can_fall_back() && !self.upstream.has_read_failed() {
+                    self.no_source = Some(reason);
+                    self.read_upstream_itself();
+                } else {
                     self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
                 }
             }
+            TaskEvent::NoSource(_) => {}
         }
+    }
+
+    fn read_ended(&mut self, read: u64, result: Result<(), ReturnReason>) {
+        let ended = self.upstream.read_ended(&mut self.core, read, result);
+        let has_failed = self.upstream.has_read_failed();
+        if has_failed {
+            self.stalls.read_failed();
+        }
+        let no_source = self.no_source.filter(|_| has_failed && self.is_idle());
+        if let Some(reason) = ended.err().or(no_source) {
+            self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
+        }
+    }
+
+    fn activity(&self) -> SourceActivity {
+        SourceActivity {
+            has_requests: self.exchange.has_requests(),
+            has_read_failed: self.upstream.has_read_failed(),
+        }
+    }
+
+    /// When the download stops waiting for the cluster; `None` if no client waits, or upstream is being read.
+    fn fallback_at(&self) -> Option<Duration> {
+        let may_fall_back = self.has_readers() && self.upstream.can_fall_back();
+        may_fall_back.then(|| self.stalls.fallback_at(self.activity()))
+    }
+
+    /// The last step of every download.
+    fn read_upstream_itself(&mut self) {
+        tracing::warn!(task = %self.core.id, "the cluster does not deliver: reading upstream without a lease from a scheduler");
+        self.stalls.fell_back(self.core.now, self.activity());
+        self.upstream.fall_back(&self.core);
     }
 
     /// Whether it has neither a lease nor a request to a parent.
@@ -272,7 +342,7 @@ impl DownloadState {
         if !self.core.held.insert(index) {
             return;
         }
-        self.stalls.piece_gained(self.core.now);
+        self.stalls.piece_gained(&mut self.core);
         self.reporter.gained(index);
         if self.core.held.is_full() {
             self.reporter.send(&mut self.core, self.upstream.ranged());
@@ -303,10 +373,13 @@ impl DownloadState {
         {
             self.exchange.accept_untrusted_hashes(&mut self.core);
         }
-        if !self.upstream.has_lease() && self.has_readers() && self.stalls.take_fallback(now) {
-            tracing::warn!(task = %self.core.id, "download stalled: reading upstream without a lease from a scheduler");
-            self.upstream
-                .take_lease(&self.core, LeaseKind::UntilParentDelivers);
+        match self.fallback_at() {
+            Some(at) if now >= at => self.read_upstream_itself(),
+            Some(_) if self.is_idle() => {
+                let origins = self.upstream.origins();
+                self.stalls.probe_if_due(&mut self.core, origins);
+            }
+            _ => {}
         }
         if self.stalls.has_failed(now) {
             self.end(DownloadAction::Fail(SourceFailure::Stalled));
@@ -332,7 +405,7 @@ impl DownloadState {
             FallbackStep::Wait => {}
             FallbackStep::AskOwner(owner) => {
                 if self.exchange.add_parent(&mut self.core, owner, 0) {
-                    self.stalls.parent_added(now);
+                    self.stalls.source_added(now);
                 }
             }
             FallbackStep::ReadUpstream => self.upstream.take_lease(&self.core, LeaseKind::Own),

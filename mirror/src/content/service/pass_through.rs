@@ -12,12 +12,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::{Digest, Hasher};
 use darner_proto::name::Repository;
+use darner_proto::timeouts;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::content::downloads::follower::HELD_BACK;
 use crate::content::downloads::pass_through::PeerPassThrough;
 use crate::content::downloads::{Downloads, ServedFrom, read};
+use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition, ClusterService};
 
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {
@@ -54,7 +56,7 @@ impl PassThroughStream {
     }
 
     /// The first bytes and their source: other nodes if they respond within `peer_timeout`, otherwise
-    /// upstream.
+    /// upstream. A cluster that has just failed gets only a moment.
     pub(super) async fn first(
         &mut self,
         peer_timeout: Duration,
@@ -64,6 +66,12 @@ impl PassThroughStream {
         let all = starts.min().unwrap_or(0)..ends.max().unwrap_or(0);
         self.left = self.ranges.next().unwrap_or_default();
         let (downloads, left) = (&self.downloads, &self.left);
+        let (swarm, registry) = (&downloads.parts().swarm, self.repository.registry.clone());
+        let peer_timeout = match swarm.condition(&downloads.parts().peers, Some(&registry)) {
+            ClusterCondition::Failing => timeouts::FAILING_CLUSTER_PIECE.get(),
+            ClusterCondition::Working | ClusterCondition::Doubtful => peer_timeout,
+        };
+        let (failures, started_at) = (swarm.failures().clone(), Instant::now());
         let peers = async {
             // Schedulers do not know the holders of private content.
             if downloads.parts().credentials.is_some() {
@@ -76,11 +84,16 @@ impl PassThroughStream {
             Some((first, peers))
         };
         if let Ok(Some((first, peers))) = timeout(peer_timeout, peers).await {
+            failures.delivered(ClusterService::Content, Some(&registry));
             self.peers = Some(peers);
             self.left.start += first.0.len() as u64;
             return Ok(first);
         }
+        let waited = started_at.elapsed();
         let first = self.next().await?;
+        if waited >= COSTLY_WAIT {
+            failures.failed(ClusterService::Content, Some(&registry));
+        }
         Ok((first.unwrap_or_default(), ServedFrom::Upstream))
     }
 

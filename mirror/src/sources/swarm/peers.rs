@@ -5,6 +5,7 @@ mod client;
 mod connection_pool;
 mod head;
 mod holds;
+mod reachability;
 mod runs;
 mod tickets;
 
@@ -33,6 +34,7 @@ use prost::Message as _;
 
 use client::PeerHttpClient;
 use connection_pool::PieceConnectionPool;
+pub use reachability::{Reachability, Unreachable};
 pub use runs::{MAX_RUN, PieceBody};
 pub use tickets::Credential;
 use tickets::SeedTicketCache;
@@ -49,6 +51,7 @@ const MAX_REPLY: usize = (4 << 20) + (64 << 10);
 pub struct Peers {
     client: PeerHttpClient,
     connections: PieceConnectionPool,
+    reachability: Reachability,
     scheme: &'static str,
     /// This node's id, for the header.
     me: HeaderValue,
@@ -85,6 +88,8 @@ pub enum PeerError {
     /// The certificate at the peer's address belongs to another host.
     #[error("the host at the peer's address is {0}")]
     Another(HostId),
+    #[error("the peer does not answer pings")]
+    NoPing,
     /// No answer in time.
     #[error("the peer does not answer")]
     Silent,
@@ -138,16 +143,21 @@ impl Peers {
         roles: &'static [PeerRole],
         shutdown: &ProcessShutdown,
     ) -> Result<Self, PeerError> {
-        let connector = identity.connector(Protocol::Http1, roles).with_backoff();
+        let connector = identity.connector(Protocol::Http1, roles);
         let connections = PieceConnectionPool::new(connector.clone(), shutdown.clone());
         let me = HeaderValue::from_str(me.as_str());
         Ok(Self {
+            reachability: Reachability::new(connector.clone(), shutdown.clone()),
             client: PeerHttpClient::new(connector),
             connections,
             scheme: identity.scheme(),
             me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
             tickets: None,
         })
+    }
+
+    pub fn reachability(&self) -> &Reachability {
+        &self.reachability
     }
 
     /// Asks a repository's owner, or any holder of its records. The caller limits the time.
@@ -255,15 +265,19 @@ impl Peers {
         let method = request.method().clone();
         let span = TraceSpan::client(&method, operation(&path), request.headers_mut());
         span.text("darner.peer", &host.id);
-        let sent = self.client.send(&host.address, request).await;
-        let sent = sent.inspect_err(|_| span.fail("Unreachable"));
-        let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
+        let sending = async {
+            let sent = self.client.send(&host.address, request).await;
+            let response = sent.map_err(|error| PeerError::Unreachable(error.into()))?;
+            match response.extensions().get() {
+                Some(PeerCaller::Known(peer)) if !is_expected_peer(peer, host) => {
+                    Err(PeerError::Another(peer.id.clone()))
+                }
+                _ => Ok(response),
+            }
+        };
+        let sent = self.reachability.guard(host, sending).await;
+        let response = sent.inspect_err(|_| span.fail("Unreachable"))?;
         span.status(response.status());
-        if let Some(PeerCaller::Known(peer)) = response.extensions().get()
-            && !is_expected_peer(peer, host)
-        {
-            return Err(PeerError::Another(peer.id.clone()));
-        }
         accepted(response)
     }
 }

@@ -84,6 +84,13 @@ pub enum SessionInput {
         request: u64,
         key: Digest,
     },
+    /// Asks one of the schedulers to have this node pinged.
+    PingMe {
+        /// Selects the scheduler, and there the nodes.
+        round: u32,
+    },
+    /// The reply to a message of this scheduler.
+    Reply(HostId, NodeMessage),
 }
 
 /// An action for the driver.
@@ -102,6 +109,8 @@ pub enum SessionOutput {
     Owners(Vec<Host>),
     /// A scheduler asks whether the node holds this.
     Check(HostId, Digest),
+    /// A scheduler's message about pings.
+    Ping(HostId, SchedulerMessage),
     /// The answer to [`SessionInput::Find`]; empty if there is no scheduler or no holder.
     Found(u64, Vec<Host>),
 }
@@ -223,6 +232,16 @@ impl Sessions {
             SessionInput::Find { request, key } => {
                 self.finds.begin(&self.connected, request, key, &mut out);
             }
+            SessionInput::PingMe { round } => {
+                let index = (round as usize).checked_rem(self.connected.len());
+                if let Some(scheduler) = index.and_then(|index| self.connected.iter().nth(index)) {
+                    let message = NodeMessage::PingMe { round };
+                    out.push(SessionOutput::Send(scheduler.clone(), message));
+                }
+            }
+            SessionInput::Reply(scheduler, message) => {
+                out.push(SessionOutput::Send(scheduler, message));
+            }
         }
         out
     }
@@ -334,6 +353,9 @@ impl Sessions {
     ) {
         match message {
             SchedulerMessage::Welcome { .. } => {}
+            SchedulerMessage::Ping(_)
+            | SchedulerMessage::PingsOrdered { .. }
+            | SchedulerMessage::Pinged { .. } => out.push(SessionOutput::Ping(scheduler, message)),
             SchedulerMessage::Members(owners) => {
                 self.owners.clone_from(&owners);
                 out.push(SessionOutput::Owners(owners));

@@ -40,6 +40,14 @@ pub enum DownloadEvent {
         /// The failure; `None` if the stream completed.
         failure: Option<FailureKind>,
     },
+    /// A parent has long been unreachable for this node's other requests too.
+    ParentUnreachable(HostId),
+    /// A parent has no byte yet, and the reader's request had no response from the registry this long ago.
+    ParentUnanswered {
+        age: Duration,
+    },
+    /// Upstream has answered [`DownloadAction::Probe`].
+    ProbeAnswered,
     /// Part of a piece has arrived from a slow parent.
     PartialPiece,
     /// The upstream read of this node or a parent is waiting for a connection slot or a response.
@@ -141,6 +149,11 @@ pub enum DownloadAction {
         origins: Vec<ContentOrigin>,
         /// Other reads of this content are running, so this one must not wait for a connection slot.
         is_additional: bool,
+    },
+    /// Request one byte from upstream, to find out whether it answers this node. It is cancelled like a read.
+    Probe {
+        read: u64,
+        origins: Vec<ContentOrigin>,
     },
     CancelRead(u64),
     /// Send to the scheduler.

@@ -114,6 +114,10 @@ impl PeerExchange {
             .is_some_and(|link| !link.is_connected())
     }
 
+    pub(super) fn accepts_untrusted_hashes(&self) -> bool {
+        self.accepts_untrusted
+    }
+
     pub(super) fn all_parents_announced(&self) -> bool {
         let mut connected = self.links.values().filter(|link| link.is_connected());
         connected.all(|link| !link.has.is_empty())

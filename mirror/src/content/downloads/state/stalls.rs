@@ -1,12 +1,17 @@
 //! When a stalled download falls back: it accepts untrusted hashes, then reads upstream without a lease from a
 //! scheduler, and finally fails.
+//!
+//! A reader that waits for the registry's first byte may have a slow registry, or no way to it. A *probe* for one byte
+//! tells these apart: a slow registry answers it later than the reader, and is read only once.
 
 use std::time::Duration;
 
+use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
 use darner_proto::timeouts;
 
-use super::DownloadCore;
+use super::{DownloadAction, DownloadCore};
+use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition};
 
 /// The same for small content once every parent has announced pieces: its readers lose little by waiting for the whole
 /// digest.
@@ -17,25 +22,66 @@ const SMALL: u64 = 4 << 20;
 const MAX_WAIT_FOR_PARENT: Duration = Duration::from_secs(30);
 /// Without any progress this long the download fails.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
+/// New parents and leases delay the fallback by this much at most, so that the client gets a byte before its deadline.
+const MAX_NEW_SOURCE_DELAY: Duration = Duration::from_secs(2);
+/// A waiting reader reports every second, and its children hear of it within another.
+const UNANSWERED_REPORT_LIFETIME: Duration = Duration::from_millis(2500);
 
-#[derive(Debug)]
+/// What a download has found out about the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClusterFinding {
+    Delivers,
+    /// Upstream delivered what the download had waited for in vain.
+    Fails,
+}
+
+#[derive(Debug, Default)]
 pub(super) struct StallTimers {
+    pub(super) condition: ClusterCondition,
+    pub(super) finding: Option<ClusterFinding>,
+    started_at: Duration,
     last_progress: Duration,
+    last_piece_at: Option<Duration>,
+    has_piece_from_parent: bool,
     /// When waiting for the registry or a busy parent began; reset by every new piece.
     waiting_since: Option<Duration>,
     /// When the download last fell back to upstream.
     fell_back_at: Duration,
-    /// A new parent gets time to make progress, because it may have just taken over the read from a dead node.
-    parent_added_at: Duration,
+    /// The fallback in progress shows that the cluster fails, if it delivers.
+    is_fallback_telling: bool,
+    /// A new parent or lease gets time to make progress, because it may have just taken over the read from a dead node.
+    source_added_at: Duration,
+    /// When the reader was last known to wait for the registry's first response.
+    unanswered_at: Option<Duration>,
+    probe: UpstreamProbe,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum UpstreamProbe {
+    #[default]
+    Unsent,
+    Sent(u64),
+    /// Upstream answered this node, and not the reader.
+    Overtook,
+    Ended,
+}
+
+/// What the other parts of a download are doing.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SourceActivity {
+    pub(super) has_requests: bool,
+    /// A read of this node has failed.
+    pub(super) has_read_failed: bool,
 }
 
 impl StallTimers {
     pub(super) fn new(now: Duration) -> Self {
         Self {
+            started_at: now,
             last_progress: now,
-            waiting_since: None,
             fell_back_at: now,
-            parent_added_at: now,
+            source_added_at: now,
+            ..Self::default()
         }
     }
 
@@ -43,13 +89,66 @@ impl StallTimers {
         self.last_progress = now;
     }
 
-    pub(super) fn piece_gained(&mut self, now: Duration) {
-        self.last_progress = now;
+    pub(super) fn piece_gained(&mut self, core: &mut DownloadCore) {
+        self.last_progress = core.now;
+        self.last_piece_at = Some(core.now);
         self.waiting_since = None;
+        if let UpstreamProbe::Sent(read) = std::mem::replace(&mut self.probe, UpstreamProbe::Ended)
+        {
+            core.out.push(DownloadAction::CancelRead(read));
+        }
     }
 
-    pub(super) fn parent_added(&mut self, now: Duration) {
-        self.parent_added_at = now;
+    /// With untrusted hashes, the piece may be from another node's fallback, and says nothing about the cluster.
+    pub(super) fn parent_delivered(&mut self, is_trusted: bool) {
+        let is_first = !std::mem::replace(&mut self.has_piece_from_parent, true);
+        if is_trusted && is_first {
+            self.finding = Some(ClusterFinding::Delivers);
+        }
+    }
+
+    pub(super) fn upstream_delivered(&mut self) {
+        if std::mem::take(&mut self.is_fallback_telling) {
+            self.finding = Some(ClusterFinding::Fails);
+            self.has_piece_from_parent = false;
+        }
+    }
+
+    /// Upstream fails for this node too, so the cluster is not at fault.
+    pub(super) fn read_failed(&mut self) {
+        self.is_fallback_telling = false;
+        self.probe = UpstreamProbe::Ended;
+    }
+
+    pub(super) fn source_added(&mut self, now: Duration) {
+        self.source_added_at = now;
+    }
+
+    pub(super) fn reader_unanswered(&mut self, at: Duration) {
+        self.unanswered_at = self.unanswered_at.max(Some(at));
+    }
+
+    fn is_reader_unanswered(&self, now: Duration) -> bool {
+        let at = self.unanswered_at;
+        at.is_some_and(|at| now < at + UNANSWERED_REPORT_LIFETIME)
+    }
+
+    /// Sends the probe if it is due. There is one at most, before the first piece.
+    pub(super) fn probe_if_due(&mut self, core: &mut DownloadCore, origins: &[ContentOrigin]) {
+        let is_due = self.condition != ClusterCondition::Working
+            || core.now >= self.started_at + timeouts::FALL_BACK_TO_UPSTREAM.get();
+        if is_due && self.probe == UpstreamProbe::Unsent && self.is_reader_unanswered(core.now) {
+            let (read, origins) = (core.number(), origins.to_vec());
+            self.probe = UpstreamProbe::Sent(read);
+            core.out.push(DownloadAction::Probe { read, origins });
+        }
+    }
+
+    pub(super) fn probe_answered(&mut self, now: Duration) {
+        self.probe = match self.probe {
+            UpstreamProbe::Sent(_) if self.is_reader_unanswered(now) => UpstreamProbe::Overtook,
+            _ => UpstreamProbe::Ended,
+        };
     }
 
     /// Waiting counts as progress; if `limited`, only for [`MAX_WAIT_FOR_PARENT`].
@@ -78,19 +177,32 @@ impl StallTimers {
         core.now >= self.last_progress + timeout
     }
 
-    /// Whether it is time to read upstream without a scheduler's lease. If so, the wait for the next time begins.
-    pub(super) fn take_fallback(&mut self, now: Duration) -> bool {
-        // A stream of new parents that deliver nothing delays the fallback only once.
-        let new_parent = self
-            .parent_added_at
-            .min(self.last_progress + timeouts::FALL_BACK_TO_UPSTREAM.get());
-        let is_due = now
-            >= self.last_progress.max(self.fell_back_at).max(new_parent)
-                + timeouts::FALL_BACK_TO_UPSTREAM.get();
-        if is_due {
-            self.fell_back_at = now;
+    /// When the download reads upstream without a scheduler's lease.
+    pub(super) fn fallback_at(&self, activity: SourceActivity) -> Duration {
+        if self.probe == UpstreamProbe::Overtook && !activity.has_requests {
+            return self.started_at;
         }
-        is_due
+        let new_source = self
+            .source_added_at
+            .min(self.last_progress + MAX_NEW_SOURCE_DELAY);
+        let stalled_since = self.last_progress.max(self.fell_back_at).max(new_source);
+        let is_untried = !self.has_piece_from_parent && !activity.has_read_failed;
+        match (self.condition, is_untried, activity.has_requests) {
+            (ClusterCondition::Failing, true, false) => {
+                self.started_at + timeouts::FAILING_CLUSTER.get()
+            }
+            (ClusterCondition::Failing, true, true) => {
+                self.started_at + timeouts::FAILING_CLUSTER_PIECE.get()
+            }
+            _ => stalled_since + timeouts::FALL_BACK_TO_UPSTREAM.get(),
+        }
+    }
+
+    /// The download begins to read upstream without a scheduler's lease.
+    pub(super) fn fell_back(&mut self, now: Duration, activity: SourceActivity) {
+        let waited = now.saturating_sub(self.last_piece_at.unwrap_or(self.started_at));
+        self.is_fallback_telling = waited >= COSTLY_WAIT && !activity.has_read_failed;
+        self.fell_back_at = now;
     }
 
     pub(super) fn has_failed(&self, now: Duration) -> bool {

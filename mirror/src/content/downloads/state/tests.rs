@@ -1,3 +1,4 @@
+mod broken_cluster;
 mod files;
 mod giving_way;
 mod reading;
@@ -490,19 +491,6 @@ fn the_last_piece_completes_the_task_and_releases_everything() {
     assert_eq!(actions.last(), Some(&DownloadAction::Complete));
     assert!(actions.contains(&DownloadAction::Unsubscribe("seed".parse().expect("valid"))));
     assert_eq!(download.apply(at(9000), DownloadEvent::Tick), []);
-}
-
-#[test]
-fn no_source_fails_a_task_that_has_nothing_under_way() {
-    let mut download = download(2);
-    let none = DownloadEvent::Scheduler(TaskEvent::NoSource(ReturnReason::Refused));
-    let actions = download.apply(at(1), none);
-    assert_eq!(
-        actions.last(),
-        Some(&DownloadAction::Fail(SourceFailure::NoSource(
-            ReturnReason::Refused
-        )))
-    );
 }
 
 #[test]

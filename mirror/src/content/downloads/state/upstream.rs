@@ -82,6 +82,9 @@ pub(super) struct UpstreamReader {
     /// Best first.
     origins: Vec<ContentOrigin>,
     lease: Option<HeldLease>,
+    /// The download has fallen back to upstream. Until a parent delivers or a read fails, a scheduler cannot stop its reads.
+    has_fallen_back: bool,
+    has_read_failed: bool,
     /// The highest lease number seen, and when. Lower numbers are stale.
     newest_lease: (u64, Duration),
     reads: BTreeMap<u64, RunningRangeRead>,
@@ -129,6 +132,8 @@ impl UpstreamReader {
         Self {
             origins,
             lease: None,
+            has_fallen_back: false,
+            has_read_failed: false,
             newest_lease: (0, core.now),
             reads: BTreeMap::new(),
             ranged: None,
@@ -149,6 +154,21 @@ impl UpstreamReader {
 
     pub(super) fn is_reading(&self) -> bool {
         !self.reads.is_empty()
+    }
+
+    pub(super) fn has_read_failed(&self) -> bool {
+        self.has_read_failed
+    }
+
+    /// Whether [`UpstreamReader::fall_back`] would start a read. A granted lease that causes none does not count.
+    pub(super) fn can_fall_back(&self) -> bool {
+        !self.origins.is_empty() && !self.is_reading() && !self.has_fallen_back
+    }
+
+    /// Reads all missing pieces, until a parent delivers.
+    pub(super) fn fall_back(&mut self, core: &DownloadCore) {
+        self.has_fallen_back = true;
+        self.take_lease(core, LeaseKind::UntilParentDelivers);
     }
 
     pub(super) fn ranged(&self) -> Option<bool> {
@@ -204,7 +224,10 @@ impl UpstreamReader {
         for origin in lease.repositories {
             self.add_origin(core, origin.into());
         }
-        let ranges = lease.ranges;
+        let ranges = match self.has_fallen_back {
+            true => vec![0..core.geometry.pieces()],
+            false => lease.ranges,
+        };
         self.cancel_reads(core, |_, read| {
             !ranges
                 .iter()
@@ -222,13 +245,18 @@ impl UpstreamReader {
     }
 
     pub(super) fn revoked(&mut self, core: &mut DownloadCore, number: u64) {
-        if self.lease_kind() == Some(LeaseKind::Granted(number)) {
-            self.drop_lease(core);
+        if self.lease_kind() != Some(LeaseKind::Granted(number)) {
+            return;
+        }
+        match self.has_fallen_back {
+            true => self.fall_back(core),
+            false => self.drop_lease(core),
         }
     }
 
     /// A stall is over: its running reads finish, and no more start.
     pub(super) fn parent_delivered(&mut self) {
+        self.has_fallen_back = false;
         let kind = LeaseKind::UntilParentDelivers;
         if self.lease_kind() == Some(kind) {
             let ranges = self.being_read();
@@ -245,6 +273,7 @@ impl UpstreamReader {
 
     fn return_lease(&mut self, core: &mut DownloadCore, reason: ReturnReason) {
         let kind = self.lease_kind();
+        self.has_read_failed |= !self.origins.is_empty();
         self.drop_lease(core);
         if let Some(LeaseKind::Granted(number)) = kind {
             core.report(SessionInput::LeaseReturn(core.id, number, reason));
@@ -253,6 +282,7 @@ impl UpstreamReader {
 
     pub(super) fn drop_lease(&mut self, core: &mut DownloadCore) {
         self.lease = None;
+        self.has_fallen_back = false;
         self.cancel_reads(core, |_, _| true);
     }
 

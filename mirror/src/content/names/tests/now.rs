@@ -14,7 +14,7 @@ async fn ordered(node: &ResolverTestNode) -> ResolveReply {
 }
 
 #[tokio::test]
-async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_pushed() {
+async fn a_missing_tag_is_asked_for_once_per_node_and_is_there_when_it_is_pushed() {
     let fake = MockRegistry::start();
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
     let seeds = std::slice::from_ref(&owner.host);
@@ -23,9 +23,9 @@ async fn a_missing_tag_is_asked_for_once_by_a_crowd_and_is_there_when_it_is_push
     for reply in futures_util::future::join_all(crowd).await {
         assert_eq!(reply, ResolveReply::NotFound);
     }
-    // Some registries answer 404 to `HEAD` for content that they serve to `GET`.
+    // Some registries answer 404 to `HEAD` for content that they serve to `GET`. The node checks the owner's verdict.
     for method in ["HEAD", "GET"] {
-        assert_eq!(fake.asked(&format!("{method} /v2/a/manifests/v1")), 1);
+        assert_eq!(fake.asked(&format!("{method} /v2/a/manifests/v1")), 2);
     }
     let image = fake.image("a", 10);
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);

@@ -69,7 +69,10 @@ impl Peers {
             self.connections.ask(host, &path, &headers),
         );
         let answer = match pending.await {
-            Ok(Ok((response, body))) => accepted(response).map(|response| (response, body)),
+            Ok(Ok((response, body))) => {
+                self.reachability.responded(host);
+                accepted(response).map(|response| (response, body))
+            }
             Ok(Err(error)) => Err(error),
             Err(_) => Err(PeerError::Silent),
         };

@@ -141,7 +141,7 @@ fn new_parent_delays_the_fallback() {
         let actions = download.apply(at(*ms), DownloadEvent::Tick);
         !reads(&actions).is_empty()
     });
-    assert_eq!(reads_at, Some(9500));
+    assert_eq!(reads_at, Some(7000));
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn repeated_new_parents_delay_the_fallback_only_once() {
         actions.extend(download.apply(at(second * 1000), DownloadEvent::Tick));
         !reads(&actions).is_empty()
     });
-    assert_eq!(reads_at, Some(10));
+    assert_eq!(reads_at, Some(7));
 }
 
 #[test]

@@ -1,0 +1,162 @@
+//! The cluster does not deliver, and upstream would.
+
+use super::*;
+
+const ALL: [(u64, Range<u32>); 1] = [(1, 0..4)];
+
+fn awaited(condition: ClusterCondition) -> DownloadState {
+    let mut download = download(4);
+    download.set_cluster_condition(condition);
+    let (reader, piece) = (1, Some(0));
+    download.apply(at(0), DownloadEvent::Cursor { reader, piece });
+    download
+}
+
+fn no_source() -> DownloadEvent {
+    DownloadEvent::Scheduler(TaskEvent::NoSource(ReturnReason::Refused))
+}
+
+fn refused(read: u64) -> DownloadEvent {
+    let result = Err(ReturnReason::Refused);
+    DownloadEvent::ReadEnded { read, result }
+}
+
+fn has_failed(actions: &[DownloadAction]) -> bool {
+    matches!(actions.last(), Some(DownloadAction::Fail(_)))
+}
+
+/// The time in ms at which the first read or probe starts, with these events before each tick.
+fn first_request_at(
+    download: &mut DownloadState,
+    events: impl Fn(u64) -> Vec<DownloadEvent>,
+) -> Option<(u64, DownloadAction)> {
+    (100..20_000).step_by(100).find_map(|ms| {
+        let all = events(ms).into_iter().chain([DownloadEvent::Tick]);
+        let mut actions = all.flat_map(|event| download.apply(at(ms), event));
+        let request = actions.find(|action| {
+            matches!(
+                action,
+                DownloadAction::Read { .. } | DownloadAction::Probe { .. }
+            )
+        });
+        Some((ms, request?))
+    })
+}
+
+fn unanswered(_: u64) -> Vec<DownloadEvent> {
+    let age = Duration::ZERO;
+    vec![
+        DownloadEvent::Waiting,
+        DownloadEvent::ParentUnanswered { age },
+    ]
+}
+
+#[test]
+fn no_source_fails_a_download_only_after_its_own_read() {
+    let mut download = download(4);
+    assert_eq!(reads(&download.apply(at(1), no_source())), ALL);
+    assert_eq!(download.apply(at(2), no_source()), []);
+    assert!(has_failed(&download.apply(at(3), refused(1))));
+}
+
+#[test]
+fn a_refused_lease_holder_does_not_read_again() {
+    let mut download = download(4);
+    download.apply(at(1), lease(1, vec![0..4]));
+    assert!(!has_failed(&download.apply(at(2), refused(1))));
+    assert!(has_failed(&download.apply(at(3), no_source())));
+}
+
+#[test]
+fn new_parents_and_useless_leases_delay_the_fallback_by_two_seconds_at_most() {
+    let new_parent = |ms| vec![parents(&[(&format!("p-{ms}"), Role::Seed)])];
+    let empty_lease = |ms| vec![lease(ms, Vec::new())];
+    let schedulers: [&dyn Fn(u64) -> Vec<DownloadEvent>; 2] = [&new_parent, &empty_lease];
+    for scheduler in schedulers {
+        let mut download = awaited(ClusterCondition::Working);
+        assert_eq!(first_request_at(&mut download, scheduler).unwrap().0, 7000);
+    }
+}
+
+#[test]
+fn a_scheduler_cannot_stop_the_fallback() {
+    let mut download = awaited(ClusterCondition::Working);
+    assert_eq!(reads(&download.apply(at(5000), DownloadEvent::Tick)), ALL);
+    assert_eq!(download.apply(at(5001), lease(1, vec![3..4])), []);
+    let revoked = DownloadEvent::Scheduler(TaskEvent::LeaseRevoked(1));
+    assert_eq!(download.apply(at(5002), revoked), []);
+}
+
+#[test]
+fn a_fallback_that_delivers_spares_the_next_download_the_wait() {
+    let mut first = awaited(ClusterCondition::Working);
+    first.apply(at(5000), DownloadEvent::Tick);
+    assert_eq!(first.take_cluster_finding(), None);
+    first.apply(at(5100), DownloadEvent::ReadPiece { index: 0 });
+    assert_eq!(first.take_cluster_finding(), Some(ClusterFinding::Fails));
+    let mut next = awaited(ClusterCondition::Failing);
+    assert_eq!(next.wake_at(), Some(at(50)));
+    assert_eq!(reads(&next.apply(at(50), DownloadEvent::Tick)), ALL);
+    assert_eq!(next.wake_at(), None);
+    next.apply(at(60), DownloadEvent::ReadPiece { index: 0 });
+    assert_eq!(next.take_cluster_finding(), None);
+}
+
+#[test]
+fn an_outage_of_the_registry_is_not_blamed_on_the_cluster() {
+    let mut download = awaited(ClusterCondition::Working);
+    download.apply(at(5000), DownloadEvent::Tick);
+    download.apply(at(5100), refused(1));
+    download.set_cluster_condition(ClusterCondition::Failing);
+    assert_eq!(reads(&download.apply(at(9900), DownloadEvent::Tick)), []);
+    let retried = download.apply(at(10_000), DownloadEvent::Tick);
+    assert_eq!(reads(&retried).len(), 1);
+    download.apply(at(10_100), DownloadEvent::ReadPiece { index: 0 });
+    assert_eq!(download.take_cluster_finding(), None);
+}
+
+#[test]
+fn a_parent_that_delivers_restores_the_usual_wait() {
+    let mut download = awaited(ClusterCondition::Failing);
+    download.apply(at(1), parents(&[("seed", Role::Seed)]));
+    download.apply(at(2), offer("seed", 0..4, true));
+    assert_eq!(reads(&download.apply(at(200), DownloadEvent::Tick)), []);
+    download.apply(at(210), DownloadEvent::Arrived { index: 0 });
+    let finding = download.take_cluster_finding();
+    assert_eq!(finding, Some(ClusterFinding::Delivers));
+    assert_eq!(reads(&download.apply(at(5000), DownloadEvent::Tick)), []);
+}
+
+#[test]
+fn a_reader_without_a_response_is_overtaken_if_upstream_answers_the_probe() {
+    for (condition, expected) in [
+        (ClusterCondition::Working, 5000),
+        (ClusterCondition::Doubtful, 100),
+    ] {
+        let mut download = awaited(condition);
+        let (ms, probe) = first_request_at(&mut download, unanswered).unwrap();
+        assert!(matches!(probe, DownloadAction::Probe { .. }) && ms == expected);
+        download.apply(at(ms + 10), DownloadEvent::ProbeAnswered);
+        let actions = download.apply(at(ms + 100), DownloadEvent::Tick);
+        assert_eq!(reads(&actions), [(2, 0..4)]);
+    }
+}
+
+#[test]
+fn a_slow_registry_gets_one_probe_and_no_second_read() {
+    let mut download = awaited(ClusterCondition::Working);
+    download.apply(at(0), parents(&[("seed", Role::Seed)]));
+    first_request_at(&mut download, unanswered).unwrap();
+    let later = |ms| if ms > 5000 { unanswered(ms) } else { vec![] };
+    assert!(first_request_at(&mut download, later).is_none());
+    download.apply(at(20_000), offer("seed", 0..4, true));
+    let actions = download.apply(at(20_001), DownloadEvent::Arrived { index: 0 });
+    assert!(actions.contains(&DownloadAction::CancelRead(1)));
+}
+
+#[test]
+fn a_parent_that_is_known_to_be_unreachable_is_reported_at_once() {
+    let unreachable = DownloadEvent::ParentUnreachable("seed".parse().expect("valid"));
+    let actions = download(4).apply(at(1), unreachable);
+    assert!(reports_failure(&actions, FailureKind::Unreachable));
+}
