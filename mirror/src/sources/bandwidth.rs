@@ -59,7 +59,7 @@ pub struct BandwidthLimit {
 /// Whether a client waits for a transfer, or it runs in the background. Clones share it, and it may change during the
 /// transfer.
 #[derive(Debug, Clone)]
-pub struct Urgency(Arc<AtomicBool>);
+pub struct Urgency(Arc<(AtomicBool, Notify)>);
 
 impl Default for Urgency {
     fn default() -> Self {
@@ -70,18 +70,25 @@ impl Default for Urgency {
 impl Urgency {
     /// `awaited` is whether a client waits.
     pub fn new(awaited: bool) -> Self {
-        Self(Arc::new(AtomicBool::new(awaited)))
+        Self(Arc::new((AtomicBool::new(awaited), Notify::new())))
     }
 
     /// Whether a client waits.
     pub fn is_awaited(&self) -> bool {
         // Relaxed ordering suffices: the flag synchronises nothing else.
-        self.0.load(Ordering::Relaxed)
+        self.0.0.load(Ordering::Relaxed)
     }
 
     /// Sets whether a client waits.
     pub fn set(&self, awaited: bool) {
-        self.0.store(awaited, Ordering::Relaxed);
+        if self.0.0.swap(awaited, Ordering::Relaxed) != awaited {
+            self.0.1.notify_waiters();
+        }
+    }
+
+    /// Completes at the first change after this call.
+    pub fn changed(&self) -> impl Future<Output = ()> {
+        self.0.1.notified()
     }
 }
 
@@ -171,6 +178,10 @@ impl Bandwidth {
         set("upload", &self.upload, settings.upload);
         set("download", &self.download, settings.download);
         set("upstream", &self.upstream, settings.upstream);
+    }
+
+    pub fn urgency(&self) -> &Urgency {
+        &self.upstream.urgency
     }
 
     /// The same limits, for a transfer of this urgency.

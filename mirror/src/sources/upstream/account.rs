@@ -17,6 +17,7 @@ use super::requester::UpstreamResponse;
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, RegistryClient};
 use crate::cache::LazyCache;
+use crate::sources::bandwidth::Urgency;
 
 /// How long a download can go on with the account before the registry is asked again.
 const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
@@ -38,9 +39,11 @@ impl RegistryClient {
         endpoint: &Endpoint,
         blob @ (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
+        urgency: &Urgency,
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
-        let anonymous = endpoint.ask_blob(blob, range, Access::Anonymous, retry_policy)?;
+        let anonymous =
+            endpoint.ask_blob(blob, range, (Access::Anonymous, urgency), retry_policy)?;
         let opened = endpoint.blob(anonymous, range, size).await;
         if !endpoint.requester.has_credentials() {
             return opened;
@@ -71,7 +74,8 @@ impl RegistryClient {
                 _ => return Err(fault),
             }
         }
-        let on_account = endpoint.ask_blob(blob, range, Access::Configured, retry_policy)?;
+        let on_account =
+            endpoint.ask_blob(blob, range, (Access::Configured, urgency), retry_policy)?;
         endpoint.blob(on_account, range, size).await
     }
 }

@@ -19,6 +19,7 @@ use super::timeouts::UpstreamRetryPolicy;
 use super::validate::{self, blob_range, content_length, content_range};
 use super::{Access, FetchedManifest, ManifestHead};
 use crate::cache::LazyCache;
+use crate::sources::bandwidth::Urgency;
 
 /// Every form of a manifest that a client may want, so that upstream converts nothing.
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
@@ -257,12 +258,12 @@ impl Endpoint {
         &self,
         (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
-        access: Access,
+        (access, urgency): (Access, &Urgency),
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
         let outgoing = OutgoingRegistryRequest {
-            may_queue: true,
+            download: Some(urgency.clone()),
             ..self.ask(
                 UpstreamRequestKind::Blob,
                 repository,
@@ -331,7 +332,7 @@ impl Endpoint {
             headers: HeaderMap::new(),
             kind,
             identity: self.requester.own(&repository, access),
-            may_queue: false,
+            download: None,
             retry_policy,
         }
     }

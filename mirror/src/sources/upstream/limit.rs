@@ -1,5 +1,7 @@
 //! Limits on requests to one registry: concurrency, and backoff after rate limiting.
 
+mod downloads;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,8 @@ use tokio::time::Instant;
 use super::error::UpstreamFault;
 use super::metrics::{InUse, PerRegistryMetrics, UpstreamRequestKind};
 use super::{Access, Upstream};
+pub(super) use downloads::DownloadRequest;
+use downloads::{DownloadSlot, DownloadSlots};
 
 /// One in 4 slots is kept free of blob downloads, so that manifests do not queue behind them.
 const RESERVE: usize = 4;
@@ -43,14 +47,14 @@ impl Upstream {
 #[derive(Debug, Clone)]
 pub(super) struct UpstreamSlots {
     all: Arc<Semaphore>,
-    bulk: Arc<Semaphore>,
+    bulk: DownloadSlots,
     counts: PerRegistryMetrics,
 }
 
 /// A slot for one request, held until its body ends.
 #[derive(Debug)]
 pub(super) struct UpstreamSlotPermit {
-    _bulk: Option<OwnedSemaphorePermit>,
+    bulk: Option<DownloadSlot>,
     _slot: OwnedSemaphorePermit,
     _in_use: InUse,
 }
@@ -60,36 +64,57 @@ impl UpstreamSlots {
         let all = max_connections.clamp(1, Semaphore::MAX_PERMITS);
         Self {
             all: Arc::new(Semaphore::new(all)),
-            bulk: Arc::new(Semaphore::new(all - all / RESERVE)),
+            bulk: DownloadSlots::new(all - all / RESERVE),
             counts,
         }
     }
 
     /// Whether a blob download could start without queueing.
     pub(super) fn has_room(&self) -> bool {
-        self.bulk
-            .available_permits()
-            .min(self.all.available_permits())
-            > 0
+        self.bulk.has_room() && self.all.available_permits() > 0
     }
 
-    /// Waits for a slot; `bulk` for the body of a blob.
+    /// Waits for a slot; `bulk` for the body of a blob that a client waits for.
     pub(super) async fn take(&self, bulk: bool) -> Result<UpstreamSlotPermit, UpstreamFault> {
-        let bulk = match bulk {
-            true => Some(acquired(&self.bulk).await?),
-            false => None,
+        let download = bulk.then(|| DownloadRequest {
+            urgency: Default::default(),
+            account: None,
+        });
+        self.take_for(download).await
+    }
+
+    /// Waits for a slot; `download` is `None` unless the response has the body of a blob.
+    pub(super) async fn take_for(
+        &self,
+        download: Option<DownloadRequest>,
+    ) -> Result<UpstreamSlotPermit, UpstreamFault> {
+        let bulk = match download {
+            Some(download) => Some(self.bulk.take(download).await),
+            None => None,
         };
+        let slot = self.all.clone().acquire_owned().await;
         Ok(UpstreamSlotPermit {
-            _bulk: bulk,
-            _slot: acquired(&self.all).await?,
+            bulk,
+            _slot: slot.map_err(|_| UpstreamFault::Full)?,
             _in_use: self.counts.in_use(),
         })
     }
+
+    /// Records a 429 for a download. Returns whether fewer slots are the remedy, and not a backoff.
+    pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
+        self.bulk.refused(account, wait)
+    }
+
+    pub(super) fn were_lowered_since(&self, when: Instant) -> bool {
+        self.bulk.was_lowered_since(when)
+    }
 }
 
-async fn acquired(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, UpstreamFault> {
-    let permit = semaphore.clone().acquire_owned().await;
-    permit.map_err(|_| UpstreamFault::Full)
+impl UpstreamSlotPermit {
+    /// The registry has accepted the request.
+    pub(super) fn answered(&self) {
+        self.bulk.iter().for_each(DownloadSlot::answered);
+    }
 }
 
 /// A class of requests that registries rate limit separately. Docker Hub counts only manifest `GET`s: per account, or
@@ -99,6 +124,8 @@ pub(super) struct RateLimitClass {
     pub(super) kind: UpstreamRequestKind,
     pub(super) is_head: bool,
     pub(super) account: Access,
+    /// A limit that background work has met stops no request that a client waits for.
+    pub(super) is_background: bool,
 }
 
 /// When the rate limit of each class of requests ends.
@@ -108,7 +135,12 @@ pub(super) struct UpstreamRateLimits(Mutex<HashMap<RateLimitClass, Instant>>);
 impl UpstreamRateLimits {
     /// Fails while this class is rate limited.
     pub(super) fn check(&self, class: RateLimitClass) -> Result<(), UpstreamFault> {
-        let until = self.0.lock().get(&class).copied();
+        let awaited = RateLimitClass {
+            is_background: false,
+            ..class
+        };
+        let limits = self.0.lock();
+        let until = limits.get(&class).max(limits.get(&awaited)).copied();
         let left = until.map_or(Duration::ZERO, |until| {
             until.saturating_duration_since(Instant::now())
         });
@@ -220,7 +252,22 @@ mod tests {
         kind: UpstreamRequestKind::Manifest,
         is_head: false,
         account: Access::Anonymous,
+        is_background: false,
     };
+
+    #[tokio::test]
+    async fn a_limit_on_background_work_stops_no_client() {
+        let background = RateLimitClass {
+            is_background: true,
+            ..MANIFESTS
+        };
+        for (limited, is_client_stopped) in [(background, false), (MANIFESTS, true)] {
+            let limits = UpstreamRateLimits::default();
+            limits.back_off(limited, DEFAULT_WAIT);
+            assert!(limits.check(background).is_err());
+            assert_eq!(limits.check(MANIFESTS).is_err(), is_client_stopped);
+        }
+    }
 
     #[tokio::test]
     async fn a_limit_is_for_what_it_counts() {

@@ -195,7 +195,7 @@ fn ask(
         headers: picked(&request.headers, &TO_UPSTREAM),
         kind,
         identity,
-        may_queue: false,
+        download: None,
         retry_policy,
     };
     Ok((outgoing, reference))

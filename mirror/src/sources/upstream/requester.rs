@@ -17,19 +17,22 @@ use super::challenge::Challenge;
 use super::clients::GuardedConnectionPool;
 use super::credentials::Keyring;
 use super::error::UpstreamFault;
-use super::limit::{UpstreamSlotPermit, UpstreamSlots};
+use super::limit::{DownloadRequest, UpstreamSlotPermit};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::setup::UpstreamSetup;
 use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
 use super::validate;
+use crate::sources::bandwidth::Urgency;
+
+/// How often a download queues again that the registry has refused as one too many.
+const MAX_REQUEUES: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct RegistryRequester {
     pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
-    slots: UpstreamSlots,
     stop: CancellationToken,
 }
 
@@ -40,8 +43,8 @@ pub(super) struct OutgoingRegistryRequest {
     pub(super) headers: HeaderMap,
     pub(super) kind: UpstreamRequestKind,
     pub(super) identity: RequestCredentials,
-    /// Whether it may queue for long. True for downloads into the store, whose readers are told that it waits.
-    pub(super) may_queue: bool,
+    /// Set for downloads into the store. They may queue for long, since their readers are told that they wait.
+    pub(super) download: Option<Urgency>,
     pub(super) retry_policy: UpstreamRetryPolicy,
 }
 
@@ -65,6 +68,24 @@ pub(super) struct UpstreamResponse {
 }
 
 impl OutgoingRegistryRequest {
+    pub(super) fn is_background(&self) -> bool {
+        self.download.as_ref().is_some_and(|one| !one.is_awaited())
+    }
+
+    /// `None` unless the response has the body of a blob.
+    fn as_download(&self) -> Option<DownloadRequest> {
+        let is_bulk = self.kind == UpstreamRequestKind::Blob && self.method == Method::GET;
+        is_bulk.then(|| DownloadRequest {
+            urgency: self.download.clone().unwrap_or_default(),
+            account: match &self.identity {
+                RequestCredentials::Own(key) | RequestCredentials::AnonymousClient(key) => {
+                    Some(key.access)
+                }
+                RequestCredentials::Client(header) => header.is_none().then_some(Access::Anonymous),
+            },
+        })
+    }
+
     /// Turns this into a `HEAD` request. It is not retried, because the caller falls back to `GET`.
     pub(super) fn head(mut self) -> Self {
         self.method = Method::HEAD;
@@ -87,7 +108,7 @@ impl OutgoingRegistryRequest {
 impl RegistryRequester {
     /// Whether a blob download could start without queueing.
     pub(super) fn has_room(&self) -> bool {
-        self.slots.has_room()
+        self.transport.slots.has_room()
     }
 
     pub(super) fn new(
@@ -96,12 +117,11 @@ impl RegistryRequester {
         counts: PerRegistryMetrics,
         stop: CancellationToken,
     ) -> Result<Self, UpstreamFault> {
-        let transport = RegistryTransport::new(setup, pool, counts.clone())?;
+        let transport = RegistryTransport::new(setup, pool, counts)?;
         let keyring = Keyring::new(setup, &transport.origin);
         Ok(Self {
             transport,
             tokens: Tokens::new(keyring, stop.clone()),
-            slots: UpstreamSlots::new(setup.settings.max_connections, counts),
             stop,
         })
     }
@@ -131,7 +151,28 @@ impl RegistryRequester {
         &self,
         outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
-        let permit = self.acquire_slot(outgoing).await?;
+        let mut requeues = 0;
+        loop {
+            let permit = self.acquire_slot(outgoing).await?;
+            let sent_at = Instant::now();
+            match self.answered_in_slot(outgoing, permit).await {
+                Err(UpstreamFault::Limited(_))
+                    if requeues < MAX_REQUEUES
+                        && outgoing.as_download().is_some()
+                        && self.transport.slots.were_lowered_since(sent_at) =>
+                {
+                    requeues += 1;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn answered_in_slot(
+        &self,
+        outgoing: &OutgoingRegistryRequest,
+        permit: UpstreamSlotPermit,
+    ) -> Result<UpstreamResponse, UpstreamFault> {
         let deadline = Instant::now() + outgoing.retry_policy.headers;
         let (first, last) = timeouts::RETRY_DELAYS;
         let backoff = ExponentialBuilder::default()
@@ -144,7 +185,7 @@ impl RegistryRequester {
             tracing::debug!(registry = %self.transport.registry(), fault = %with_causes(fault), ?delay, "retrying an upstream request");
         });
         // Do not retry a download after a timeout: another node may reach the registry sooner.
-        let elsewhere = |fault: &UpstreamFault| outgoing.may_queue && fault.is_timed_out();
+        let elsewhere = |fault: &UpstreamFault| outgoing.download.is_some() && fault.is_timed_out();
         // Do not retry a refused range: the caller falls back to the whole blob.
         let whole =
             |fault: &UpstreamFault| outgoing.headers.contains_key(RANGE) && fault.is_refusal();
@@ -155,21 +196,22 @@ impl RegistryRequester {
         if outgoing.kind == UpstreamRequestKind::Blob && is_head && is_web_page(&hop) {
             return Err(UpstreamFault::InvalidResponse("a web page for a blob"));
         }
+        permit.answered();
         Ok(self.answer(outgoing, hop, permit))
     }
 
-    /// Waits for a connection slot. The timeout is short unless `may_queue`, because a client waits for the response.
+    /// Waits for a connection slot. The timeout is short except for downloads, because a client waits for the response.
     async fn acquire_slot(
         &self,
         outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamSlotPermit, UpstreamFault> {
-        let bulk = outgoing.kind == UpstreamRequestKind::Blob && outgoing.method == Method::GET;
-        let longest = if outgoing.may_queue {
+        let longest = if outgoing.download.is_some() {
             timeouts::DOWNLOAD_SLOT_WAIT
         } else {
             timeouts::SLOT_WAIT
         };
-        let permit = timeout(longest, self.slots.take(bulk)).await;
+        let slot = self.transport.slots.take_for(outgoing.as_download());
+        let permit = timeout(longest, slot).await;
         permit.unwrap_or(Err(UpstreamFault::Full))
     }
 

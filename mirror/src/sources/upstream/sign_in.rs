@@ -228,7 +228,7 @@ impl RegistryRequester {
             headers: HeaderMap::new(),
             kind: UpstreamRequestKind::Manifest,
             identity: RequestCredentials::Client(credential),
-            may_queue: false,
+            download: None,
             retry_policy: UpstreamRetryPolicy::LAST,
         }
     }

@@ -18,7 +18,7 @@ use super::clients::GuardedConnectionPool;
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
 use super::hub::Hub;
-use super::limit::{RateLimitClass, UpstreamRateLimits, wait};
+use super::limit::{RateLimitClass, UpstreamRateLimits, UpstreamSlots, wait};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::origin::RegistryOrigin;
 use super::peer_limits::PeerReportedLimit;
@@ -37,6 +37,7 @@ pub(super) struct RegistryTransport {
     pub(super) origin: RegistryOrigin,
     /// Set if this upstream is the Hugging Face Hub.
     pub(super) hub: Option<Hub>,
+    pub(super) slots: UpstreamSlots,
     limits: UpstreamRateLimits,
     /// Rate limits that other nodes report.
     reported_limits: PeerReportedLimit,
@@ -108,6 +109,7 @@ impl RegistryTransport {
             hub: Hub::of(settings),
             setup: setup.clone(),
             origin,
+            slots: UpstreamSlots::new(settings.max_connections, counts.clone()),
             limits: UpstreamRateLimits::default(),
             reported_limits: PeerReportedLimit::default(),
             counts,
@@ -197,7 +199,14 @@ impl RegistryTransport {
                 let headers = request.headers_mut();
                 headers.insert(AUTHORIZATION, header.clone());
             }
-            let response = self.send(request, (outgoing.kind, account), home).await?;
+            let response = self
+                .send(
+                    request,
+                    (outgoing.kind, account),
+                    home,
+                    outgoing.is_background(),
+                )
+                .await?;
             let Some(location) = location(&response) else {
                 return Ok(FinalResponse {
                     response,
@@ -227,7 +236,7 @@ impl RegistryTransport {
             let next = request
                 .try_clone()
                 .filter(|_| request.method() == Method::GET);
-            let response = self.send(request, labels, home).await?;
+            let response = self.send(request, labels, home, false).await?;
             let (Some(mut next), Some(location)) = (next, location(&response)) else {
                 return Ok(response);
             };
@@ -246,12 +255,14 @@ impl RegistryTransport {
         mut request: Request,
         (kind, account): (UpstreamRequestKind, Option<Access>),
         home: bool,
+        is_background: bool,
     ) -> Result<Response, UpstreamFault> {
         let method = request.method().clone();
         let class = account.map(|account| RateLimitClass {
             kind,
             is_head: method == Method::HEAD,
             account,
+            is_background,
         });
         class.map_or(Ok(()), |class| self.check(class))?;
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
@@ -271,7 +282,9 @@ impl RegistryTransport {
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             self.counts.rate_limited();
             let wait = wait(response.headers());
-            if let Some(class) = class {
+            let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
+            let is_one_too_many = is_download && self.slots.refused(account, wait);
+            if let Some(class) = class.filter(|_| !is_one_too_many) {
                 self.back_off(class, wait);
             }
             let limited = UpstreamFault::Limited(wait);

@@ -71,6 +71,7 @@ async fn an_unchanged_registry_keeps_its_rate_limit_state() {
     let manifests = RateLimitClass {
         kind: UpstreamRequestKind::Manifest,
         is_head: false,
+        is_background: false,
         account: Access::Anonymous,
     };
     transport.back_off(manifests, Duration::from_secs(30));
