@@ -157,6 +157,7 @@ impl MirrorServer {
             peers: peers.clone(),
             buffers: Buffers::new(metrics),
             bandwidth,
+            activity: Default::default(),
             credentials: None,
             signer: signer.clone(),
             metrics: DownloadMetrics::new(metrics),

@@ -17,6 +17,8 @@ use crate::wire;
 ///
 /// `GET /v1/tasks/<digest>/pieces?want=0-3,7`: one run of the wanted pieces, chosen by the parent.
 ///
+/// `POST /v1/tasks/<digest>/awaited?want=0-63&urgent=7-9`: [`AwaitedPieces`], which the parent fetches first.
+///
 /// `POST /v1/tasks/<digest>/hold?size=…[&seconds=…]`: asks the peer to download and keep the
 /// content; the response says how much it holds.
 ///
@@ -35,8 +37,11 @@ pub const PIECE_COUNT: &str = "darner-piece-count";
 pub const CONTENT_SIZE: &str = "darner-content-size";
 /// Request header: the child's host id, by which a parent shares its upload queue fairly.
 pub const CHILD: &str = "darner-child";
-/// Request header for pieces that no client waits for: the parent serves other requests first.
+/// Request header for pieces that no client waits for: the parent serves other requests first. An availability request
+/// without it says that a client waits for all pieces.
 pub const BACKGROUND: &str = "darner-patient";
+/// Request header for pieces of a short range that a client waits for: the parent serves them first.
+pub const URGENT: &str = "darner-urgent";
 /// Request header for pieces that are queued at another parent too: the parent sends them
 /// immediately or refuses.
 pub const AT_ONCE: &str = "darner-at-once";
@@ -49,6 +54,16 @@ pub const HELD_BYTES: &str = "darner-held-bytes";
 pub const ENDS_IN: &str = "darner-ends-in-ms";
 /// The longest frame of an availability stream.
 pub const MAX_FRAME: usize = 1 << 20;
+/// The most ranges in a list of pieces.
+pub const MAX_WANTED_RANGES: usize = 64;
+
+/// Pieces that clients wait for at a child, and that none of its parents has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AwaitedPieces {
+    pub all: Vec<Range<u32>>,
+    /// Those in short ranges.
+    pub urgent: Vec<Range<u32>>,
+}
 
 /// How a parent queues a request for pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +71,8 @@ pub enum Wait {
     /// No client waits for the pieces: the parent serves other requests first.
     Background,
     Queued,
+    /// A client waits for exactly these pieces: the parent serves them before other requests.
+    Urgent,
     /// Refused unless an upload slot is free: the pieces are queued at another parent already.
     Immediate,
 }
@@ -66,6 +83,7 @@ impl Wait {
         match self {
             Self::Background => Some(BACKGROUND),
             Self::Queued => None,
+            Self::Urgent => Some(URGENT),
             Self::Immediate => Some(AT_ONCE),
         }
     }
@@ -74,6 +92,8 @@ impl Wait {
     pub fn of(has: impl Fn(&str) -> bool) -> Self {
         if has(BACKGROUND) {
             Self::Background
+        } else if has(URGENT) {
+            Self::Urgent
         } else if has(AT_ONCE) {
             Self::Immediate
         } else {

@@ -89,6 +89,8 @@ pub const TRUSTED_HASHES: Timeout = millis(1500);
 /// For any progress, while clients wait. Then the node reads upstream without a lease: a redundant read is better than a
 /// pull that hangs.
 pub const FALL_BACK_TO_UPSTREAM: Timeout = millis(5000);
+/// For the end of a read that delays a client. Then it is cancelled, unless a child says that a client waits for it.
+pub const READ_IN_THE_WAY: Timeout = millis(250);
 /// A file's lease holder waits this long for the URL. A node that wants the file subscribes within moments and sends it.
 pub const FILE_URL: Timeout = millis(3000);
 /// For a node's record of a name; short, since it only reads its store.

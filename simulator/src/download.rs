@@ -182,6 +182,7 @@ impl World {
                 request,
                 parent,
                 want,
+                ..
             } => {
                 let Some(parent) = self.number_of(&parent.id) else {
                     return;
@@ -211,6 +212,8 @@ impl World {
             }
             // In the model, the registry is the same for all hosts.
             DownloadAction::Probe { .. } => {}
+            // The model's clients all need the whole content, which parents then fetch anyway.
+            DownloadAction::TellAwaited { .. } => {}
             // The model only counts doubts: a liar would not check its copy.
             DownloadAction::ReportCorrupt(_) => self.counts.corruption_reports += 1,
             DownloadAction::MarkUntrusted => self.counts.untrusted += 1,

@@ -30,6 +30,7 @@ mod identity;
 mod idle_connections;
 mod images;
 mod layering;
+mod lazy_ranges;
 mod limits;
 mod logins;
 mod manager_api;

@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, Role};
+use darner_proto::peer::AwaitedPieces;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
@@ -49,11 +50,14 @@ use driver::{DownloadContext, DownloadStart};
 pub use follower::DownloadFollower;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
-use priority::AwaitedDownloads;
+pub use priority::ClientActivity;
 pub use shared::DownloadFailure;
 use shared::{SharedDownload, SharedDownloadPhase};
 use state::DownloadEvent;
 use upstream_totals::UpstreamIntake;
+
+/// The download of content up to this size is spent in round trips; larger content keeps a link busy.
+pub const SMALL_CONTENT: u64 = 4 << 20;
 
 /// Where bytes came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -136,6 +140,8 @@ pub struct DownloadDependencies {
     pub buffers: Buffers,
     /// The node's bandwidth limits.
     pub bandwidth: Bandwidth,
+    /// When clients wait for any download of the node.
+    pub activity: ClientActivity,
     /// Clients' credentials for reading private content upstream. If `None`, all reads use the operator's credentials.
     pub credentials: Option<CredentialCache>,
     /// Signs the piece hashes that this node computes.
@@ -150,7 +156,6 @@ struct DownloadsInner {
     live: Mutex<HashMap<Digest, Arc<OnceCell<RunningDownload>>>>,
     next_reader: AtomicU64,
     tracker: TaskTracker,
-    awaited_downloads: AwaitedDownloads,
     intake: UpstreamIntake,
     /// Limits concurrent pass-through transfers.
     passing: Arc<Semaphore>,
@@ -180,7 +185,6 @@ impl Downloads {
                 live: Mutex::default(),
                 next_reader: AtomicU64::new(1),
                 tracker: TaskTracker::new(),
-                awaited_downloads: AwaitedDownloads::default(),
                 intake: UpstreamIntake::default(),
                 passing: Arc::new(Semaphore::new(pass_through::MAX_PASS_THROUGHS)),
                 integrity: IntegrityState::default(),
@@ -269,9 +273,14 @@ impl Downloads {
         self.send_hint(digest, DownloadEvent::Copied { pieces });
     }
 
-    /// Records that a child requested pieces that a client is waiting for.
+    /// Records that a client of a child still waits for all of the content.
     pub fn wanted(&self, digest: &Digest) {
         self.send_hint(digest, DownloadEvent::Wanted);
+    }
+
+    /// Records that clients of a child wait for these pieces.
+    pub fn awaited(&self, digest: &Digest, pieces: AwaitedPieces) {
+        self.send_hint(digest, DownloadEvent::Awaited(pieces));
     }
 
     /// Records how many children follow this download.
@@ -458,12 +467,13 @@ impl Downloads {
         };
         let urgency = Urgency::default();
         let bandwidth = parts.bandwidth.for_urgency(&urgency);
+        let unlimited = Bandwidth::default().for_urgency(&urgency);
         let context = DownloadContext {
             shared,
             events,
             stops,
             // The upstream reader applies the limits itself, so that it can report when it is throttled.
-            upstreams: parts.upstreams.clone().limited(Bandwidth::default()),
+            upstreams: parts.upstreams.clone().limited(unlimited),
             swarm: parts.swarm.clone(),
             peers: parts.peers.clone(),
             buffers: parts.buffers.clone(),
@@ -474,7 +484,7 @@ impl Downloads {
             signers: RwLock::default(),
             trusted_runs: Mutex::default(),
             metrics: parts.metrics.clone(),
-            awaited_downloads: self.inner.awaited_downloads.clone(),
+            activity: parts.activity.clone(),
             intake: self.inner.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };

@@ -197,6 +197,10 @@ impl PeerListener {
                 post(verify_reported),
             )
             .route(
+                &format!("{PATH_PREFIX}/tasks/{{task}}/awaited"),
+                post(fetch_first),
+            )
+            .route(
                 &format!("{PATH_PREFIX}/tasks/{{task}}/hold"),
                 post(hold_requests::hold),
             )
@@ -321,9 +325,6 @@ async fn send_run(
     };
     let wait = Wait::of(|name| headers.contains_key(name));
     let awaited = wait != Wait::Background;
-    if awaited {
-        serving.downloads.wanted(&digest);
-    }
     let child = child(&headers);
     let queued = serving.upload_queue.ask(child, wait, holding, &want).await;
     let slot = queued.inspect_err(|not_sent| {
@@ -352,6 +353,18 @@ async fn send_run(
 fn child(headers: &HeaderMap) -> UploadChildId {
     let name = headers.get(CHILD).map(|value| value.as_bytes());
     UploadChildId::named(name.unwrap_or_default())
+}
+
+/// Clients of a child wait for pieces that this node does not have yet.
+async fn fetch_first(
+    State(serving): State<PeerServerState>,
+    Path(digest): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Result<StatusCode, PieceRefusal> {
+    let digest = Digest::parse_key(&digest)?;
+    let pieces = wanted_pieces::parse_awaited(&query.unwrap_or_default())?;
+    serving.downloads.awaited(&digest, pieces);
+    Ok(StatusCode::OK)
 }
 
 /// A child has received corrupt bytes of the content.

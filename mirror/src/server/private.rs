@@ -63,6 +63,7 @@ impl PrivateServing {
             peers: peers.clone(),
             buffers: public.buffers.clone(),
             bandwidth: public.bandwidth.clone(),
+            activity: public.activity.clone(),
             credentials: Some(credentials),
             signer: public.signer.clone(),
             metrics: public.metrics.clone(),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::peer::Waiting;
+use darner_proto::peer::{Wait, Waiting};
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
@@ -20,9 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::buffers::Buffers;
 use super::metrics::DownloadMetrics;
-use super::priority::{AwaitedDownloads, DownloadPriority};
+use super::priority::ClientActivity;
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::state::{ClusterFinding, DownloadAction, DownloadEvent, DownloadState};
+use super::state::{
+    ClientNeed, ClusterFinding, DownloadAction, DownloadEvent, DownloadState, Leeway,
+};
 use super::upstream_totals::UpstreamIntake;
 use super::{ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
@@ -37,11 +39,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// How often progress within a piece is reported. On a slow link a piece takes many seconds, and readers and children
 /// would otherwise consider the download stalled.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// A new download counts as awaited for this long, which gives its client time to set a cursor.
-const CLIENT_GRACE: Duration = Duration::from_millis(100);
-/// The same for a download started by a lease: if a client waits on another node, that node requests pieces within this
-/// time.
-const LEASE_GRACE: Duration = Duration::from_secs(2);
+/// A new download starts no background work for this long: its client, or a child, is about to say what it needs first.
+const BACKGROUND_DELAY: Duration = Duration::from_millis(20);
 /// Capacity of the driver's event queue. Transfers block when it is full.
 pub(super) const EVENTS: usize = 512;
 
@@ -63,7 +62,7 @@ pub(super) struct DownloadContext {
     pub(super) signers: RwLock<TrustedSigners>,
     pub(super) trusted_runs: Mutex<HashMap<u32, Arc<PieceRun>>>,
     pub(super) metrics: DownloadMetrics,
-    pub(super) awaited_downloads: AwaitedDownloads,
+    pub(super) activity: ClientActivity,
     pub(super) intake: UpstreamIntake,
     pub(super) shutdown: ProcessShutdown,
 }
@@ -191,9 +190,8 @@ struct DownloadDriver {
     parent_spans: HashMap<HostId, TraceSpan>,
     /// The number of running downloads last reported to the download.
     running_downloads: u32,
-    priority: DownloadPriority,
-    /// The download counts as awaited until this time.
-    awaited_until: Duration,
+    /// The leeway last reported to the download.
+    leeway: Leeway,
 }
 
 /// Runs the download to its end and returns its sources. The view's phase holds the outcome.
@@ -302,23 +300,24 @@ async fn download(
     let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
     let mut scheduler_events = context.swarm.join(join).await;
     if let Some((scheduler, lease)) = start_params.lease {
-        driver.awaited_until = LEASE_GRACE;
         // Only after the join is it known whether this scheduler is responsible for the task.
         let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
         context.swarm.send_input(leased).await;
     }
     let mut tick = tokio::time::interval(TICK);
-    let mut actions = driver.state.start(Duration::ZERO, start_params.clean);
+    let mut actions = driver.update_priority(Duration::ZERO);
+    actions.extend(driver.state.start(Duration::ZERO, start_params.clean));
     let ended = loop {
         let now = started.elapsed();
-        driver.update_priority(now);
+        actions.extend(driver.update_priority(now));
         driver.record_cluster_finding();
         actions.extend(driver.share(now));
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
         }
         // A busy parent can be asked again sooner than the next tick.
-        let wake = driver.state.wake_at();
+        let delayed = (now < BACKGROUND_DELAY).then_some(BACKGROUND_DELAY);
+        let wake = driver.state.wake_at().into_iter().chain(delayed).min();
         let pause = wake.unwrap_or_default().saturating_sub(started.elapsed());
         let event = tokio::select! {
             Some(event) = scheduler_events.recv() => {
@@ -351,8 +350,7 @@ impl DownloadDriver {
         let (digest, geometry) = (context.shared.digest, context.shared.geometry);
         Self {
             state: DownloadState::new(Duration::ZERO, digest, me, held, geometry, origins),
-            priority: context.awaited_downloads.register(),
-            awaited_until: CLIENT_GRACE,
+            leeway: Leeway::Full,
             context,
             links: HashMap::new(),
             fetches: HashMap::new(),
@@ -362,12 +360,22 @@ impl DownloadDriver {
         }
     }
 
-    /// Updates whether a client waits for this download, and whether it must yield to other downloads.
-    fn update_priority(&mut self, now: Duration) {
-        let awaited = now < self.awaited_until || self.state.is_awaited(now);
-        self.context.urgency.set(awaited);
-        let is_low_priority = self.priority.must_yield(awaited);
-        self.state.set_low_priority(is_low_priority);
+    /// Tells the node whether clients wait for this download, and the download what the node allows it.
+    fn update_priority(&mut self, now: Duration) -> Vec<DownloadAction> {
+        let (context, need) = (&self.context, self.state.need());
+        context.urgency.set(need != ClientNeed::Nothing);
+        let size = context.shared.geometry.size();
+        let mut leeway = context.activity.update(Instant::now(), need, size);
+        if now < BACKGROUND_DELAY {
+            leeway = Leeway::Paused;
+        } else if now >= HEARTBEAT_INTERVAL && self.state.is_lease_paused() {
+            // Children learn with the next heartbeat that this is no stall.
+            context.shared.view().waiting = Some((Waiting::Slot, Instant::now()));
+        }
+        if std::mem::replace(&mut self.leeway, leeway) == leeway {
+            return Vec::new();
+        }
+        self.state.apply(now, DownloadEvent::Leeway(leeway))
     }
 
     /// The registry of the best source; `None` for a file.
@@ -442,9 +450,13 @@ impl DownloadDriver {
                 let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
                 let origins = self.state.origins().to_vec();
                 let trace = self.span_of(&parent);
+                let wait = match self.state.awaits_all() {
+                    true => Wait::Queued,
+                    false => Wait::Background,
+                };
                 self.spawn(
                     stop,
-                    trace.scope(fetch::subscribe(context, parent, origins)),
+                    trace.scope(fetch::subscribe(context, parent, origins, wait)),
                 );
             }
             DownloadAction::Unsubscribe(parent) => {
@@ -455,15 +467,22 @@ impl DownloadDriver {
                 request,
                 parent,
                 want,
+                wait,
             } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.fetches, request);
                 let trace = self.span_of(&parent);
                 self.spawn(
                     stop,
-                    trace.scope(fetch::fetch(context, request, parent, want)),
+                    trace.scope(fetch::fetch(context, request, parent, want, wait)),
                 );
             }
             DownloadAction::CancelFetch(request) => cancel(&mut self.fetches, &request),
+            DownloadAction::TellAwaited { parent, pieces } => {
+                let digest = context.shared.digest;
+                self.spawn(context.shutdown.cancellation(), async move {
+                    context.peers.tell_awaited(&parent, &digest, &pieces).await;
+                });
+            }
             DownloadAction::Read {
                 read,
                 pieces,

@@ -30,8 +30,9 @@ pub(super) async fn subscribe(
     context: Arc<DownloadContext>,
     parent: Host,
     origins: Vec<ContentOrigin>,
+    wait: Wait,
 ) {
-    let failure = match follow(&context, &parent, &origins).await {
+    let failure = match follow(&context, &parent, &origins, wait).await {
         Ok(()) => None,
         Err(error) => {
             tracing::debug!(task = %context.shared.digest, parent = %parent.id, %error, "an availability stream ended");
@@ -55,8 +56,17 @@ async fn follow(
     context: &DownloadContext,
     parent: &Host,
     origins: &[ContentOrigin],
+    wait: Wait,
 ) -> Result<(), PeerError> {
-    let frames = client(context, parent).availability(origins).await?;
+    let frames = client(context, parent).availability(origins, wait).await?;
+    // The first frame may take a second, and the parent can already be told which pieces to fetch first.
+    let answered = DownloadEvent::Offered {
+        parent: parent.id.clone(),
+        available: Vec::new(),
+        runs: Vec::new(),
+        received_bytes: 0,
+    };
+    context.send(answered).await;
     let mut frames = std::pin::pin!(frames);
     while let Some(frame) = frames.next().await {
         let frame = frame?;
@@ -121,8 +131,9 @@ pub(super) async fn fetch(
     request: u64,
     parent: Arc<Host>,
     want: Vec<(u32, Arc<PieceRun>)>,
+    wait: Wait,
 ) {
-    let end = match run_of_pieces(&context, request, &parent, &want).await {
+    let end = match run_of_pieces(&context, request, &parent, &want, wait).await {
         Ok(()) => RequestEnd::Done,
         Err(FetchError::Peer(PeerError::Busy { again })) => RequestEnd::Busy { again },
         Err(FetchError::Store) => return context.stop(DownloadFailure::Store).await,
@@ -144,11 +155,8 @@ async fn run_of_pieces(
     request: u64,
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
+    wait: Wait,
 ) -> Result<(), FetchError> {
-    let wait = match context.urgency.is_awaited() {
-        true => Wait::Queued,
-        false => Wait::Background,
-    };
     let body = client(context, parent)
         .pieces(&ranges_of(want), wait)
         .await?;

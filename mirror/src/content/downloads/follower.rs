@@ -1,8 +1,8 @@
 //! A client's reader behind a download: bytes in order, as soon as they may be sent.
 //!
 //! Invariants: a byte is sent only after its piece was verified, unless this node reads it from upstream itself and the
-//! client waits for its first byte. The last 64 KiB are sent only after the whole digest matched, unless the client
-//! starts within them (see [`HELD_BACK`]). A trusting client gets nothing between the last piece and that check, so that
+//! client waits for its first byte. A response that could complete the content gets its last 64 KiB only after the whole
+//! digest matched (see [`HELD_BACK`]). A trusting client gets nothing between the last piece and that check, so that
 //! its ranges never add up to a whole unverified content. A stream that ends early yields an error, which cuts the client's
 //! connection. Dropping a follower does not cancel the download.
 
@@ -19,8 +19,9 @@ use super::{ClientKind, DownloadError, ServedFrom};
 use crate::content::store::{FileSpan, MAX_SPAN, ReadablePiece};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
-/// wrong blob. A client that starts within them, as readers of archives and lazily pulled layers do, does not get a
-/// complete blob and need not wait. Files have no digest to wait for.
+/// wrong blob. Readers of archives and lazily pulled layers need not wait: a range that starts within these bytes is
+/// exempt, and so are all ranges of a verifying client while other pieces are missing. Any other range of a trusting
+/// client may resume a download. Files have no digest to wait for.
 pub const HELD_BACK: u64 = 64 << 10;
 /// After this long, headers are sent before the first byte if the download makes progress: a slow upstream is not a
 /// dead one.
@@ -33,25 +34,54 @@ pub struct DownloadFollower {
     changes: watch::Receiver<u64>,
     cursor: Cursor,
     client: ClientKind,
+    /// Whether the response has only a part of the content.
+    is_partial: bool,
 }
 
-/// Tells the download where a reader is, and when it is gone.
+/// Tells the download which pieces a reader needs, and when it is gone.
 #[derive(Debug)]
 struct Cursor {
     reader: u64,
-    piece: Option<u32>,
+    told: ToldPosition,
     events: mpsc::Sender<DownloadEvent>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ToldPosition {
+    Nothing,
+    Ranges,
+    /// The reader needs all of the content, and this piece next.
+    Piece(u32),
+}
+
 impl Cursor {
-    fn move_to(&mut self, piece: u32) {
-        // A cursor only affects the order of requests, so a lost update is harmless.
-        if self.piece != Some(piece) {
-            self.piece = Some(piece);
-            let _ = self.events.try_send(DownloadEvent::Cursor {
-                reader: self.reader,
-                piece: Some(piece),
-            });
+    /// Sending fails only when the download has ended.
+    async fn need_ranges(&mut self, pieces: Vec<Range<u32>>) {
+        let reader = self.reader;
+        let _ = self
+            .events
+            .send(DownloadEvent::Ranges { reader, pieces })
+            .await;
+        self.told = ToldPosition::Ranges;
+    }
+
+    async fn need_all(&mut self, piece: u32) {
+        let moved = DownloadEvent::Cursor {
+            reader: self.reader,
+            piece: Some(piece),
+        };
+        match self.told {
+            ToldPosition::Piece(told) if told == piece => {}
+            // A later position only affects the order of requests, so a lost one is harmless.
+            ToldPosition::Piece(_) => drop(self.events.try_send(moved)),
+            ToldPosition::Nothing | ToldPosition::Ranges => drop(self.events.send(moved).await),
+        }
+        self.told = ToldPosition::Piece(piece);
+    }
+
+    async fn move_to(&mut self, piece: u32) {
+        if self.told != ToldPosition::Ranges {
+            self.need_all(piece).await;
         }
     }
 }
@@ -69,7 +99,11 @@ impl Drop for Cursor {
 enum NextReadable {
     Written(Range<u64>, ServedFrom),
     Stored(crate::content::store::StoredContent),
-    NotYet { moving: bool },
+    NotYet {
+        moving: bool,
+        /// The bytes are sent only after the whole digest has matched.
+        needs_all: bool,
+    },
     Failed(DownloadFailure),
 }
 
@@ -84,15 +118,30 @@ impl DownloadFollower {
             shared,
             cursor: Cursor {
                 reader,
-                piece: None,
+                told: ToldPosition::Nothing,
                 events,
             },
             client: ClientKind::Verifying,
+            is_partial: false,
         }
     }
 
     pub fn for_client(self, client: ClientKind) -> Self {
         Self { client, ..self }
+    }
+
+    /// Names the ranges that the client will read, none of them empty. Without this call it counts as reading everything.
+    pub async fn will_read(&mut self, ranges: &[Range<u64>]) {
+        let geometry = self.shared.geometry;
+        let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
+        self.is_partial = bytes < geometry.size();
+        if self.is_partial {
+            let pieces =
+                |one: &Range<u64>| geometry.piece_at(one.start)..geometry.piece_at(one.end - 1) + 1;
+            self.cursor
+                .need_ranges(ranges.iter().map(pieces).collect())
+                .await;
+        }
     }
 
     /// The content's total size in bytes.
@@ -120,8 +169,8 @@ impl DownloadFollower {
     /// source. The caller sets the timeout.
     pub async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, DownloadError> {
         let piece = self.shared.geometry.piece_at(range.start);
-        self.cursor.move_to(piece);
         self.shared.view().awaited.insert(piece);
+        self.cursor.move_to(piece).await;
         let timer = tokio::time::sleep(EARLY_HEADERS_AFTER);
         tokio::pin!(timer);
         let mut timer_pending = true;
@@ -130,9 +179,12 @@ impl DownloadFollower {
             match self.next(range.clone()) {
                 NextReadable::Written(_, from) => return Ok(from),
                 NextReadable::Stored(_) => return Ok(ServedFrom::Store),
-                NextReadable::NotYet { moving: true } if !timer_pending => {
+                NextReadable::NotYet { moving: true, .. } if !timer_pending => {
                     return Ok(ServedFrom::Upstream);
                 }
+                NextReadable::NotYet {
+                    needs_all: true, ..
+                } => self.cursor.need_all(piece).await,
                 NextReadable::NotYet { .. } => {}
                 NextReadable::Failed(ended) => return Err(DownloadError::Ended(ended)),
             }
@@ -145,14 +197,17 @@ impl DownloadFollower {
 
     /// Waits for the first bytes of `range`, which is not empty.
     pub async fn span(&mut self, range: Range<u64>) -> io::Result<FileSpan> {
-        self.cursor
-            .move_to(self.shared.geometry.piece_at(range.start));
+        let piece = self.shared.geometry.piece_at(range.start);
+        self.cursor.move_to(piece).await;
         loop {
             self.changes.mark_unchanged();
             let span = match self.next(range.clone()) {
                 NextReadable::Written(bytes, _) => self.shared.partial.span(bytes),
                 NextReadable::Stored(content) => content.span(first_span(range.clone())),
-                NextReadable::NotYet { .. } => {
+                NextReadable::NotYet { needs_all, .. } => {
+                    if needs_all {
+                        self.cursor.need_all(piece).await;
+                    }
                     let _ = self.changes.changed().await;
                     continue;
                 }
@@ -183,7 +238,10 @@ impl DownloadFollower {
             SharedDownloadPhase::Arriving if is_at_risk && self.shared.partial.holds_all() => 0,
             SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
-                match self.shared.digest.is_of_content() && range.start <= held_back {
+                let may_complete =
+                    !self.is_partial || is_at_risk || self.shared.partial.holds_all();
+                match self.shared.digest.is_of_content() && may_complete && range.start <= held_back
+                {
                     true => held_back,
                     false => size,
                 }
@@ -198,6 +256,7 @@ impl DownloadFollower {
         if range.start >= end {
             return NextReadable::NotYet {
                 moving: view.is_progressing,
+                needs_all: range.start >= limit,
             };
         }
         view.has_sent_unverified |= is_at_risk;

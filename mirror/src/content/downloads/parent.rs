@@ -40,11 +40,12 @@ impl ParentClient<'_> {
     pub(super) async fn availability(
         self,
         origins: &[ContentOrigin],
+        wait: Wait,
     ) -> Result<AvailabilityStream, PeerError> {
         let size = self.geometry.size();
         let frames = self
             .peers
-            .availability(self.parent, self.digest, size, origins)
+            .availability(self.parent, self.digest, size, origins, wait)
             .await?;
         let checked = frames.map(move |frame| match frame {
             Ok(frame) if frame.size != size => {

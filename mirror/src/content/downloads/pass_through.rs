@@ -193,7 +193,10 @@ impl PeerPassThrough {
             None => {
                 let origins = [self.repository.clone().into()];
                 PassThroughOffer {
-                    frames: self.client(host).availability(&origins).await?,
+                    frames: self
+                        .client(host)
+                        .availability(&origins, Wait::Queued)
+                        .await?,
                     has: PieceSet::empty(self.geometry.pieces()),
                     received_bytes: 0,
                 }

@@ -1,49 +1,63 @@
-//! Gives downloads that clients wait for priority over background downloads such as preheats. The priority can change
-//! during a download, when a client arrives or the last one disconnects.
+//! Decides how much background work may do while clients wait for other downloads of this node: preheats, prefetches,
+//! repairs, a seed's copies, and the rest of a blob that a client reads in ranges.
+//!
+//! All downloads share the node's link. So background work stops while a client waits, except for a tenth of the time,
+//! which keeps it from starving on a busy node.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
-/// The number of awaited downloads on this node. Clones share the count.
+use parking_lot::Mutex;
+
+use super::SMALL_CONTENT;
+use super::state::{ClientNeed, Leeway};
+
+/// A download renews its need at every tick. This bridges the ticks, and the gap between two layers of a pull.
+const AWAITED_FOR: Duration = Duration::from_millis(250);
+/// A container that starts lazily reads, computes and reads again. Transfers that began in a gap would delay the next
+/// read, and what its snapshotter reads past the mirror.
+const QUIET_AFTER_URGENT: Duration = Duration::from_secs(2);
+/// While clients wait without a break, background work has the last [`TURN`] of each such period.
+const PERIOD: Duration = Duration::from_secs(10);
+const TURN: Duration = Duration::from_secs(1);
+
+/// When clients wait for downloads of this node. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct AwaitedDownloads(Arc<AtomicUsize>);
+pub struct ClientActivity(Arc<Mutex<Option<BusyPeriod>>>);
 
-/// One download's entry in that count, removed on drop.
 #[derive(Debug)]
-pub(super) struct DownloadPriority {
-    all: AwaitedDownloads,
-    awaited: bool,
+struct BusyPeriod {
+    since: Instant,
+    awaited_until: Instant,
+    quiet_until: Instant,
 }
 
-impl AwaitedDownloads {
-    /// Registers a download, initially not awaited.
-    pub(super) fn register(&self) -> DownloadPriority {
-        DownloadPriority {
-            all: self.clone(),
-            awaited: false,
+impl ClientActivity {
+    /// Records the need for one download of `size` bytes, and returns the leeway for its background work.
+    pub(super) fn update(&self, now: Instant, need: ClientNeed, size: u64) -> Leeway {
+        let mut period = self.0.lock();
+        period.take_if(|busy| now >= busy.awaited_until.max(busy.quiet_until));
+        if period.is_none() && need == ClientNeed::Nothing {
+            return Leeway::Full;
         }
-    }
-}
-
-impl DownloadPriority {
-    /// Sets whether a client waits for this download. Returns whether it must yield: another download is awaited and
-    /// this one is not.
-    pub(super) fn must_yield(&mut self, awaited: bool) -> bool {
-        if awaited != self.awaited {
-            self.awaited = awaited;
-            // Relaxed ordering suffices: the counter synchronises nothing else.
-            match awaited {
-                true => self.all.0.fetch_add(1, Ordering::Relaxed),
-                false => self.all.0.fetch_sub(1, Ordering::Relaxed),
-            };
+        let busy = period.get_or_insert(BusyPeriod {
+            since: now,
+            awaited_until: now,
+            quiet_until: now,
+        });
+        match need {
+            ClientNeed::Urgent => busy.quiet_until = now + QUIET_AFTER_URGENT,
+            ClientNeed::Awaited => busy.awaited_until = now + AWAITED_FOR,
+            ClientNeed::Nothing => {}
         }
-        !awaited && self.all.0.load(Ordering::Relaxed) > 0
-    }
-}
-
-impl Drop for DownloadPriority {
-    fn drop(&mut self) {
-        self.must_yield(false);
+        let phase = now.duration_since(busy.since).as_millis() % PERIOD.as_millis();
+        let has_turn = phase >= (PERIOD - TURN).as_millis();
+        // Small content costs round trips and hardly any bandwidth. Prefetch exists to overlap those with a pull.
+        let is_cheap = size <= SMALL_CONTENT && now >= busy.quiet_until;
+        match has_turn || is_cheap {
+            true => Leeway::OneTransfer,
+            false => Leeway::Paused,
+        }
     }
 }
 
@@ -51,19 +65,41 @@ impl Drop for DownloadPriority {
 mod tests {
     use super::*;
 
+    const LARGE: u64 = SMALL_CONTENT + 1;
+
+    fn clock() -> impl Fn(u64) -> Instant {
+        let start = Instant::now();
+        move |ms| start + Duration::from_millis(ms)
+    }
+
     #[test]
-    fn background_downloads_yield_to_awaited_ones() {
-        let all = AwaitedDownloads::default();
-        let (mut pull, mut preheat) = (all.register(), all.register());
-        assert!(!preheat.must_yield(false), "alone");
-        assert!(!pull.must_yield(true));
-        assert!(preheat.must_yield(false));
-        assert!(!preheat.must_yield(true), "a client has come");
-        assert!(pull.must_yield(false), "its client is gone");
-        assert!(!preheat.must_yield(false));
-        pull.must_yield(true);
-        pull.must_yield(true);
-        drop(pull);
-        assert!(!preheat.must_yield(false), "it has ended");
+    fn a_pull_pauses_large_background_downloads_only() {
+        let (node, at) = (ClientActivity::default(), clock());
+        let leeway = |ms, size| node.update(at(ms), ClientNeed::Nothing, size);
+        assert_eq!(leeway(0, LARGE), Leeway::Full);
+        node.update(at(0), ClientNeed::Awaited, LARGE);
+        assert_eq!(leeway(100, LARGE), Leeway::Paused);
+        assert_eq!(leeway(100, SMALL_CONTENT), Leeway::OneTransfer);
+        assert_eq!(leeway(250, LARGE), Leeway::Full);
+    }
+
+    #[test]
+    fn a_short_range_pauses_all_background_downloads_beyond_its_end() {
+        let (node, at) = (ClientActivity::default(), clock());
+        node.update(at(0), ClientNeed::Urgent, LARGE);
+        let leeway = |ms| node.update(at(ms), ClientNeed::Nothing, 1);
+        assert_eq!(leeway(1999), Leeway::Paused);
+        assert_eq!(leeway(2000), Leeway::Full);
+    }
+
+    #[test]
+    fn background_downloads_have_a_tenth_of_the_time_on_a_busy_node() {
+        let (node, at) = (ClientActivity::default(), clock());
+        let turns = (0..30_000).step_by(100).filter(|ms| {
+            node.update(at(*ms), ClientNeed::Urgent, LARGE);
+            node.update(at(*ms), ClientNeed::Nothing, LARGE) == Leeway::OneTransfer
+        });
+        let turns: Vec<_> = turns.collect();
+        assert_eq!((turns.len(), turns[0]), (30, 9000));
     }
 }

@@ -15,7 +15,7 @@
 //! - [`upstream`]: the lease, and the range requests that it is cut into.
 //! - [`stalls`]: when to fall back, and when to give up.
 //! - [`report`]: progress for the scheduler.
-//! - [`demand`]: the clients that wait for the download.
+//! - [`demand`]: the pieces that clients wait for.
 
 mod demand;
 mod events;
@@ -29,12 +29,14 @@ use std::time::Duration;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
+use darner_proto::peer::AwaitedPieces;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
 use crate::sources::swarm::ClusterCondition;
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use demand::DownloadDemand;
+pub use events::{ClientNeed, Leeway};
 pub use events::{DownloadAction, DownloadEvent, NodeUpstreamTotals, RequestEnd, SourceFailure};
 use exchange::PeerExchange;
 use report::ProgressReporter;
@@ -97,7 +99,7 @@ impl DownloadState {
             me,
             geometry,
             held,
-            demand: DownloadDemand::default(),
+            demand: DownloadDemand::new(geometry),
             now,
             last_number: 0,
             out: Vec::new(),
@@ -153,14 +155,18 @@ impl DownloadState {
         self.core.demand.has_readers()
     }
 
-    /// Whether a client waits for the download, here or at a child.
-    pub fn is_awaited(&self, now: Duration) -> bool {
-        self.core.demand.is_awaited(now)
+    pub fn need(&self) -> ClientNeed {
+        self.core.demand.need()
     }
 
-    /// Limits a background download to one transfer at a time, while clients wait for other downloads.
-    pub fn set_low_priority(&mut self, is_low_priority: bool) {
-        self.core.demand.is_low_priority = is_low_priority;
+    /// Whether a client waits for all of the content, here or at a child.
+    pub fn awaits_all(&self) -> bool {
+        self.core.demand.awaits_all()
+    }
+
+    /// Whether it has a lease, and leaves it unread for the sake of other downloads.
+    pub fn is_lease_paused(&self) -> bool {
+        self.upstream.has_lease() && self.core.demand.is_paused()
     }
 
     /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
@@ -256,8 +262,15 @@ impl DownloadState {
             DownloadEvent::Supplied(origin) => self.upstream.add_origin(core, origin),
             DownloadEvent::Copied { pieces } => self.upstream.lead.copied(now, pieces),
             DownloadEvent::Followed { children } => self.upstream.lead.followed(children),
-            DownloadEvent::Wanted => core.demand.child_asked(now),
-            DownloadEvent::Cursor { reader, piece } => core.demand.move_cursor(reader, piece),
+            DownloadEvent::Wanted => core.demand.child_wants_all(&core.held, now),
+            DownloadEvent::Awaited(pieces) => core.demand.child_awaits(&core.held, now, &pieces),
+            DownloadEvent::Ranges { reader, pieces } => {
+                core.demand.add_ranges(&core.held, reader, pieces);
+            }
+            DownloadEvent::Cursor { reader, piece } => {
+                core.demand.move_cursor(&core.held, reader, piece);
+            }
+            DownloadEvent::Leeway(leeway) => core.demand.leeway = leeway,
             DownloadEvent::RunningDownloads { downloads } => core.demand.downloads = downloads,
             DownloadEvent::Tick => self.tick(),
         }
@@ -321,7 +334,8 @@ impl DownloadState {
 
     /// When the download stops waiting for the cluster; `None` if no client waits, or upstream is being read.
     fn fallback_at(&self) -> Option<Duration> {
-        let may_fall_back = self.has_readers() && self.upstream.can_fall_back();
+        let waits = self.has_readers() && self.need() != ClientNeed::Nothing;
+        let may_fall_back = waits && self.upstream.can_fall_back();
         may_fall_back.then(|| self.stalls.fallback_at(self.activity()))
     }
 
@@ -342,6 +356,7 @@ impl DownloadState {
         if !self.core.held.insert(index) {
             return;
         }
+        self.core.demand.gained(self.core.now, index);
         self.stalls.piece_gained(&mut self.core);
         self.reporter.gained(index);
         if self.core.held.is_full() {
@@ -361,6 +376,12 @@ impl DownloadState {
 
     fn tick(&mut self) {
         let now = self.core.now;
+        self.core.demand.tick(&self.core.held, now);
+        // A pause is no stall, neither here nor for the scheduler.
+        if self.core.demand.is_paused() {
+            self.reporter.set_queued(self.upstream.has_lease());
+            self.stalls.progressed(now);
+        }
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
         self.upstream.return_lease_without_source(&mut self.core);
@@ -424,6 +445,12 @@ impl DownloadState {
         let core = &mut self.core;
         if !self.ended {
             self.upstream.start_reads(core);
+            if !core.demand.urgent().is_empty() {
+                self.exchange
+                    .request_urgent(core, &self.upstream.reserved());
+            }
+            self.exchange
+                .tell_parents(core, || self.upstream.reserved());
             // Pieces from parents would compete for the downlink with a read that the whole swarm waits for.
             let reads_for_others = self.upstream.is_reading() && !core.demand.has_readers();
             if !reads_for_others && !self.exchange.is_saturated(core) {

@@ -33,6 +33,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
         buffers: Buffers::new(&metrics),
         bandwidth: Bandwidth::default(),
+        activity: ClientActivity::default(),
         credentials: None,
         signer: Arc::new(PieceSigner::from_pkcs8(me.id.clone(), &key).unwrap()),
         metrics: DownloadMetrics::new(&metrics),

@@ -141,6 +141,9 @@ impl ContentService {
             client,
         };
         ranges.retain(|range| !range.is_empty());
+        if let SpanSource::Arriving(download) = &mut reader.from {
+            download.will_read(&ranges).await;
+        }
         let from = match ranges.first() {
             Some(first) => reader.first_source(first.clone()).await?,
             None => ServedFrom::Store,

@@ -14,7 +14,7 @@ use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
-use darner_proto::peer::{Availability, ENDS_IN, ResolveTarget, WAITING_REPORT_LIFETIME};
+use darner_proto::peer::{Availability, ENDS_IN, ResolveTarget, WAITING_REPORT_LIFETIME, Wait};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use tokio::sync::watch;
@@ -32,6 +32,23 @@ pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Signed runs in one frame: far below the longest frame even if each covers one piece.
 pub(super) const RUNS_PER_FRAME: usize = 1024;
 
+/// The child that opens a stream.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Subscriber {
+    pub(super) id: UploadChildId,
+    /// Whether a client waits there for all of the content.
+    pub(super) is_awaited: bool,
+}
+
+impl Subscriber {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        Self {
+            id: child(headers),
+            is_awaited: Wait::of(|name| headers.contains_key(name)) != Wait::Background,
+        }
+    }
+}
+
 pub(super) async fn follow(
     State(serving): State<PeerServerState>,
     Path(digest): Path<String>,
@@ -40,7 +57,7 @@ pub(super) async fn follow(
 ) -> Result<Response, PieceRefusal> {
     let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
-    let child = child(&headers);
+    let child = Subscriber::of(&headers);
     let ends_in = serving.store.term(&digest).map(|term| term.left());
     let Some(file) = located(&headers)?.map(Arc::new) else {
         let found = public(&serving, &digest, &query);
@@ -103,7 +120,7 @@ fn vetted(
 pub(super) async fn follow_or_start(
     serving: &PeerServerState,
     digest: &Digest,
-    child: UploadChildId,
+    child: Subscriber,
     found: impl Future<Output = Result<(u64, ContentOrigin), PieceRefusal>>,
 ) -> Result<Response, PieceRefusal> {
     serving.check_not_blocked(digest)?;
@@ -123,11 +140,12 @@ pub(super) async fn follow_or_start(
     let stream = AvailabilityStream {
         watch: serving
             .upload_queue
-            .watch(child, holding(serving, &running, &held)),
+            .watch(child.id, holding(serving, &running, &held)),
         serving: serving.clone(),
         changes: running.watch(),
         announced: PieceSet::empty(running.geometry.pieces()),
         shared: running,
+        is_awaited: child.is_awaited,
         ended: false,
     };
     stream.report_child_count(0);
@@ -215,6 +233,7 @@ struct AvailabilityStream {
     watch: ContentFollower,
     changes: watch::Receiver<u64>,
     announced: PieceSet,
+    is_awaited: bool,
     ended: bool,
 }
 
@@ -248,6 +267,9 @@ impl AvailabilityStream {
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
+        }
+        if self.is_awaited {
+            self.serving.downloads.wanted(&self.shared.digest);
         }
         let heartbeat = tokio::time::sleep(HEARTBEAT);
         tokio::pin!(heartbeat);

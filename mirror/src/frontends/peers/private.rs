@@ -220,7 +220,10 @@ async fn follow(
         let size = link.ok_or(PieceRefusal::NotHeld)?.size;
         Ok((size, repository.into()))
     };
-    let child = UploadChildId::named(node.as_str().as_bytes());
+    let child = availability::Subscriber {
+        id: UploadChildId::named(node.as_str().as_bytes()),
+        ..availability::Subscriber::of(&headers)
+    };
     availability::follow_or_start(&private.serving, &digest, child, found).await
 }
 

@@ -17,7 +17,7 @@
 //! - The piece is chosen when a slot becomes free, not when it is requested.
 //! - The queue is short and first come, first served. A long queue holds requests that other
 //!   parents could serve; refusing all requests without a queue leaves the uplink idle in between.
-//!   Requests that no client waits for, such as preheating, yield to the others.
+//!   Urgent requests come before all others, and those that no client waits for after them: see [`background`].
 //! - A *source*, where pieces enter the swarm, sends each piece once before it sends any twice: see
 //!   [`spread`]. If the source's uplink is the bottleneck, each second copy delays the whole swarm.
 //!
@@ -25,6 +25,7 @@
 //! the bottleneck, and starves children that lack common pieces (1,000 simulated nodes, starts over
 //! 3 s: p99 1.34).
 
+mod background;
 mod batches;
 mod event;
 mod pace;
@@ -37,6 +38,8 @@ use std::time::Duration;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Wait;
 
+use crate::content::downloads::SMALL_CONTENT;
+use background::BackgroundShare;
 pub use event::{Holding, UploadAction, UploadChildId, UploadEvent, Withheld};
 use pace::UploadPace;
 use spread::{ChosenRun, PieceSpread, RoundRobin};
@@ -71,16 +74,37 @@ pub struct Uploads {
     pace: UploadPace,
     tasks: BTreeMap<TaskId, PieceSpread>,
     order: RoundRobin,
+    background: BackgroundShare,
     waiting: VecDeque<QueuedRequest>,
     sending: BTreeMap<u64, RunningUpload>,
+}
+
+/// How much a client needs the pieces of a request; the first is served first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UploadClass {
+    Urgent,
+    Awaited,
+    /// Background work on small content, such as prefetched layers, which hardly takes bandwidth.
+    Prefetch,
+    Background,
+}
+
+impl UploadClass {
+    fn of(wait: Wait, holding: &Holding<'_>) -> Self {
+        match wait {
+            Wait::Urgent => Self::Urgent,
+            Wait::Queued | Wait::Immediate => Self::Awaited,
+            Wait::Background if holding.geometry.size() <= SMALL_CONTENT => Self::Prefetch,
+            Wait::Background => Self::Background,
+        }
+    }
 }
 
 #[derive(Debug)]
 struct QueuedRequest {
     request: u64,
     child: UploadChildId,
-    /// Whether a client waits for it at the child.
-    awaited: bool,
+    class: UploadClass,
     task: TaskId,
     want: Vec<u32>,
     requested_at: Duration,
@@ -89,6 +113,7 @@ struct QueuedRequest {
 #[derive(Debug)]
 struct RunningUpload {
     child: UploadChildId,
+    class: UploadClass,
     bytes: u64,
     started_at: Duration,
 }
@@ -100,6 +125,7 @@ impl Uploads {
             pace: UploadPace::new(slots.max(1)),
             tasks: BTreeMap::new(),
             order: RoundRobin::default(),
+            background: BackgroundShare::default(),
             waiting: VecDeque::new(),
             sending: BTreeMap::new(),
         }
@@ -130,6 +156,7 @@ impl Uploads {
             UploadEvent::Tick => self.tick(now, &mut out),
         }
         self.serve(now, &mut out);
+        self.background.passed(now);
         out
     }
 
@@ -137,6 +164,11 @@ impl Uploads {
     pub fn next(&self) -> Option<Duration> {
         // The first request times out first; a reservation may end before that.
         let first = self.waiting.front()?.requested_at + QUEUE_TIMEOUT;
+        let is_background = |one: &QueuedRequest| one.class == UploadClass::Background;
+        let first = match self.background.next() {
+            Some(next) if self.waiting.iter().any(is_background) => first.min(next),
+            _ => first,
+        };
         if self.tasks.values().all(PieceSpread::has_no_reservations) {
             return Some(first);
         }
@@ -185,15 +217,20 @@ impl Uploads {
             out.push(UploadAction::NotHeld { request });
             return;
         }
-        let awaited = wait != Wait::Background;
-        let same = |one: &&QueuedRequest| one.child == child && one.task == holding.task;
+        let class = UploadClass::of(wait, holding);
+        let same = |one: &&QueuedRequest| {
+            let is_urgent = |class| class == UploadClass::Urgent;
+            one.child == child
+                && one.task == holding.task
+                && is_urgent(one.class) == is_urgent(class)
+        };
         let of_child = self.waiting.iter().filter(same).count();
         let queue_capacity = self.queue_capacity();
         // An immediate request can use a free slot however long the queue is, but no other request
         // is dropped for it.
-        let may_queue = wait == Wait::Queued;
+        let may_queue = matches!(wait, Wait::Queued | Wait::Urgent);
         let full = self.waiting.len() >= queue_capacity
-            && !(may_queue && self.drop_background_request(out));
+            && !(may_queue && self.drop_request_after(class, out));
         if of_child >= WAITING_PER_CHILD || full {
             let again = self.pace.expected_wait();
             out.push(UploadAction::Busy { request, again });
@@ -202,7 +239,7 @@ impl Uploads {
         self.waiting.push_back(QueuedRequest {
             request,
             child,
-            awaited,
+            class,
             task: holding.task,
             want,
             requested_at: now,
@@ -224,9 +261,14 @@ impl Uploads {
         }
     }
 
-    /// Drops the latest background request.
-    fn drop_background_request(&mut self, out: &mut Vec<UploadAction>) -> bool {
-        let last = self.waiting.iter().rposition(|one| !one.awaited);
+    /// Drops the request that would be served last, if its class comes after `class`.
+    fn drop_request_after(&mut self, class: UploadClass, out: &mut Vec<UploadAction>) -> bool {
+        let later = self
+            .waiting
+            .iter()
+            .enumerate()
+            .filter(|(_, one)| one.class > class);
+        let last = later.max_by_key(|(_, one)| one.class).map(|(at, _)| at);
         let Some(dropped) = last.and_then(|at| self.waiting.remove(at)) else {
             return false;
         };
@@ -260,14 +302,14 @@ impl Uploads {
     }
 
     fn upload_ended(&mut self, now: Duration, request: u64, sent: bool) {
-        match self.sending.remove(&request) {
-            Some(run) if sent => {
-                let took = now.saturating_sub(run.started_at);
-                let waits = !self.waiting.is_empty();
-                self.pace.sent(now, run.bytes, took, waits);
-            }
-            Some(_) => {}
-            None => self.waiting.retain(|one| one.request != request),
+        let Some(run) = self.sending.remove(&request) else {
+            return self.waiting.retain(|one| one.request != request);
+        };
+        let took = now.saturating_sub(run.started_at);
+        self.background.ended(now, run.class, took);
+        if sent {
+            let waits = !self.waiting.is_empty();
+            self.pace.sent(now, run.bytes, took, waits);
         }
     }
 
@@ -315,10 +357,12 @@ impl Uploads {
             if let Some(reaction) = reaction {
                 self.pace.reacted(reaction);
             }
+            self.background.started(one.class);
             self.sending.insert(
                 one.request,
                 RunningUpload {
                     child: one.child,
+                    class: one.class,
                     bytes: spread.bytes(&pieces),
                     started_at: now,
                 },
@@ -348,16 +392,23 @@ impl Uploads {
         self.sending.len() < MIN_ACTIVE_UPLOADS
     }
 
-    /// First come, first served; but background requests come last, and a source sends a second copy only while its
-    /// uplink is idle.
+    /// First come, first served within a class. A source sends a second copy only while its uplink is idle, or if the
+    /// copy is urgent.
     fn best_request(&self, now: Duration, ignore_reservations: bool) -> Option<(usize, ChosenRun)> {
         // A child that reads slowly must not occupy all slots.
         let per_child = (self.pace.slots() / 2).max(2) as usize;
-        let mut best: Option<((bool, u32), usize, ChosenRun)> = None;
+        let has_urgent = self
+            .waiting
+            .iter()
+            .any(|one| one.class == UploadClass::Urgent);
+        let mut best: Option<((UploadClass, u32), usize, ChosenRun)> = None;
         for (at, one) in self.waiting.iter().enumerate() {
             let Some(spread) = self.tasks.get(&one.task) else {
                 continue;
             };
+            if one.class == UploadClass::Background && !self.background.may_start(now) {
+                continue;
+            }
             let of_child = self.sending.values().filter(|run| run.child == one.child);
             if of_child.count() >= per_child {
                 continue;
@@ -372,16 +423,21 @@ impl Uploads {
                 continue;
             };
             let waited = now.saturating_sub(one.requested_at);
-            let defers_copies = spread.has_unsent_pieces() && waited < self.longest_deferral();
+            let defers_copies = one.class != UploadClass::Urgent
+                && spread.has_unsent_pieces()
+                && waited < self.longest_deferral();
             let copies = if defers_copies { choice.sent } else { 0 };
             if copies > 0 && !self.is_idle() {
                 continue;
             }
-            let rank = (!one.awaited && waited < MAX_DEFERRAL, copies);
+            let rank = match waited < MAX_DEFERRAL {
+                true => (one.class, copies),
+                false => (one.class.min(UploadClass::Awaited), copies),
+            };
             if best.as_ref().is_none_or(|(least, ..)| rank < *least) {
                 best = Some((rank, at, choice));
             }
-            if rank == (false, 0) {
+            if rank == (UploadClass::Awaited, 0) && !has_urgent {
                 break;
             }
         }

@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use darner_proto::geometry::MAX_PIECES;
 use darner_proto::invalid::Invalid;
+use darner_proto::peer::{AwaitedPieces, MAX_WANTED_RANGES as MAX_RANGES};
 
-/// Longer lists are refused; children send a handful of ranges.
-const MAX_RANGES: usize = 64;
+use super::availability::value;
 
 /// Parses inclusive ranges in the child's order of preference.
 pub(super) fn parse(text: &str) -> Result<Vec<Range<u32>>, Invalid> {
@@ -26,6 +26,18 @@ pub(super) fn parse(text: &str) -> Result<Vec<Range<u32>>, Invalid> {
         return Err(bad());
     }
     Ok(ranges)
+}
+
+/// Parses a query such as `want=0-63&urgent=7-9`. The second list may be empty.
+pub(super) fn parse_awaited(query: &str) -> Result<AwaitedPieces, Invalid> {
+    let urgent = value(query, "urgent")?;
+    Ok(AwaitedPieces {
+        all: parse(&value(query, "want")?)?,
+        urgent: match urgent.is_empty() {
+            true => Vec::new(),
+            false => parse(&urgent)?,
+        },
+    })
 }
 
 #[cfg(test)]
@@ -53,10 +65,22 @@ mod tests {
         assert!(parse(&many).is_err());
     }
 
+    #[test]
+    fn awaited_pieces_need_not_be_urgent() {
+        let (all, urgent) = (vec![0..64, 70..71], vec![7..10]);
+        let parsed = parse_awaited("want=0-63,70-70&urgent=7-9");
+        assert_eq!(parsed, Ok(AwaitedPieces { all, urgent }));
+        assert_eq!(parse_awaited("want=0-1&urgent=").unwrap().urgent, []);
+        for bad in ["want=&urgent=", "want=0-1", "want=0-1&urgent=3"] {
+            assert!(parse_awaited(bad).is_err(), "{bad}");
+        }
+    }
+
     proptest! {
         #[test]
         fn no_input_panics(text in "[0-9,-]{0,40}") {
             let _ = parse(&text);
+            let _ = parse_awaited(&format!("want={text}&urgent={text}"));
         }
     }
 }

@@ -19,7 +19,7 @@ use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
     Availability, BUSY_FOR, CHILD, ENDS_IN, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX, ResolveReply,
-    ResolveRequest,
+    ResolveRequest, Wait,
 };
 use darner_proto::timeouts;
 use darner_proto::wire;
@@ -184,6 +184,7 @@ impl Peers {
         task: &TaskId,
         size: u64,
         origins: &[ContentOrigin],
+        wait: Wait,
     ) -> Result<impl Stream<Item = Result<Availability, PeerError>> + Send + use<>, PeerError> {
         let mut query = vec![("size", size.to_string())];
         for origin in origins.iter().filter_map(ContentOrigin::repository) {
@@ -196,6 +197,7 @@ impl Peers {
         let mut peer_request =
             PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
         locate(&mut peer_request.headers, origins)?;
+        runs::add_wait(&mut peer_request.headers, wait);
         let origin = origins.iter().find_map(ContentOrigin::repository);
         let response = self.send_for_task(host, task, origin, peer_request).await?;
         Ok(futures_util::stream::try_unfold(
@@ -214,7 +216,8 @@ impl Peers {
         task: &TaskId,
     ) -> Result<(u64, Option<Duration>), PeerError> {
         let path = format!("/tasks/{task}/availability?size=0");
-        let peer_request = PeerRequest::new(Method::GET, path);
+        let mut peer_request = PeerRequest::new(Method::GET, path);
+        runs::add_wait(&mut peer_request.headers, Wait::Background);
         let mut response = self.send_for_task(host, task, None, peer_request).await?;
         let ends_in = header(&response, ENDS_IN).ok();
         let frame = next_frame(&mut response, &mut BytesMut::new()).await?;
@@ -285,7 +288,7 @@ impl Peers {
 /// The name of a request between nodes in traces, from its path with or without the query.
 pub(crate) fn operation(path: &str) -> &'static str {
     let path = path.split('?').next().unwrap_or(path);
-    let mut known = ["availability", "resolve", "hold", "doubt"].into_iter();
+    let mut known = ["availability", "resolve", "hold", "doubt", "awaited"].into_iter();
     known.find(|name| path.ends_with(name)).unwrap_or("peer")
 }
 

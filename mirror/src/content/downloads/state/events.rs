@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
+use darner_proto::peer::{AwaitedPieces, Wait};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
@@ -18,6 +19,23 @@ pub struct NodeUpstreamTotals {
     pub bytes: u64,
     /// Reads under way.
     pub reads: u32,
+}
+
+/// How much clients need the missing pieces of a download, here or at a child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientNeed {
+    Nothing,
+    Awaited,
+    /// A client waits for a short range.
+    Urgent,
+}
+
+/// What a download may do for pieces that no client waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Leeway {
+    Full,
+    OneTransfer,
+    Paused,
 }
 
 /// An input to the state machine.
@@ -97,9 +115,18 @@ pub enum DownloadEvent {
     Followed {
         children: u32,
     },
-    /// A child requested pieces that a client is waiting for.
+    /// A client of a child still waits for all of the content.
     Wanted,
-    /// A client has moved its read position, or has finished.
+    /// Clients of a child wait for these pieces.
+    Awaited(AwaitedPieces),
+    /// A client needs these pieces only, in this order.
+    Ranges {
+        reader: u64,
+        pieces: Vec<Range<u32>>,
+    },
+    /// The node's leeway for this download has changed.
+    Leeway(Leeway),
+    /// A client that needs all of the content has moved its read position, or any client has finished.
     Cursor {
         /// The client.
         reader: u64,
@@ -139,8 +166,14 @@ pub enum DownloadAction {
         parent: Arc<Host>,
         /// The acceptable pieces and their expected hashes.
         want: Vec<(u32, Arc<PieceRun>)>,
+        wait: Wait,
     },
     CancelFetch(u64),
+    /// Ask a parent to fetch these pieces first.
+    TellAwaited {
+        parent: Arc<Host>,
+        pieces: AwaitedPieces,
+    },
     /// Read these pieces from upstream.
     Read {
         read: u64,

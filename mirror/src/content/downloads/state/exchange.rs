@@ -2,6 +2,7 @@
 //!
 //! The parent chooses among the requested pieces, because it knows what it has sent to other children. So a request
 //! names several pieces, which no other request names. If a request is late, an idle parent is asked for its pieces.
+//! Urgent pieces have requests of their own: see [`awaited`].
 //!
 //! ```text
 //! Queued (names several pieces) --(the parent chooses)--> Receiving (exactly these) --> ended
@@ -12,6 +13,7 @@
 //! A piece is requested only once its hash is known from a trusted signer, or after
 //! [`PeerExchange::accept_untrusted_hashes`].
 
+mod awaited;
 mod expected;
 mod link;
 
@@ -21,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::{Host, HostId, SigningKey};
+use darner_proto::peer::Wait;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, Parent};
@@ -63,6 +66,7 @@ struct ParentRequest {
     stage: ParentRequestStage,
     /// The pieces that it may still deliver, in order of preference.
     pieces: Vec<u32>,
+    wait: Wait,
     /// It duplicates a piece that is late at another parent.
     is_hedge: bool,
     /// All expected hashes are trusted.
@@ -189,6 +193,7 @@ impl PeerExchange {
         let Some(link) = self.links.get_mut(parent) else {
             return false;
         };
+        link.told.is_answered = true;
         let progressed = received_bytes > link.received_bytes;
         link.received_bytes = link.received_bytes.max(received_bytes);
         if link.is_dropped() {
@@ -280,6 +285,10 @@ impl PeerExchange {
     /// Sends as many requests as are useful. The `leased` pieces come from upstream.
     pub(super) fn request_pieces(&mut self, core: &mut DownloadCore, leased: Vec<Range<u32>>) {
         let mut taken = core.held.clone();
+        taken.union(core.demand.urgent());
+        if let Some(allowed) = core.demand.allowed() {
+            taken.union(&allowed.complement());
+        }
         for range in leased {
             taken.insert_range(range);
         }
@@ -374,8 +383,14 @@ impl PeerExchange {
             .demand
             .cursors()
             .flat_map(|cursor| useful.range(cursor..cursor.saturating_add(REQUEST_WIDTH)));
+        let mut near = near.peekable();
+        // The choice serves the exchange between children. A node without neighbours gains nothing by it, and its client
+        // would wait to the end for a piece that the parent has sent before.
+        let connected = self.links.values().filter(|link| link.is_connected());
+        let is_in_order = near.peek().is_some() && connected.count() == 1;
         let any = [offset, 0]
             .into_iter()
+            .filter(|_| !is_in_order)
             .flat_map(|from| useful.some_from(from, width));
         let mut pieces = Vec::with_capacity(width);
         for index in near.chain(any) {
@@ -453,17 +468,19 @@ impl PeerExchange {
         let with_hash = |index: &u32| Some((*index, self.expected.get(*index)?.clone()));
         let mut want: Vec<_> = pieces.iter().filter_map(with_hash).collect();
         want.sort_unstable_by_key(|(index, _)| *index);
-        let number = core.number();
+        let (number, wait) = (core.number(), core.demand.wait_for(&pieces));
         core.out.push(DownloadAction::Fetch {
             request: number,
             parent: link.host.clone(),
             want,
+            wait,
         });
         let request = ParentRequest {
             parent,
             stage: ParentRequestStage::Queued,
             trusted: self.expected.are_trusted(&pieces),
             pieces,
+            wait,
             is_hedge,
             progressed_at: core.now,
         };
@@ -576,7 +593,7 @@ impl PeerExchange {
 
 /// The download's share of the node's concurrent requests.
 fn request_limit(core: &DownloadCore) -> usize {
-    match core.demand.is_low_priority {
+    match core.demand.is_low_priority(core.now) {
         true => 1,
         false => (MAX_REQUESTS / core.demand.downloads.max(1)).max(PER_PARENT) as usize,
     }

@@ -89,6 +89,7 @@ impl RandomDownloadRun {
                     request,
                     parent,
                     want,
+                    ..
                 } => {
                     for (index, _) in &want {
                         assert!(self.trusted.contains(*index), "its hash is not trusted");

@@ -1,5 +1,6 @@
 //! The right to read upstream, and how the leased pieces are cut into range requests.
 
+mod giving_way;
 mod parallelism;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,6 +119,8 @@ pub(super) enum LeaseKind {
 struct RunningRangeRead {
     pieces: Range<u32>,
     stage: RangeReadStage,
+    /// Since when it delays a client.
+    in_the_way_since: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -303,8 +306,10 @@ impl UpstreamReader {
 impl UpstreamReader {
     /// Starts as many reads as the lease and the connection limit allow.
     pub(super) fn start_reads(&mut self, core: &mut DownloadCore) {
+        self.cancel_reads_in_the_way(core);
         let Some(lease) = &self.lease else { return };
-        if self.lead.is_long(core.now) || self.origins.is_empty() {
+        let is_ahead = self.lead.is_long(core.now);
+        if (is_ahead && core.demand.urgent().is_empty()) || self.origins.is_empty() {
             return;
         }
         let mut open = PieceSet::empty(core.geometry.pieces());
@@ -317,28 +322,40 @@ impl UpstreamReader {
                 open.remove(index);
             }
         }
+        self.read_urgent(core, &mut open);
+        if is_ahead {
+            return;
+        }
+        if let Some(allowed) = core.demand.allowed() {
+            open.intersect(allowed);
+        }
         let mut left = open.len();
         for (awaited, run) in Self::in_order(core, &open) {
             let mut start = run.start;
             while start < run.end && self.may_read_more(core, awaited && start == run.start) {
                 let end = self.end_of_read(core, start, run.end, left);
                 left -= end - start;
-                let read = core.number();
-                let is_additional = !self.reads.is_empty();
-                let running = RunningRangeRead {
-                    pieces: start..end,
-                    stage: RangeReadStage::Requested { at: core.now },
-                };
-                self.reads.insert(read, running);
-                core.out.push(DownloadAction::Read {
-                    read,
-                    pieces: start..end,
-                    origins: self.origins.clone(),
-                    is_additional,
-                });
+                self.start_read(core, start..end);
                 start = end;
             }
         }
+    }
+
+    fn start_read(&mut self, core: &mut DownloadCore, pieces: Range<u32>) {
+        let read = core.number();
+        let is_additional = !self.reads.is_empty();
+        let running = RunningRangeRead {
+            pieces: pieces.clone(),
+            stage: RangeReadStage::Requested { at: core.now },
+            in_the_way_since: None,
+        };
+        self.reads.insert(read, running);
+        core.out.push(DownloadAction::Read {
+            read,
+            pieces,
+            origins: self.origins.clone(),
+            is_additional,
+        });
     }
 
     /// The open pieces in reading order: first the runs at clients' positions (flagged), then the rest from the start.
@@ -362,7 +379,7 @@ impl UpstreamReader {
     /// wait behind the others.
     fn may_read_more(&self, core: &DownloadCore, awaited: bool) -> bool {
         if self.ranged != Some(true)
-            || core.demand.is_low_priority
+            || core.demand.is_low_priority(core.now)
             || core.now < self.no_extra_read_until
         {
             return self.reads.is_empty();
@@ -416,6 +433,9 @@ impl UpstreamReader {
     fn end_of_read(&self, core: &DownloadCore, start: u32, run_end: u32, left: u32) -> u32 {
         if self.ranged == Some(false) {
             return run_end;
+        }
+        if core.demand.is_cautious(core.now) {
+            return run_end.min(start.saturating_add(self.short_read(core)));
         }
         let shares = match self.parallelism.allowed() {
             1 => 1,

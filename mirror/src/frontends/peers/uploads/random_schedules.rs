@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::tests::{at, holding};
 use super::*;
 
-const PIECES: u32 = 12;
+const PIECES: u32 = 17;
 const SLOTS: u32 = 3;
 
 #[derive(Debug, Clone)]
@@ -31,6 +31,7 @@ fn wait() -> impl Strategy<Value = Wait> {
     prop_oneof![
         Just(Wait::Background),
         Just(Wait::Queued),
+        Just(Wait::Urgent),
         Just(Wait::Immediate)
     ]
 }

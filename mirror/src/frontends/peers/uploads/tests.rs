@@ -298,3 +298,60 @@ fn a_full_queue_drops_background_requests() {
     assert_eq!(busy(&awaited), last);
     assert_eq!(uploads.waiting() as u64, queue_capacity);
 }
+
+/// A request to a seed that holds all of a large content.
+fn ask_large(
+    uploads: &mut Uploads,
+    ms: u64,
+    request: u64,
+    wait: Wait,
+    piece: u32,
+) -> Vec<UploadAction> {
+    let held = PieceSet::full(100);
+    let event = UploadEvent::Asked {
+        request,
+        child: UploadChildId(request),
+        wait,
+        holding: holding(&held, true),
+        want: &[piece..piece + 1],
+    };
+    uploads.apply(at(ms), event)
+}
+
+#[test]
+fn an_urgent_request_passes_a_full_queue_even_for_a_second_copy() {
+    let mut uploads = Uploads::new(3);
+    ask_large(&mut uploads, 0, 0, Wait::Queued, 99);
+    uploads.apply(at(1), UploadEvent::Sent { request: 0 });
+    for piece in 1..=30 {
+        ask_large(&mut uploads, 5000, piece.into(), Wait::Queued, piece);
+    }
+    let displaced = ask_large(&mut uploads, 5001, 31, Wait::Urgent, 99);
+    assert!(matches!(
+        displaced[..],
+        [UploadAction::Busy { request: 30, .. }]
+    ));
+    let next = uploads.apply(at(5002), UploadEvent::Sent { request: 1 });
+    let (request, pieces) = (31, 99..100);
+    assert_eq!(next, [UploadAction::Send { request, pieces }]);
+}
+
+#[test]
+fn background_uploads_take_turns_with_pauses_while_a_client_is_served() {
+    let mut uploads = Uploads::new(8);
+    ask_large(&mut uploads, 0, 1, Wait::Queued, 1);
+    assert_eq!(ask_large(&mut uploads, 0, 2, Wait::Background, 2).len(), 1);
+    for piece in 3..6 {
+        assert_eq!(
+            ask_large(&mut uploads, 0, piece.into(), Wait::Background, piece),
+            []
+        );
+    }
+    assert_eq!(uploads.apply(at(20), UploadEvent::Sent { request: 2 }), []);
+    let (request, pieces) = (3, 3..4);
+    let resumed_at = until_action(&mut uploads, UploadAction::Send { request, pieces });
+    assert_eq!(resumed_at, at(100));
+    uploads.apply(at(110), UploadEvent::Sent { request: 1 });
+    assert_eq!(uploads.next(), Some(at(360)));
+    assert_eq!(uploads.apply(at(360), UploadEvent::Tick).len(), 2);
+}

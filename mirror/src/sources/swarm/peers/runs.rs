@@ -5,13 +5,15 @@ use std::ops::Range;
 use bytes::BufMut;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
-use darner_proto::peer::{CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, TICKET, Wait};
+use darner_proto::peer::{
+    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, TICKET, Wait,
+};
 use darner_proto::timeouts;
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, HeaderValue, Method, Response};
 use tokio::time::timeout;
 
 use super::connection_pool::PeerResponseBody;
-use super::{PeerError, Peers, accepted, header};
+use super::{PeerError, PeerRequest, Peers, accepted, header};
 
 /// A run has at most this many pieces: 4 MiB of the smallest.
 pub const MAX_RUN: u32 = 16;
@@ -50,17 +52,11 @@ impl Peers {
         want: &[Range<u32>],
         wait: Wait,
     ) -> Result<PieceBody, PeerError> {
-        let ranges: Vec<_> = want
-            .iter()
-            .map(|range| format!("{}-{}", range.start, range.end - 1))
-            .collect();
-        let ranges = ranges.join(",");
+        let ranges = piece_list(want);
         let path = self.path(&format!("/tasks/{task}/pieces?want={ranges}"));
         let mut headers = HeaderMap::new();
         headers.insert(CHILD, self.me.clone());
-        if let Some(wait_header) = wait.header() {
-            headers.insert(wait_header, HeaderValue::from_static("1"));
-        }
+        add_wait(&mut headers, wait);
         if let Some(ticket) = self.ticket(host, task, None).await? {
             headers.insert(TICKET, ticket);
         }
@@ -78,6 +74,27 @@ impl Peers {
         };
         let (response, body) = self.forget_rejected_ticket(host, task, answer)?;
         run(want, &response, body)
+    }
+}
+
+impl Peers {
+    /// Asks a peer to fetch these pieces first. Best effort: the caller repeats it, and earlier versions answer 404.
+    pub async fn tell_awaited(&self, host: &Host, task: &TaskId, pieces: &AwaitedPieces) {
+        let (all, urgent) = (piece_list(&pieces.all), piece_list(&pieces.urgent));
+        let path = format!("/tasks/{task}/awaited?want={all}&urgent={urgent}");
+        let peer_request = PeerRequest::new(Method::POST, path);
+        let _ = self.send_for_task(host, task, None, peer_request).await;
+    }
+}
+
+fn piece_list(pieces: &[Range<u32>]) -> String {
+    let inclusive = |range: &Range<u32>| format!("{}-{}", range.start, range.end - 1);
+    pieces.iter().map(inclusive).collect::<Vec<_>>().join(",")
+}
+
+pub(super) fn add_wait(headers: &mut HeaderMap, wait: Wait) {
+    if let Some(name) = wait.header() {
+        headers.insert(name, HeaderValue::from_static("1"));
     }
 }
 

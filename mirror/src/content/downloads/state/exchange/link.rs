@@ -10,6 +10,7 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
 use super::super::{DownloadAction, DownloadCore, SessionInput};
+use super::awaited::ToldDemand;
 use super::{PER_PARENT, smoothed};
 
 /// An availability stream that ended early is opened again after this, doubling.
@@ -35,6 +36,7 @@ pub(super) struct ParentLink {
     /// Piece hashes signed by hosts we do not trust.
     pub(super) untrusted: BTreeMap<u32, Arc<PieceRun>>,
     pub(super) received_bytes: u64,
+    pub(super) told: ToldDemand,
     pub(super) in_flight: u32,
     pub(super) busy_until: Duration,
     /// How often in a row it answered "busy".
@@ -70,6 +72,7 @@ impl ParentLink {
             has: PieceSet::empty(pieces),
             untrusted: BTreeMap::new(),
             received_bytes: 0,
+            told: ToldDemand::default(),
             in_flight: 0,
             busy_until: Duration::ZERO,
             busy: 0,
@@ -115,6 +118,7 @@ impl ParentLink {
     /// Opens its availability stream.
     pub(super) fn subscribe(&mut self, core: &mut DownloadCore) {
         self.stream = ParentStreamState::Open;
+        self.told = ToldDemand::at_subscription(core);
         core.out
             .push(DownloadAction::Subscribe(Host::clone(&self.host)));
     }

@@ -1,0 +1,72 @@
+//! Keeps range requests out of the way of clients.
+//!
+//! A request cannot be shortened once it is sent, and a cancelled one wastes the bytes in flight. So a read that is in the
+//! way gets a moment to finish, and the background reads that follow a cancelled one are too short to be in the way.
+
+use darner_proto::piece_set::PieceSet;
+use darner_proto::timeouts;
+
+use super::parallelism::MAX_PARALLEL_READS;
+use super::{DownloadCore, MIN_READ_PIECES, RangeReadStage, RunningRangeRead, UpstreamReader};
+
+/// A read of this size, or of the bandwidth-delay product, is over before a new request would be answered.
+const SHORT_READ_BYTES: u64 = 1 << 20;
+/// Connections for urgent pieces beyond those of the other reads.
+const EXTRA_URGENT_READS: usize = 2;
+
+impl UpstreamReader {
+    /// The pieces of a short read.
+    pub(super) fn short_read(&self, core: &DownloadCore) -> u32 {
+        let bytes = SHORT_READ_BYTES.max(self.bandwidth_delay_bytes);
+        core.geometry.pieces_in(bytes).max(MIN_READ_PIECES)
+    }
+
+    /// Starts reads of exactly the urgent pieces among the `open` ones, and takes those out.
+    pub(super) fn read_urgent(&mut self, core: &mut DownloadCore, open: &mut PieceSet) {
+        let mut urgent = core.demand.urgent().clone();
+        urgent.intersect(open);
+        open.subtract(&urgent);
+        for run in urgent.runs() {
+            let has_room = self.ranged == Some(true)
+                && core.now >= self.no_extra_read_until
+                && self.reads.len() < MAX_PARALLEL_READS + EXTRA_URGENT_READS;
+            if has_room || self.reads.is_empty() {
+                self.start_read(core, run);
+            }
+        }
+    }
+
+    pub(super) fn cancel_reads_in_the_way(&mut self, core: &mut DownloadCore) {
+        // Without ranges, a new read would start from the first byte.
+        if self.ranged == Some(false) {
+            return;
+        }
+        let (now, short) = (core.now, self.short_read(core));
+        for read in self.reads.values_mut() {
+            let since = read.in_the_way_since.unwrap_or(now);
+            read.in_the_way_since = (unneeded_pieces(core, read) > short as usize).then_some(since);
+        }
+        let is_overdue = |read: &RunningRangeRead| {
+            let since = read.in_the_way_since;
+            since.is_some_and(|since| now >= since + timeouts::READ_IN_THE_WAY.get())
+        };
+        let overdue = self.reads.iter().filter(|(_, read)| is_overdue(read));
+        let overdue: Vec<_> = overdue.map(|(number, _)| *number).collect();
+        if !overdue.is_empty() {
+            core.demand.interrupted(now);
+            self.cancel_reads(core, |number, _| overdue.contains(&number));
+        }
+    }
+}
+
+/// The pieces that a read receives, while clients wait, before the first one that they need most.
+fn unneeded_pieces(core: &DownloadCore, read: &RunningRangeRead) -> usize {
+    let (Some(awaited), RangeReadStage::Answered { .. }) = (core.demand.allowed(), read.stage)
+    else {
+        return 0;
+    };
+    let first = |set: &PieceSet| set.range(read.pieces.clone()).next();
+    let needed = first(core.demand.urgent()).or_else(|| first(awaited));
+    let before = read.pieces.start..needed.unwrap_or(read.pieces.end);
+    before.filter(|index| !core.held.contains(*index)).count()
+}
