@@ -204,7 +204,9 @@ impl RegistryFront {
         let described = describe(blob, BYTES);
         let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
         if wants_all && !conditions::is_known(call.headers, &described) {
-            self.prefetcher.blob_requested(blob);
+            self.prefetcher
+                .blob_requested(blob, self.caller(call))
+                .await;
         }
         let content_call = ContentCall {
             method: call.method,

@@ -1,18 +1,23 @@
 //! Which layers are downloaded before a client asks for them.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use darner_mock::MockResponse;
 use darner_proto::digest::Digest;
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use reqwest::Method;
 use serde_json::json;
 
+use super::private::{ALICE, BOB};
 use super::*;
 
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
-/// A mirror whose client has fetched the manifest of an image with layers of these sizes.
-async fn after_manifest(
-    media_type: &str,
-    sizes: &[usize],
-) -> (MockRegistry, RegistryFront, Vec<Digest>) {
-    let fake = MockRegistry::start();
+/// Adds an image with layers of these sizes as `a:v1`.
+fn image(fake: &MockRegistry, media_type: &str, sizes: &[usize]) -> Vec<Digest> {
     let put = |(size, byte): (&usize, u8)| fake.put("a", media_type, &vec![byte; *size]);
     let layers: Vec<_> = sizes.iter().zip(0..).map(put).collect();
     let listed = layers.iter().zip(sizes).map(
@@ -22,6 +27,16 @@ async fn after_manifest(
         json!({"schemaVersion": 2, "mediaType": MANIFEST, "layers": listed.collect::<Vec<_>>()});
     let manifest = fake.put("a", MANIFEST, manifest.to_string().as_bytes());
     fake.tag("a", "v1", manifest);
+    layers
+}
+
+/// A mirror whose client has fetched the manifest of an image with layers of these sizes.
+async fn after_manifest(
+    media_type: &str,
+    sizes: &[usize],
+) -> (MockRegistry, RegistryFront, Vec<Digest>) {
+    let fake = MockRegistry::start();
+    let layers = image(&fake, media_type, sizes);
     let front = RegistryFront::start(&fake).await;
     assert_eq!(front.get("/v2/a/manifests/v1").await.status(), 200);
     (fake, front, layers)
@@ -75,5 +90,73 @@ async fn one_layer_or_ranges_or_files_of_an_artifact_start_no_prefetch() {
             [0, 0],
             "{media_type} {headers:?}"
         );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn private_layers_are_prefetched_with_the_clients_credential() {
+    let fake = MockRegistry::start();
+    let layers = image(&fake, LAYER, &[1 << 20; 4]);
+    fake.allow("a", &[ALICE.1]);
+    let front = RegistryFront::start(&fake).await;
+    let manifest = front.send(Method::GET, "/v2/a/manifests/v1", &[ALICE]);
+    assert_eq!(manifest.await.status(), 200);
+    for layer in &layers[..2] {
+        front.until_stored(&path(layer), &[ALICE]).await;
+    }
+    let last = path(&layers[3]);
+    let prefetched = async {
+        // Alice must not name the layer before the prefetch has.
+        while fake.asked(&last) == 0
+            || text(
+                &front.send(Method::HEAD, &last, &[ALICE]).await,
+                "x-darner-source",
+            ) != "store"
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let prefetched = tokio::time::timeout(Duration::from_secs(30), prefetched);
+    prefetched.await.expect("the layer is prefetched");
+    for stranger in [&[BOB][..], &[]] {
+        assert_eq!(front.send(Method::GET, &last, stranger).await.status(), 401);
+    }
+}
+
+/// Runtimes pull three layers at a time, so they never meet such a limit by themselves.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_registrys_limit_on_downloads_does_not_stop_the_clients_layers() {
+    const LAYER_TIME: Duration = Duration::from_millis(200);
+    for limit in [3, 4] {
+        let (ends, refusals) = (Mutex::new(Vec::new()), Arc::new(AtomicUsize::new(0)));
+        let refused = refusals.clone();
+        let fake = MockRegistry::with_quirk(move |request, response| {
+            if !request.is_blob() || request.is_head() {
+                return response;
+            }
+            let (mut ends, now) = (ends.lock(), Instant::now());
+            ends.retain(|end| *end > now);
+            if ends.len() == limit {
+                refused.fetch_add(1, Ordering::Relaxed);
+                return MockResponse::refusal(429).with("retry-after", "60");
+            }
+            ends.push(now + LAYER_TIME);
+            MockResponse {
+                after: LAYER_TIME,
+                ..response
+            }
+        });
+        let layers = image(&fake, LAYER, &[1000; 12]);
+        let front = RegistryFront::start(&fake).await;
+        assert_eq!(front.get("/v2/a/manifests/v1").await.status(), 200);
+        let pull = stream::iter(&layers).for_each_concurrent(3, async |layer| {
+            let response = front.get(&path(layer)).await;
+            assert_eq!(response.status(), 200, "limit {limit}");
+            assert_eq!(response.bytes().await.unwrap().len(), 1000);
+        });
+        let pull = tokio::time::timeout(Duration::from_secs(30), pull);
+        pull.await.expect("no layer waits for the backoff");
+        let refusals = refusals.load(Ordering::Relaxed);
+        assert!(refusals <= 4, "{refusals} refusals at a limit of {limit}");
     }
 }
