@@ -42,7 +42,8 @@ pub const SERVICE: &str = "registry-of-the-tests";
 pub const ISSUER: &str = "tokens-of-the-tests";
 
 impl RegistryAccess {
-    fn settings(&self) -> String {
+    /// The section `auth` of the registry's configuration.
+    pub fn settings(&self) -> String {
         match self {
             Self::Open | Self::Certificate { .. } => String::new(),
             Self::Password(file) => format!(

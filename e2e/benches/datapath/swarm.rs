@@ -1,5 +1,6 @@
-//! Eight mirrors, a seed and a registry, each in its own network namespace behind a slow link. Measures pulls of a
-//! large cold image and of small ones, through the cluster and straight from the registry.
+//! Eight mirrors, a seed and two registries, each in its own network namespace behind a slow link. Measures pulls of a
+//! large cold image from the open registry, and of another from the registry with passwords. Then it measures small
+//! images, through the cluster and straight from the registry.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,7 +12,8 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use darner_e2e::darner::{self, TestSettings};
 use darner_e2e::machine;
-use darner_e2e::registry::{DistributionRegistry, Pusher};
+use darner_e2e::registry::{DistributionRegistry, Pusher, RegistryAccess};
+use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH};
 use serde_json::json;
 
 use crate::processors::Processors;
@@ -24,7 +26,7 @@ const MIRRORS: u8 = 8;
 const LINK: u64 = 200_000_000;
 /// The share of a full Ethernet frame that is TCP payload, with timestamps.
 const GOODPUT: f64 = 1448.0 / 1514.0;
-/// Layers of the large image.
+/// Layers of each large image.
 const LAYERS: u64 = 5;
 const LAYER: u64 = 100_000_000;
 /// The number of small images.
@@ -32,7 +34,6 @@ const SMALL_IMAGES: u64 = 16;
 const SMALL_BLOBS: u64 = 30;
 /// Concurrent blob downloads per client: containerd's default.
 const PARALLEL_BLOBS: &str = "3";
-const REPOSITORY: &str = "bench/swarm";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// A mirror's registry port within its namespace.
 const MIRROR_PORT: u16 = 16_500;
@@ -41,8 +42,48 @@ const REGISTRY_PORT: u16 = 16_600;
 const PROCESSOR_TIME: &str = "CPU s of all processes for each GB that reaches a node";
 const BRIDGE: &str = "swarm0";
 
+/// A registry of the benchmark.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Upstream {
+    Open,
+    /// Each node's client has an account of its own. Darner has none, so the seed cannot read this registry.
+    WithPasswords,
+}
+
+impl Upstream {
+    const ALL: [Self; 2] = [Self::Open, Self::WithPasswords];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Open => "registry.test",
+            Self::WithPasswords => "private.test",
+        }
+    }
+
+    fn repository(self) -> &'static str {
+        match self {
+            Self::Open => "bench/swarm",
+            Self::WithPasswords => "bench/private",
+        }
+    }
+
+    fn address(self) -> Ipv4Addr {
+        match self {
+            Self::Open => Ipv4Addr::new(10, 77, 0, 10),
+            Self::WithPasswords => Ipv4Addr::new(10, 77, 0, 9),
+        }
+    }
+}
+
+struct Images {
+    public: Image,
+    private: Image,
+    small: Vec<Image>,
+}
+
 /// The URL paths of an image's manifest and blobs, and the total size of the blobs.
 struct Image {
+    upstream: Upstream,
     manifest: String,
     blobs: Vec<String>,
     bytes: u64,
@@ -65,49 +106,60 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let storage = directory.join("swarm-registry");
     std::fs::create_dir_all(&storage)?;
-    let (large, small) = runtime.block_on(async {
+    let images = runtime.block_on(async {
         let registry = DistributionRegistry::start(directory, &storage, false).await?;
         push(&registry.pusher()).await
     })?;
     let cluster = Cluster::start(directory, &storage)?;
-    let link = LINK / scale();
+    let size = images.public.bytes / 1_000_000;
     let name = format!(
-        "8 mirrors and a seed at {} Mbit/s each, cold image of {} MB, all at once",
-        link / 1_000_000,
-        large.bytes / 1_000_000
+        "8 mirrors and a seed at {} Mbit/s each, cold image of {size} MB, all at once",
+        LINK / scale() / 1_000_000,
     );
-    let before = cluster.sent()?;
+    let public = measure_large(&cluster, &images.public, &name, report)?;
+    let name = format!("{name}, private, a password for each node");
+    let private = measure_large(&cluster, &images.private, &name, report)?;
+    report.add_comparison(&name, "public", "s", public, private);
+    cluster.check_refused_without_password(&images.private)?;
+    measure_small(&cluster, &images.small, report)
+}
+
+/// Returns the seconds until the last node has the image.
+fn measure_large(cluster: &Cluster, image: &Image, name: &str, report: &mut Report) -> Result<f64> {
+    let before = cluster.sent(image.upstream)?;
     let processors = Processors::now()?;
     let used = cluster.processor_time()?;
-    let took = cluster.pull_all(std::slice::from_ref(&large), MIRROR_PORT)?;
+    let took = cluster.pull_all(std::slice::from_ref(image), MIRROR_PORT)?;
     let busy = processors.busy_since()?;
-    let after = cluster.sent()?;
-    let cost = cluster.cost_since(used, large.bytes)?;
-    // The theoretical lower bound, with the seed next to the registry.
-    let rate = link as f64 / 8.0 * GOODPUT;
-    let nodes = f64::from(MIRRORS) + 1.0;
-    let (whole, bound) = (large.bytes as f64 / rate, nodes / (nodes + 1.0));
-    let bound = whole.max(whole * bound);
-    report.add_comparison(&name, "bound", "s", bound, took.as_secs_f64());
+    let after = cluster.sent(image.upstream)?;
+    let cost = cluster.cost_since(used, image.bytes)?;
+    // The theoretical lower bound: the whole image passes each node's link.
+    let bound = image.bytes as f64 / ((LINK / scale()) as f64 / 8.0 * GOODPUT);
+    report.add_comparison(name, "bound", "s", bound, took.as_secs_f64());
     // The link counters include packet headers and ACKs.
-    let times = |sent: u64| sent as f64 / large.bytes as f64;
+    let times = |sent: u64| sent as f64 / image.bytes as f64;
     for (what, after, before) in [
         ("bytes from upstream over the image's", after.0, before.0),
         ("bytes from the seed over the image's", after.1, before.1),
     ] {
-        report.add_figure(&name, Figure::new(what, times(after - before)));
+        report.add_figure(name, Figure::new(what, times(after - before)));
     }
-    report.add_figure(&name, Figure::new(BUSY, busy));
-    report.add_figure(&name, cost);
+    report.add_figure(name, Figure::new(BUSY, busy));
+    report.add_figure(name, cost);
+    Ok(took.as_secs_f64())
+}
+
+fn measure_small(cluster: &Cluster, small: &[Image], report: &mut Report) -> Result<()> {
     let bytes: u64 = small.iter().map(|image| image.bytes).sum();
     let name = format!(
-        "16 small images, {} MB in all, 8 mirrors at once",
+        "{} small images, {} MB in all, 8 mirrors at once",
+        small.len(),
         bytes / 1_000_000
     );
     let used = cluster.processor_time()?;
-    let mirrored = cluster.pull_all(&small, MIRROR_PORT)?;
+    let mirrored = cluster.pull_all(small, MIRROR_PORT)?;
     let cost = cluster.cost_since(used, bytes)?;
-    let direct = cluster.pull_all(&small, REGISTRY_PORT)?;
+    let direct = cluster.pull_all(small, REGISTRY_PORT)?;
     let (direct, mirrored) = (direct.as_secs_f64(), mirrored.as_secs_f64());
     report.add_comparison(&name, "straight", "s", direct, mirrored);
     report.add_figure(&name, cost);
@@ -116,7 +168,7 @@ pub(crate) fn compare(directory: &Path, report: &mut Report) -> Result<()> {
 
 struct Cluster {
     mirrors: Vec<Node>,
-    registry: Node,
+    _registries: Vec<Node>,
     seed: Node,
     control_plane: Vec<Node>,
     directory: PathBuf,
@@ -136,16 +188,15 @@ impl Cluster {
         ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         ip(&["address", "add", "10.77.0.1/24", "dev", BRIDGE])?;
         ip(&["link", "set", BRIDGE, "up"])?;
-        let registry = registry(directory, storage)?;
+        let registries = Upstream::ALL.map(|upstream| registry(directory, storage, upstream));
+        let registries = registries.into_iter().collect::<Result<_>>()?;
         let mut control_plane = vec![manager(directory)?];
         control_plane.push(scheduler(directory)?);
-        let upstream = format!("http://{}:{REGISTRY_PORT}", registry.address);
-        let seed = mirror(directory, 11, "seed", &upstream)?;
-        let mirrors =
-            (1..=MIRRORS).map(|number| mirror(directory, 11 + number, "mirror", &upstream));
+        let seed = mirror(directory, 11, "seed")?;
+        let mirrors = (1..=MIRRORS).map(|number| mirror(directory, 11 + number, "mirror"));
         let cluster = Self {
             mirrors: mirrors.collect::<Result<_>>()?,
-            registry,
+            _registries: registries,
             seed,
             control_plane,
             directory: directory.to_owned(),
@@ -156,8 +207,8 @@ impl Cluster {
     }
 
     /// The bytes that the registry and the seed have sent, from their link counters.
-    fn sent(&self) -> Result<(u64, u64)> {
-        Ok((sent_by(self.registry.address)?, sent_by(self.seed.address)?))
+    fn sent(&self, upstream: Upstream) -> Result<(u64, u64)> {
+        Ok((sent_by(upstream.address())?, sent_by(self.seed.address)?))
     }
 
     fn processor_time(&self) -> Result<Duration> {
@@ -177,15 +228,8 @@ impl Cluster {
     fn pull_all(&self, images: &[Image], port: u16) -> Result<Duration> {
         let started = Instant::now();
         let clients = self.mirrors.iter().enumerate().map(|(number, node)| {
-            let host = match port {
-                REGISTRY_PORT => self.registry.address,
-                _ => Ipv4Addr::LOCALHOST,
-            };
             let script = self.directory.join(format!("pull-{number}.sh"));
-            write(
-                &script,
-                &pull_script(images, SocketAddr::from((host, port))),
-            )?;
+            write(&script, &pull_script(images, port, &user(number)))?;
             let mut client = Command::new("nsenter");
             client.args(["-t", &node.child.id().to_string(), "-n", "/bin/sh"]);
             client.arg(script).spawn().context("nsenter")
@@ -196,63 +240,109 @@ impl Cluster {
         }
         Ok(started.elapsed())
     }
+
+    /// Makes sure that the nodes have treated the image as private.
+    fn check_refused_without_password(&self, image: &Image) -> Result<()> {
+        for (node, blob) in self.mirrors.iter().zip(image.blobs.iter().cycle()) {
+            let mut client = Command::new("nsenter");
+            client.args(["-t", &node.child.id().to_string(), "-n"]);
+            client.args(["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}"]);
+            let output = client.arg(image.url(blob, MIRROR_PORT)).output()?;
+            let status = String::from_utf8_lossy(&output.stdout);
+            ensure!(status == "401", "a client without a password gets {status}");
+        }
+        Ok(())
+    }
 }
 
-/// A shell script that pulls like a container runtime: the manifest, then a few blobs at a time.
-fn pull_script(images: &[Image], at: SocketAddr) -> String {
+impl Image {
+    /// The URL of `path` at the registry, or at the node's own mirror.
+    fn url(&self, path: &str, port: u16) -> String {
+        match port {
+            REGISTRY_PORT => format!("http://{}:{port}{path}", self.upstream.address()),
+            _ => format!("http://127.0.0.1:{port}{path}?ns={}", self.upstream.name()),
+        }
+    }
+}
+
+/// The account of a mirror's client at the registry with passwords.
+fn user(mirror: usize) -> String {
+    format!("node-{mirror}")
+}
+
+/// A shell script that pulls like a container runtime: the manifest, then a few blobs at a time. It sends its password
+/// only after a challenge.
+fn pull_script(images: &[Image], port: u16, user: &str) -> String {
     let mut script = "set -e\n".to_owned();
     for image in images {
+        let login = match image.upstream {
+            Upstream::Open => String::new(),
+            Upstream::WithPasswords => format!("-u '{user}:{PASSWORD}'"),
+        };
         let accepts = format!("-H 'Accept: {MANIFEST}'");
-        let manifest = &image.manifest;
-        script += &format!("curl -sSf {accepts} -o /dev/null http://{at}{manifest}\n");
-        script += "curl -f --no-progress-meter --parallel --parallel-immediate";
-        script += &format!(" --parallel-max {PARALLEL_BLOBS}");
+        let manifest = image.url(&image.manifest, port);
+        script += &format!("curl -sSf --anyauth {login} {accepts} -o /dev/null '{manifest}'\n");
+        script += "curl -f --no-progress-meter --fail-early --parallel --parallel-immediate";
+        script += &format!(" --parallel-max {PARALLEL_BLOBS} {login}");
         for blob in &image.blobs {
-            script += &format!(" -o /dev/null http://{at}{blob}");
+            script += &format!(" -o /dev/null '{}'", image.url(blob, port));
         }
         script += "\n";
     }
     script
 }
 
-async fn push(pusher: &Pusher) -> Result<(Image, Vec<Image>)> {
+async fn push(pusher: &Pusher) -> Result<Images> {
     let mut seed = 1 << 32;
     let mut blob = move |size: u64| {
         seed += 1;
         crate::content::random(seed, size)
     };
     let layers = (0..LAYERS).map(|_| blob(LAYER / scale())).collect();
-    let large = push_image(pusher, "large", layers).await?;
+    let public = push_image(pusher, Upstream::Open, "large", layers).await?;
+    let layers = (0..LAYERS).map(|_| blob(LAYER / scale())).collect();
+    let private = push_image(pusher, Upstream::WithPasswords, "large", layers).await?;
     let mut small = Vec::new();
-    for image in 0..SMALL_IMAGES {
+    for image in 0..SMALL_IMAGES.div_ceil(scale()) {
         // From 10 to 500 KB.
         let size = |number| 10_000 + 490_000 * number / (SMALL_BLOBS - 1);
         let layers = (0..SMALL_BLOBS).map(|number| blob(size(number))).collect();
-        small.push(push_image(pusher, &format!("small-{image}"), layers).await?);
+        small.push(push_image(pusher, Upstream::Open, &format!("small-{image}"), layers).await?);
     }
-    Ok((large, small))
+    Ok(Images {
+        public,
+        private,
+        small,
+    })
 }
 
-async fn push_image(pusher: &Pusher, tag: &str, layers: Vec<Vec<u8>>) -> Result<Image> {
+async fn push_image(
+    pusher: &Pusher,
+    upstream: Upstream,
+    tag: &str,
+    layers: Vec<Vec<u8>>,
+) -> Result<Image> {
+    let repository = upstream.repository();
     let bytes = layers.iter().map(|layer| layer.len() as u64).sum();
     let (mut blobs, mut listed) = (Vec::new(), Vec::new());
     for layer in layers {
         let size = layer.len();
-        let digest = pusher.blob(REPOSITORY, layer.into()).await?;
-        blobs.push(format!("/v2/{REPOSITORY}/blobs/{digest}"));
+        let digest = pusher.blob(repository, layer.into()).await?;
+        blobs.push(format!("/v2/{repository}/blobs/{digest}"));
         let media_type = "application/vnd.oci.image.layer.v1.tar";
         listed.push(json!({"mediaType": media_type, "digest": digest.to_string(), "size": size}));
     }
-    let config = pusher.blob(REPOSITORY, Bytes::from_static(b"{}")).await?;
+    let config = pusher.blob(repository, Bytes::from_static(b"{}")).await?;
     let config_type = "application/vnd.oci.image.config.v1+json";
     let config = json!({"mediaType": config_type, "digest": config.to_string(), "size": 2});
     let manifest = json!({
         "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": listed,
     });
     let manifest = Bytes::from(manifest.to_string());
-    pusher.manifest(REPOSITORY, tag, MANIFEST, manifest).await?;
+    pusher.manifest(repository, tag, MANIFEST, manifest).await?;
     Ok(Image {
-        manifest: format!("/v2/{REPOSITORY}/manifests/{tag}"),
+        upstream,
+        manifest: format!("/v2/{repository}/manifests/{tag}"),
         blobs,
         bytes,
     })
@@ -367,18 +457,29 @@ fn run(program: &str, arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn registry(directory: &Path, storage: &Path) -> Result<Node> {
-    let config = directory.join("swarm-registry.yml");
+fn registry(directory: &Path, storage: &Path, upstream: Upstream) -> Result<Node> {
+    let config = directory.join(format!("{}.yml", upstream.name()));
+    let access = match upstream {
+        Upstream::Open => RegistryAccess::Open,
+        Upstream::WithPasswords => {
+            let file = directory.join("htpasswd");
+            let line = |mirror| format!("{}:{PASSWORD_HASH}\n", user(mirror));
+            write(&file, &(0..MIRRORS.into()).map(line).collect::<String>())?;
+            RegistryAccess::Password(file)
+        }
+    };
     let text = format!(
         "version: 0.1\nlog: {{level: error, accesslog: {{disabled: true}}}}\n\
          http: {{addr: ':{REGISTRY_PORT}', secret: 'not used by one instance'}}\n\
-         storage:\n  filesystem: {{rootdirectory: '{}', maxthreads: 200}}\n",
-        storage.display()
+         storage:\n  filesystem: {{rootdirectory: '{}', maxthreads: 200}}\n{}",
+        storage.display(),
+        access.settings()
     );
     write(&config, &text)?;
     let program = machine::required_tool("docker-registry")?;
     let config = config.display().to_string();
-    let node = behind_link(directory, 10, &program, &["serve", &config])?;
+    let number = upstream.address().octets()[3];
+    let node = behind_link(directory, number, &program, &["serve", &config])?;
     wait_listening("the registry", (node.address, REGISTRY_PORT).into())?;
     Ok(node)
 }
@@ -449,7 +550,7 @@ fn scheduler(directory: &Path) -> Result<Node> {
     Ok(node)
 }
 
-fn mirror(directory: &Path, number: u8, role: &str, upstream: &str) -> Result<Node> {
+fn mirror(directory: &Path, number: u8, role: &str) -> Result<Node> {
     let name = format!("{role}-{number}");
     let address = Ipv4Addr::new(10, 77, 0, number);
     let settings = member(directory, &name, role)
@@ -458,12 +559,15 @@ fn mirror(directory: &Path, number: u8, role: &str, upstream: &str) -> Result<No
             "registry.listen",
             SocketAddr::from((Ipv4Addr::LOCALHOST, MIRROR_PORT)).to_string(),
         )
-        .set("registry.default_upstream", "registry.test")
+        .set("registry.default_upstream", Upstream::Open.name())
         .set(
             "pieces.listen",
             SocketAddr::from((address, PIECES_PORT)).to_string(),
-        )
-        .upstream("registry.test", upstream);
+        );
+    let settings = Upstream::ALL.iter().fold(settings, |settings, upstream| {
+        let url = format!("http://{}:{REGISTRY_PORT}", upstream.address());
+        settings.upstream(upstream.name(), &url)
+    });
     let file = directory.join(format!("swarm-{name}.toml"));
     write(&file, &settings.text())?;
     let file = file.display().to_string();
