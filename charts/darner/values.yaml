@@ -20,9 +20,12 @@ fullnameOverride: ""
 #   username: robot                      # fetches bytes; never stands in for a caller's own right
 #   password: { secret: registry-login, key: password }
 #   credentials: { secret: pull-secret, key: .dockerconfigjson }    # in place of both
+# - name: acme.azurecr.io                # ECR, Artifact Registry and ACR need an entry only for settings like these
+#   cloud_identity: true                 # logs in as the pod or the node; see serviceAccount below
+#   open_repositories: [team/app]        # every client of the nodes may read these, with this entry's credentials
 # - name: "*"                            # every other registry that images are pulled from
 #   private: true                        # also those in private networks
-# Also mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper, as in docs/how-to/registries.md, credentials.md and outages.md.
+# Also mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper, as in docs/how-to/registries.md, private-images.md and outages.md.
 # - name: "*.dkr.ecr.us-east-1.amazonaws.com"  # each registry called so, at https:// and its name
 #   private: true                              # they may have addresses of private networks
 #   seeds_see_passwords: true                  # private images leave them once for all nodes

@@ -32,6 +32,9 @@ upstreams:
     private: true
     seeds_see_passwords: true
     tag_ttl: 1h
+  - name: acme.azurecr.io
+    cloud_identity: true
+    open_repositories: [team/app, "shared/*"]
 defaultUpstream: registry.example.com:5000
 models: { enabled: true, port: 7500 }
 podMonitor:

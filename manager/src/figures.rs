@@ -320,6 +320,16 @@ impl CounterBoard {
         present
     }
 
+    /// How many nodes open each repository to all their clients, and the most that one node could not list.
+    pub fn open_repositories(&self) -> (BTreeMap<&str, usize>, u32) {
+        let mut nodes = BTreeMap::new();
+        for name in self.members().flat_map(|node| &node.open_repositories) {
+            *nodes.entry(name.as_str()).or_default() += 1;
+        }
+        let unlisted = self.members().map(|node| node.open_unlisted).max();
+        (nodes, unlisted.unwrap_or_default())
+    }
+
     /// The rate limits of registries.
     pub fn quotas(&self) -> BTreeMap<RegistryPattern, UpstreamQuota> {
         let mut quotas: BTreeMap<RegistryPattern, UpstreamQuota> = BTreeMap::new();

@@ -37,6 +37,7 @@ use crate::content::runtime::RuntimeContent;
 use crate::content::runtime::images::RuntimeImageList;
 use crate::content::service::ContentService;
 use crate::content::store::{ContentStore, ScrubSchedule, StoreError, StoreOptions};
+use crate::control::figures;
 use crate::control::preheat::Preheater;
 use crate::control::rules::AppliedRules;
 use crate::frontends::peers::hold_requests::MAX_HOLDS;
@@ -322,10 +323,12 @@ fn upstreams(
     let mut patterns = settings.upstreams.iter().map(|upstream| &upstream.name);
     if !patterns.any(RegistryPattern::matches_all) {
         tracing::info!(
-            "images of registries without an [[upstream]] are not mirrored; add one with name = \"*\" to mirror every registry"
+            "images of registries that are neither built in nor have an [[upstream]] are not mirrored; add one with name = \"*\" to mirror every registry"
         );
     }
+    figures::report_open_repositories(&settings.upstreams, metrics);
     let upstreams = Upstreams::new(&settings.upstreams, metrics, shutdown);
+    let upstreams = upstreams.and_then(|all| all.with_clouds(settings.mirror.role));
     let routed = upstreams.and_then(|all| all.routed(&settings.routes));
     routed.map_err(MirrorStartError::Upstream)
 }

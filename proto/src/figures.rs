@@ -22,6 +22,8 @@ const MAX_MESSAGE: usize = 256;
 /// Error messages are sent while the figures stay within this many bytes. Managers refuse keep-alives above 8 KiB, and
 /// reports and shortcomings can take 6,000 bytes.
 const MAX_ENCODED_BYTES: usize = 2000;
+/// The names of open repositories take at most this many of those bytes.
+const MAX_OPEN_BYTES: usize = 1000;
 /// The end of the year 9999 as Unix time in seconds; later times cannot be printed.
 const MAX_TIME: u64 = 253_402_300_799;
 
@@ -44,6 +46,10 @@ pub struct Figures {
     pub version: String,
     /// A number that is different for each process of the node.
     pub run: u64,
+    /// What the node's settings open to all its clients, as `registry/pattern`.
+    pub open_repositories: Vec<String>,
+    /// How many more there are, which did not fit.
+    pub open_unlisted: u32,
 }
 
 /// Bytes sent to clients, by where the first byte of each response came from.
@@ -150,10 +156,38 @@ impl From<&Figures> for wire::Figures {
             upstreams: upstreams.collect(),
             version: truncated(&figures.version, MAX_VERSION),
             run: figures.run,
+            open_repositories: Vec::new(),
+            open_unlisted: 0,
         };
+        let counters = without_errors(&encoded).encoded_len();
+        let room = MAX_ENCODED_BYTES.saturating_sub(counters);
+        (encoded.open_repositories, encoded.open_unlisted) =
+            listed_within(&figures.open_repositories, figures.open_unlisted, room);
         drop_oldest_errors(&mut encoded);
         encoded
     }
+}
+
+fn without_errors(figures: &wire::Figures) -> wire::Figures {
+    let mut figures = figures.clone();
+    for upstream in &mut figures.upstreams {
+        upstream.last_error = None;
+    }
+    figures
+}
+
+/// The first names that fit into `room` bytes, and `unlisted` plus the number of the others.
+fn listed_within(names: &[String], unlisted: u32, room: usize) -> (Vec<String>, u32) {
+    /// A field's number and length, or the count of the others.
+    const OVERHEAD: usize = 8;
+    let mut left = room.min(MAX_OPEN_BYTES).saturating_sub(OVERHEAD);
+    let listed = names.iter().map_while(|name| {
+        left = left.checked_sub(name.len() + OVERHEAD)?;
+        Some(name.replace(char::is_control, " "))
+    });
+    let listed: Vec<_> = listed.collect();
+    let others = u32::try_from(names.len() - listed.len()).unwrap_or(u32::MAX);
+    (listed, unlisted.saturating_add(others))
 }
 
 /// Drops error messages until the figures fit their [`MAX_ENCODED_BYTES`]. The manager keeps those that it has received.
@@ -171,6 +205,11 @@ impl TryFrom<wire::Figures> for Figures {
     type Error = Invalid;
 
     fn try_from(figures: wire::Figures) -> Result<Self, Invalid> {
+        let (open_repositories, open_unlisted) = listed_within(
+            &figures.open_repositories,
+            figures.open_unlisted,
+            MAX_OPEN_BYTES,
+        );
         let upstreams = figures.upstreams.into_iter().take(MAX_UPSTREAMS);
         let upstreams = upstreams.map(|upstream| {
             Ok(UpstreamFigures {
@@ -208,6 +247,8 @@ impl TryFrom<wire::Figures> for Figures {
             upstreams: upstreams.collect::<Result<_, Invalid>>()?,
             version: truncated(&figures.version, MAX_VERSION),
             run: figures.run,
+            open_repositories,
+            open_unlisted,
         })
     }
 }
@@ -235,6 +276,8 @@ mod tests {
             running: 8,
             held_bytes: 9,
             shared_bytes: 15,
+            open_repositories: vec!["r.test/team/*".to_owned()],
+            open_unlisted: 19,
             capacity_bytes: 10,
             upstreams: vec![UpstreamFigures {
                 registry: "docker.io".parse().unwrap(),
@@ -278,6 +321,20 @@ mod tests {
         let errors = encoded.upstreams.into_iter().flat_map(|one| one.last_error);
         let times: Vec<_> = errors.map(|error| error.at_ms).collect();
         assert_eq!(times, [10, 11, 12, 13, 14, 15]);
+    }
+
+    #[test]
+    fn open_repositories_that_do_not_fit_are_counted() {
+        let names = (0..500).map(|number| format!("r.test/team/app-{number}"));
+        let encoded = wire::Figures::from(&Figures {
+            open_repositories: names.collect(),
+            ..Figures::default()
+        });
+        assert!(encoded.encoded_len() <= MAX_OPEN_BYTES);
+        let decoded = Figures::try_from(encoded).unwrap();
+        assert_eq!(decoded.open_repositories[0], "r.test/team/app-0");
+        let listed = decoded.open_repositories.len();
+        assert_eq!(listed + decoded.open_unlisted as usize, 500);
     }
 
     #[test]

@@ -18,6 +18,11 @@ const MATCH_ALL: &str = "*";
 pub struct RegistryPattern(String);
 
 impl RegistryPattern {
+    /// The pattern for every registry.
+    pub fn all() -> Self {
+        Self(MATCH_ALL.to_owned())
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -97,7 +102,8 @@ impl FromStr for RegistryPattern {
     }
 }
 
-/// Whether `pattern` matches `host`. A `*` stands for one label; at the beginning for one or more.
+/// Whether `pattern` matches `host`. A `*` stands for one label; at the beginning for one or more. Within a label it
+/// stands for a part of that label.
 pub fn is_host_like(pattern: &str, host: &str) -> bool {
     let (wanted, labels): (Vec<_>, Vec<_>) =
         (pattern.split('.').collect(), host.split('.').collect());
@@ -105,8 +111,7 @@ pub fn is_host_like(pattern: &str, host: &str) -> bool {
         return false;
     };
     let mut pairs = wanted.iter().zip(&labels[more..]);
-    (more == 0 || wanted[0] == "*")
-        && pairs.all(|(wanted, label)| *wanted == "*" || wanted == label)
+    (more == 0 || wanted[0] == "*") && pairs.all(|(wanted, label)| is_like(wanted, label))
 }
 
 /// Whether `pattern` matches `text`. A `*` stands for any text.

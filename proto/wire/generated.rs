@@ -1487,6 +1487,12 @@ pub struct Figures {
     /// Read from files of the container runtime, which the store keeps no copy of.
     #[prost(uint64, tag = "14")]
     pub shared_bytes: u64,
+    /// What the node's settings open to all its clients, as registry/pattern.
+    #[prost(string, repeated, tag = "20")]
+    pub open_repositories: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How many more there are, which did not fit.
+    #[prost(uint32, tag = "21")]
+    pub open_unlisted: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpstreamFigures {

@@ -25,7 +25,7 @@ mod value;
 
 pub use fault::{ConfigError, SettingFault, SettingOrigin, StartFault};
 pub use listeners::listeners;
-pub use upstreams::{HUB, KNOWN, default_connections, is_given, known_url};
+pub use upstreams::{HUB, KNOWN, default_connections, is_given, known_url, of_clouds};
 
 /// The command that the settings are for; some defaults and rules depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

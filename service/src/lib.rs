@@ -7,6 +7,7 @@ pub mod access;
 pub mod admin;
 pub mod backoff;
 pub mod clock;
+pub mod cloud;
 pub mod config;
 pub mod directory;
 pub mod gossip;

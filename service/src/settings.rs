@@ -13,6 +13,7 @@ use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::MAX_TAG_TIME;
 
+use crate::cloud::CloudVariables;
 use crate::secret::Secret;
 
 /// Long enough that a whole cluster asks once, short enough that a tag that moved is soon seen.
@@ -117,8 +118,8 @@ pub struct UpstreamSettings {
     /// its own name. `*` alone stands for every registry that clients name.
     pub name: RegistryPattern,
     /// For a name with `*`: its registries may be in private networks. A registry that is named in full
-    /// always may. Default: `false`.
-    pub private: bool,
+    /// always may. Default: only those of ECR, Artifact Registry and ACR may.
+    pub private: Option<bool>,
     // Valid, and without a trailing slash.
     /// Address of the registry: `https://host[:port][/prefix]`, or `http://`. `/v2/` is added to the path
     /// unless the path contains it, as in `https://harbor.example/v2/hubproxy`. Not for a name with `*`.
@@ -144,6 +145,13 @@ pub struct UpstreamSettings {
     pub credentials_file: Option<PathBuf>,
     /// Program that returns credentials, without `docker-credential-` in front, such as `ecr-login`.
     pub credential_helper: Option<String>,
+    /// Takes credentials for ECR, Artifact Registry or ACR from the identity of this pod or machine in its cloud.
+    /// Not for a name with `*`. Default: `false`.
+    pub cloud_identity: Option<CloudVariables>,
+    /// Private repositories that every client of this node may read, with the credentials of this entry, such
+    /// as `["team/app", "shared/*"]`; `*` stands for any text. For `huggingface.co` they are models, such as
+    /// `team/model`, and `datasets/team/data`. Not for a name with `*`.
+    pub open_repositories: Vec<String>,
     /// Clients' passwords for this registry are sent to a seed, so that private images are read upstream once
     /// for all nodes. Registries with tokens do not need this. Set it on mirrors and on seeds. It has no
     /// effect with `[identity] insecure` or `cluster_key_file`, where a seed cannot prove that it is one.
@@ -499,7 +507,7 @@ impl UpstreamSettings {
         Self {
             public_registry: is_public_registry(&name),
             name,
-            private: false,
+            private: None,
             url: url.into(),
             mirrors: Vec::new(),
             token_service: None,
@@ -509,12 +517,22 @@ impl UpstreamSettings {
             credentials: None,
             credentials_file: None,
             credential_helper: None,
+            cloud_identity: None,
+            open_repositories: Vec::new(),
             seeds_see_passwords: false,
             tag_ttl: TAG_TTL,
             tag_stale: MAX_TAG_TIME,
             keep_removed: Duration::ZERO,
             max_connections,
         }
+    }
+
+    /// Whether the operator has given it a source of credentials.
+    pub fn has_credentials(&self) -> bool {
+        self.credentials.is_some()
+            || self.credentials_file.is_some()
+            || self.credential_helper.is_some()
+            || self.cloud_identity.is_some()
     }
 
     /// The same for one of the registries that it is for.

@@ -102,7 +102,7 @@ fn kind(rust: &str) -> &'static str {
     let inner = inner.and_then(|rest| rest.strip_suffix('>'));
     match inner.unwrap_or(rust) {
         "SocketAddr" => "address",
-        "bool" => "boolean",
+        "bool" | "CloudVariables" => "boolean",
         "u32" | "usize" => "number",
         "PathBuf" | "Secret" => "path",
         "u64" => "size",
@@ -199,7 +199,11 @@ fn page() -> String {
         let mut about = section.about;
         if section.title == "[[upstream]]" {
             let known: Vec<_> = KNOWN.iter().map(|(name, _)| format!("`{name}`")).collect();
-            let _ = write!(about, " Built in: {}.", known.join(", "));
+            let _ = write!(
+                about,
+                " Built in: {}, and those of ECR, Artifact Registry and ACR.",
+                known.join(", ")
+            );
         }
         if !about.is_empty() {
             let _ = write!(page, "{about}\n\n");

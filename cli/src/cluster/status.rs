@@ -42,6 +42,9 @@ pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
         for problem in elements(&overview["problems"]) {
             print_line(&described(problem));
         }
+        for line in open_repositories(&overview) {
+            print_line(&line);
+        }
         if is_healthy && overview["requests"] == 0 && terminal::size().is_some() {
             print_line("No client has pulled through a mirror yet.");
             print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
@@ -51,6 +54,22 @@ pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(UNHEALTHY),
     })
+}
+
+/// The private repositories that need no credentials.
+fn open_repositories(overview: &Value) -> Vec<String> {
+    let mut lines = Vec::new();
+    for open in elements(&overview["open_repositories"]) {
+        let [name, nodes] = ["name", "nodes"].map(|key| printable(&text(&open[key])));
+        let unit = if nodes == "1" { "node" } else { "nodes" };
+        lines.push(format!("open to all clients: {name}, on {nodes} {unit}"));
+    }
+    if let Some(more @ 1..) = overview["open_repositories_unlisted"].as_u64() {
+        lines.push(format!(
+            "open to all clients: {more} more; darner doctor lists those of a node"
+        ));
+    }
+    lines
 }
 
 /// A problem, with what to do about it on the next line.

@@ -7,9 +7,11 @@ use std::time::{Duration, SystemTime};
 use darner_mirror::sources::upstream::{
     Access, Upstream, UpstreamError, UpstreamErrorKind, Upstreams,
 };
+use darner_proto::id::Role;
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
 use darner_proto::oci::ImageName;
-use darner_service::config::{HUB, KNOWN};
+use darner_service::cloud;
+use darner_service::config::{HUB, KNOWN, of_clouds};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::{self, Settings};
 use darner_service::shutdown::ProcessShutdown;
@@ -36,8 +38,8 @@ const PROBE: (&str, &str) = ("library/hello-world", "latest");
 /// Checks all registries concurrently. Built-in ones may be unreachable without harm.
 pub(super) async fn run_checks(settings: &Settings, images: &[ImageName]) -> Vec<Finding> {
     let metrics = MetricsRegistry::default();
-    let upstreams = match Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default())
-    {
+    let upstreams = Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default());
+    let upstreams = match upstreams.and_then(|all| all.with_clouds(settings.mirror.role)) {
         Ok(upstreams) => upstreams,
         Err(error) => {
             return vec![
@@ -54,6 +56,7 @@ pub(super) async fn run_checks(settings: &Settings, images: &[ImageName]) -> Vec
     let mut findings: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
     merge_unreachable(&mut findings);
     findings.extend(unconfigured(&settings.upstreams, images));
+    findings.extend(settings.upstreams.iter().filter_map(open_repositories));
     findings.extend(left(&metrics.encode().unwrap_or_default()));
     findings.push(clock(configured.iter().map(|(_, upstream)| upstream.api())).await);
     findings
@@ -98,27 +101,33 @@ fn named(
     let listed = upstreams.iter().filter(is_set);
     let listed = listed.filter_map(|given| given.name.single_registry());
     let names = listed.chain(images.iter().map(|image| image.repository.registry.clone()));
-    let given = |name: &RegistryName| {
-        let covering = upstreams.iter();
-        let covering = covering.filter(|given| given.name.covers(name));
-        let closest = covering.max_by_key(|given| given.name.specificity())?;
-        Some(closest.of(name))
-    };
     names
-        .filter_map(|name| Some((name.clone(), given(&name)?)))
+        .filter_map(|name| Some((name.clone(), settings_of(upstreams, &name)?)))
         .collect()
+}
+
+/// The settings that apply to a registry; `None` if it is neither configured nor built in.
+fn settings_of(
+    upstreams: &[settings::UpstreamSettings],
+    name: &RegistryName,
+) -> Option<settings::UpstreamSettings> {
+    let covering = upstreams.iter().filter(|given| given.name.covers(name));
+    match covering.max_by_key(|given| given.name.specificity()) {
+        Some(closest) => Some(closest.of(name)),
+        None => cloud::is_registry(name.as_str()).then(|| of_clouds(Role::Mirror).of(name)),
+    }
+}
+
+fn open_repositories(given: &settings::UpstreamSettings) -> Option<Finding> {
+    let names = given.open_repositories.join(", ");
+    let found = format!("every client of this node may read {names}");
+    (!names.is_empty()).then(|| Finding::note("upstream", subject(given), found))
 }
 
 /// Whether it is a built-in registry with its default URL and no credentials.
 fn is_built_in(given: &settings::UpstreamSettings) -> bool {
     let (name, url) = (given.name.as_str(), given.url.as_str());
-    KNOWN.contains(&(name, url)) && !has_credentials(given)
-}
-
-fn has_credentials(upstream: &settings::UpstreamSettings) -> bool {
-    upstream.credentials.is_some()
-        || upstream.credentials_file.is_some()
-        || upstream.credential_helper.is_some()
+    KNOWN.contains(&(name, url)) && !given.has_credentials()
 }
 
 /// Checks one registry: the given images, or else whether it responds at all.
@@ -178,7 +187,7 @@ async fn refused(
     repository: &RepositoryName,
 ) -> Option<UpstreamError> {
     let credential = upstream.own_credential(repository);
-    let credential = has_credentials(given).then_some(credential)?;
+    let credential = given.has_credentials().then_some(credential)?;
     timeout(REQUEST_TIMEOUT, credential).await.ok()?.err()
 }
 
@@ -209,7 +218,7 @@ fn image_finding(
     let Some(response) = response else {
         return unreachable(Finding::failure("upstream", subject, timeout_message()));
     };
-    let with = match has_credentials(given) {
+    let with = match given.has_credentials() {
         true => "with the configured credentials",
         false => "without credentials",
     };
@@ -220,7 +229,7 @@ fn image_finding(
     let failed = Finding::failure("upstream", subject, found);
     match error.kind() {
         // Normal for private images: each client brings its own credentials.
-        UpstreamErrorKind::Denied if !has_credentials(given) => Finding::note(
+        UpstreamErrorKind::Denied if !given.has_credentials() => Finding::note(
             "upstream",
             failed.subject,
             format!("{}; callers with credentials of their own get it", failed.found),
@@ -242,7 +251,7 @@ fn registry_finding(given: &settings::UpstreamSettings, response: UpstreamProbeR
         Some(Ok(())) => return Finding::ok("upstream", subject, "answers"),
         Some(Err(error)) => match error.kind() {
             UpstreamErrorKind::NotFound => return Finding::ok("upstream", subject, "answers"),
-            UpstreamErrorKind::Denied if !has_credentials(given) => {
+            UpstreamErrorKind::Denied if !given.has_credentials() => {
                 return Finding::ok("upstream", subject, "answers, and asks for credentials");
             }
             UpstreamErrorKind::Denied => {
@@ -306,10 +315,9 @@ const UNREACHABLE: &str = "check its url, DNS, the firewall, HTTPS_PROXY and NO_
 
 /// Reports images whose registry is not configured.
 fn unconfigured(upstreams: &[settings::UpstreamSettings], images: &[ImageName]) -> Vec<Finding> {
-    let is_there = |name: &RegistryName| upstreams.iter().any(|given| given.name.covers(name));
     let unknown = images
         .iter()
-        .filter(|image| !is_there(&image.repository.registry));
+        .filter(|image| settings_of(upstreams, &image.repository.registry).is_none());
     unknown
         .map(|image| {
             let registry = image.repository.registry.as_str();
@@ -418,10 +426,11 @@ mod tests {
     fn a_pattern_is_checked_for_the_registries_of_given_images() {
         let covering = "*.r.example".parse().unwrap();
         let upstreams = [settings::UpstreamSettings::new(covering, "https://*", 1)];
-        let images = ["a.r.example/b:c", "other.example/b:c"].map(|image| image.parse().unwrap());
+        let images = ["a.r.example/b:c", "other.example/b:c", "b.azurecr.io/c"]
+            .map(|image| image.parse().unwrap());
         let named = named(&upstreams, &images);
         let urls: Vec<_> = named.values().map(|given| given.url.as_str()).collect();
-        assert_eq!(urls, ["https://a.r.example"]);
+        assert_eq!(urls, ["https://a.r.example", "https://b.azurecr.io"]);
         assert_eq!(unconfigured(&upstreams, &images).len(), 1);
     }
 

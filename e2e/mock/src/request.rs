@@ -1,5 +1,6 @@
 //! A request as it arrived.
 
+use bytes::Bytes;
 use http::{HeaderMap, Method};
 
 #[derive(Debug, Clone)]
@@ -9,6 +10,7 @@ pub struct MockRequest {
     pub path: String,
     pub query: String,
     pub headers: HeaderMap,
+    pub body: Bytes,
     /// The number of earlier requests to the same server.
     pub before: usize,
 }
@@ -23,6 +25,13 @@ impl MockRequest {
     /// A parameter of the query, decoded.
     pub fn parameter(&self, name: &str) -> Option<String> {
         url::form_urlencoded::parse(self.query.as_bytes())
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value.into_owned())
+    }
+
+    /// A field of the form in the body, decoded.
+    pub fn field(&self, name: &str) -> Option<String> {
+        url::form_urlencoded::parse(&self.body)
             .find(|(key, _)| key == name)
             .map(|(_, value)| value.into_owned())
     }

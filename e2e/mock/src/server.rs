@@ -119,13 +119,14 @@ async fn serve(stream: TcpStream, script: Arc<Script>, seen: Arc<Mutex<Vec<MockR
 
 async fn record(request: Request<Incoming>, seen: &Mutex<Vec<MockRequest>>) -> MockRequest {
     let (head, body) = request.into_parts();
-    let _ = body.collect().await;
+    let body = body.collect().await.unwrap_or_default().to_bytes();
     let mut seen = seen.lock();
     let request = MockRequest {
         method: head.method,
         path: head.uri.path().to_owned(),
         query: head.uri.query().unwrap_or_default().to_owned(),
         headers: head.headers,
+        body,
         before: seen.len(),
     };
     seen.push(request.clone());

@@ -19,6 +19,8 @@ use crate::membership::MemberKey;
 
 /// Maximum number of former nodes in the overview.
 const MAX_FORMER_MEMBERS: usize = 100;
+/// Maximum number of open repositories in the overview.
+const MAX_OPEN_REPOSITORIES: usize = 200;
 
 /// Bytes sent to clients, by the source of the first byte of each response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -94,6 +96,20 @@ pub(crate) struct Overview {
     pub(crate) remarks: Vec<String>,
     /// Nodes that have left since this manager started, the most recent first.
     pub(crate) gone: Vec<FormerNode>,
+    /// Private repositories that nodes serve to all their clients (`[[upstream]] open_repositories`).
+    pub(crate) open_repositories: Vec<OpenRepository>,
+    /// At least this many more are open, and not listed.
+    pub(crate) open_repositories_unlisted: usize,
+}
+
+/// Private repositories that need no credentials at some nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct OpenRepository {
+    /// The registry and the repository; `*` stands for any text.
+    pub(crate) name: String,
+    /// The nodes whose settings open it.
+    pub(crate) nodes: usize,
 }
 
 /// A node that has left the cluster.
@@ -357,6 +373,13 @@ fn build_overview(api: &Api) -> Overview {
             since_ms: gone.since_ms.unsigned_abs(),
             stopped: gone.stopped,
         });
+        let (open, unlisted) = board.open_repositories();
+        let unlisted = unlisted as usize + open.len().saturating_sub(MAX_OPEN_REPOSITORIES);
+        let open = open.into_iter().take(MAX_OPEN_REPOSITORIES);
+        let open = open.map(|(name, nodes)| OpenRepository {
+            name: name.to_owned(),
+            nodes,
+        });
         let facts = HealthFacts {
             nodes: &nodes,
             seeds,
@@ -395,6 +418,8 @@ fn build_overview(api: &Api) -> Overview {
             jobs_running,
             unscheduled,
             gone: gone.collect(),
+            open_repositories: open.collect(),
+            open_repositories_unlisted: unlisted,
         }
     })
 }

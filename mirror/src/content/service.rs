@@ -8,6 +8,7 @@
 //! | [`ContentService::fetch`] | brings it to the store |
 
 mod open;
+mod opened;
 mod operator;
 pub(crate) mod pass_through;
 mod private;

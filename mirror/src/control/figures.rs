@@ -4,6 +4,7 @@ use darner_proto::figures::Figures;
 use darner_service::clock::now_ms;
 use darner_service::directory::orders::Orders;
 use darner_service::metrics::MetricsRegistry;
+use darner_service::settings::UpstreamSettings;
 
 /// Adds the current values of `metrics` to each keep-alive of `orders`.
 pub(crate) fn report(orders: &Orders, metrics: &MetricsRegistry) {
@@ -16,5 +17,24 @@ pub(crate) fn report(orders: &Orders, metrics: &MetricsRegistry) {
             run,
             ..metrics.figures()
         })
+    });
+}
+
+/// Logs the repositories that `upstreams` open to all clients, and adds them to the figures.
+pub(crate) fn report_open_repositories(upstreams: &[UpstreamSettings], metrics: &MetricsRegistry) {
+    let names = upstreams.iter().flat_map(|upstream| {
+        let patterns = upstream.open_repositories.iter();
+        patterns.map(|pattern| format!("{}/{pattern}", upstream.name))
+    });
+    let names: Vec<_> = names.collect();
+    if !names.is_empty() {
+        let repositories = names.join(", ");
+        tracing::info!(
+            repositories,
+            "every client of this node may read these repositories"
+        );
+    }
+    metrics.add_figures(&names, |names, figures| {
+        figures.open_repositories.clone_from(names);
     });
 }

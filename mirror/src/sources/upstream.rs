@@ -34,6 +34,7 @@ mod health;
 pub(crate) mod hub;
 mod limit;
 mod metrics;
+mod opened;
 mod origin;
 mod peer_limits;
 mod quota;
@@ -60,10 +61,11 @@ use backon::{ConstantBuilder, Retryable as _};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
+use darner_proto::id::Role;
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
 use darner_service::metrics::MetricsRegistry;
-use darner_service::settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service::{config, settings};
 use http::HeaderValue;
 use parking_lot::RwLock;
 use url::Url;
@@ -78,6 +80,7 @@ pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
 use health::EndpointFailover;
 use metrics::UpstreamMetrics;
+use opened::OpeningCredentials;
 pub use relay::{Relay, Relayed};
 pub use setup::UpstreamSetup;
 pub use sign_in::{RegistryAccount, SignedIn};
@@ -86,6 +89,7 @@ use timeouts::UpstreamRetryPolicy;
 pub use validate::content_range;
 pub(crate) use validate::declared_media_type;
 pub use version::{settled_date, validator};
+use wildcard::Wildcard;
 
 /// The configured registries, which may change while the process runs. Clones share them.
 #[derive(Debug, Clone)]
@@ -117,6 +121,7 @@ struct RegistryClient {
     /// Asked before the registry itself, in this order.
     mirrors: Vec<Endpoint>,
     public: PublicBlobs,
+    opening: OpeningCredentials,
 }
 
 /// Which credentials are sent upstream.
@@ -197,6 +202,15 @@ impl Upstreams {
             files: Files::new(&[], factory.metrics.of_files(), shutdown)?,
             factory,
         })
+    }
+
+    /// Adds the registries of the clouds, with the defaults of `role`. Every entry takes precedence over them.
+    pub fn with_clouds(self, role: Role) -> Result<Self, UpstreamError> {
+        let mut table = UpstreamTable::clone(&self.table());
+        let setup = UpstreamSetup::from(&config::of_clouds(role));
+        table.clouds = Some(Arc::new(Wildcard::of_clouds(setup)?));
+        self.put(table);
+        Ok(self)
     }
 
     /// Sets the routes for hosts that are not registries.

@@ -85,13 +85,14 @@ fn labels_fit_gossip(
     }
 }
 
+fn is_known(settings: &Settings, name: &RegistryName) -> bool {
+    let mut entries = settings.upstreams.iter();
+    entries.any(|entry| entry.name.covers(name)) || crate::cloud::is_registry(name.as_str())
+}
+
 fn default_upstream_is_known(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
     let name = &settings.registry.default_upstream;
-    let known = settings
-        .upstreams
-        .iter()
-        .any(|other| other.name.covers(name));
-    if known || reader.is_bad("upstream.name") || reader.is_bad("upstream.url") {
+    if is_known(settings, name) || reader.is_bad("upstream.name") || reader.is_bad("upstream.url") {
         return;
     }
     let name = name.as_str();
@@ -109,10 +110,7 @@ fn logins_are_safe(
 ) {
     let registry = &settings.registry;
     let has_manager = command == ProcessCommand::Up || settings.manager.address.is_some();
-    let may_be_known = |name: &RegistryName| {
-        let mut own = settings.upstreams.iter();
-        has_manager || own.any(|other| other.name.covers(name))
-    };
+    let may_be_known = |name: &RegistryName| has_manager || is_known(settings, name);
     for name in registry.logins.iter().filter(|name| !may_be_known(name)) {
         let name = name.as_str();
         let message = format!("{name:?} is not known: it needs an [[upstream]] of that name");

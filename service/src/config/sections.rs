@@ -57,7 +57,7 @@ pub(super) fn read(
     let node = node(top.section("node"), sources, reader);
     let mirror = mirror(top.section("mirror"), command);
     let registry = registry(top.section("registry"));
-    let upstreams = upstreams::read(top.take("upstream"), mirror.role, reader);
+    let upstreams = upstreams::read(top.take("upstream"), mirror.role, sources, reader);
     let routes = routes::read(top.take("route"), reader);
     let proxy = proxy(top.section("proxy"), sources.file.as_deref(), reader);
     let models = models(top.section("models"));

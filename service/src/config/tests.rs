@@ -488,3 +488,34 @@ fn mutated_settings_files_are_read_or_refused_with_their_faults() {
         }
     });
 }
+
+#[test]
+fn registries_of_clouds_need_no_entry_and_no_url() {
+    let settings = given(
+        r#"[registry]
+default_upstream = "us-docker.pkg.dev"
+[[upstream]]
+name = "acme.azurecr.io"
+cloud_identity = true
+[[upstream]]
+name = "huggingface.co"
+credential_helper = "hub"
+open_repositories = ["hf://Team/Model-*"]
+"#,
+    )
+    .variable("AZURE_CLIENT_ID", "canary")
+    .load(ProcessCommand::Up);
+    let [azure, hub, others @ ..] = &settings.upstreams[..] else {
+        panic!("{settings:?}");
+    };
+    assert_eq!(azure.url, "https://acme.azurecr.io");
+    let variables = azure.cloud_identity.as_ref().unwrap();
+    assert_eq!(variables.get("AZURE_CLIENT_ID"), Some("canary"));
+    assert!(!format!("{settings:?}").contains("canary"));
+    assert_eq!(hub.open_repositories, ["team/model-*"]);
+    assert!(
+        others
+            .iter()
+            .all(|it| !it.has_credentials() && it.open_repositories.is_empty())
+    );
+}

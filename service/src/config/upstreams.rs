@@ -3,15 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use darner_proto::hub::REGISTRY;
+use darner_proto::hub::{REGISTRY, SCHEME};
 use darner_proto::id::Role;
+use darner_proto::name::RepositoryName;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::{MAX_CONNECTIONS, MAX_MIRRORS, MAX_TAG_TIME};
+use url::Url;
 
+use super::Sources;
 use super::fault::SettingOrigin;
 use super::parse;
 use super::read::{Section, SettingsReader};
 use super::value::{SettingItem, SettingValue};
+use crate::cloud::{self, CloudRegistry, CloudVariables};
 use crate::pem;
 use crate::settings::{Credentials, UpstreamSettings};
 
@@ -37,6 +41,8 @@ const NOT_FOR_MATCH_ALL: &str = "would be sent to any host that a client names, 
      credentials_file or credential_helper, which know the registry, or an entry for it";
 const ONLY_FOR_PATTERNS: &str =
     "is for names with *: a registry that is named in full may be in a private network anyway";
+const NAME_IN_FULL: &str =
+    "needs the registry's name in full: clients choose among the registries of a name with *";
 const MIRROR_CONNECTIONS: u32 = 16;
 /// A seed reads for all nodes.
 const SEED_CONNECTIONS: u32 = 64;
@@ -45,6 +51,7 @@ const SEED_CONNECTIONS: u32 = 64;
 pub(super) fn read(
     item: Option<SettingItem>,
     role: Role,
+    sources: &Sources,
     reader: &SettingsReader,
 ) -> Vec<UpstreamSettings> {
     let mut upstreams: Vec<UpstreamSettings> = Vec::new();
@@ -53,15 +60,17 @@ pub(super) fn read(
         .unwrap_or_default();
     if given.is_empty() {
         // Makes its keys known, for suggestions.
-        upstream(Section::absent("upstream", reader), role, reader);
+        upstream(Section::absent("upstream", reader), role, sources, reader);
     }
     for item in given {
         let origin = item.origin.clone();
         let section = reader.section("upstream", item);
-        let Some(new) = section.and_then(|section| upstream(section, role, reader)) else {
+        let Some(new) = section.and_then(|section| upstream(section, role, sources, reader)) else {
             continue;
         };
         refuse_credentials_for_all(&new, &origin, reader);
+        check_cloud_identity(&new, &origin, reader);
+        check_open_repositories(&new, &origin, reader);
         if upstreams.iter().any(|other| other.name == new.name) {
             let message = format!("{} is listed before already", new.name.as_str());
             reader.fault(&origin, "upstream.name", message);
@@ -80,14 +89,26 @@ pub(super) fn read(
     upstreams
 }
 
+/// The settings for the clouds' registries that no entry covers. The caller restricts it to their hosts.
+pub fn of_clouds(role: Role) -> UpstreamSettings {
+    UpstreamSettings::new(
+        RegistryPattern::all(),
+        PATTERN_URL,
+        default_connections(role),
+    )
+}
+
 /// The URL of a built-in registry. For a pattern it has a `*` in place of the registry's name.
-pub fn known_url(name: &RegistryPattern) -> Option<&'static str> {
+pub fn known_url(name: &RegistryPattern) -> Option<String> {
     if name.single_registry().is_none() {
-        return Some(PATTERN_URL);
+        return Some(PATTERN_URL.to_owned());
+    }
+    if cloud::is_registry(name.as_str()) {
+        return Some(format!("https://{name}"));
     }
     let mut known = KNOWN.into_iter().chain([HUB]);
     let known = known.find(|(known, _)| *known == name.as_str());
-    known.map(|(_, url)| url)
+    known.map(|(_, url)| url.to_owned())
 }
 
 /// Whether an entry differs from the built-in one.
@@ -128,6 +149,7 @@ pub(super) fn list(name: &str, item: SettingItem, reader: &SettingsReader) -> Ve
 fn upstream(
     mut section: Section<'_>,
     role: Role,
+    sources: &Sources,
     reader: &SettingsReader,
 ) -> Option<UpstreamSettings> {
     let origin = section.origin.clone();
@@ -157,7 +179,7 @@ fn upstream(
         true => parse::boolean(item),
         false => Err(ONLY_FOR_PATTERNS.to_owned()),
     });
-    let known_url = name.as_ref().and_then(known_url).map(str::to_owned);
+    let known_url = name.as_ref().and_then(known_url);
     required("upstream.name", has_name);
     required("upstream.url", has_url || known_url.is_some() || !needs_url);
     let mirrors = section.read("mirrors", |item| match is_pattern {
@@ -170,6 +192,14 @@ fn upstream(
     let credentials = credentials(&mut section, &origin, reader);
     let credentials_file = section.read("credentials_file", existing);
     let credential_helper = section.read("credential_helper", helper);
+    let cloud_identity = section.read("cloud_identity", |item| match parse::boolean(item)? {
+        true if is_pattern => Err(NAME_IN_FULL.to_owned()),
+        is_on => Ok(is_on.then(|| CloudVariables::of(&sources.environment))),
+    });
+    let open_repositories = section.read("open_repositories", |item| match &name {
+        Some(_) if is_pattern => Err(NAME_IN_FULL.to_owned()),
+        name => repository_patterns(item, name.as_ref().map_or("", RegistryPattern::as_str)),
+    });
     let seeds_see_passwords = section.read("seeds_see_passwords", parse::boolean);
     let tag_ttl = section.read("tag_ttl", parse::duration);
     let tag_stale = section.read("tag_stale", tag_stale);
@@ -183,7 +213,7 @@ fn upstream(
     let defaults = UpstreamSettings::new(name?, url.or(known_url)?, connections);
     Some(UpstreamSettings {
         public_registry: public_registry.unwrap_or(defaults.public_registry),
-        private: private.unwrap_or(defaults.private),
+        private,
         mirrors: mirrors.unwrap_or_default(),
         token_service,
         ca_file,
@@ -192,6 +222,8 @@ fn upstream(
         credentials,
         credentials_file,
         credential_helper,
+        cloud_identity: cloud_identity.flatten(),
+        open_repositories: open_repositories.unwrap_or_default(),
         seeds_see_passwords: seeds_see_passwords.unwrap_or(defaults.seeds_see_passwords),
         tag_ttl: tag_ttl.unwrap_or(defaults.tag_ttl),
         tag_stale: tag_stale.unwrap_or(defaults.tag_stale),
@@ -218,6 +250,68 @@ fn refuse_credentials_for_all(
         .iter()
         .filter(|(_, is_given)| upstream.name.matches_all() && *is_given);
     secrets.for_each(|(setting, _)| reader.fault(origin, setting, NOT_FOR_MATCH_ALL.to_owned()));
+}
+
+fn check_cloud_identity(
+    upstream: &UpstreamSettings,
+    origin: &SettingOrigin,
+    reader: &SettingsReader,
+) {
+    let is_cloud = |host: &str| CloudRegistry::of(host).is_some();
+    let urls = upstream.mirrors.iter().chain([&upstream.url]);
+    let mut urls = urls.filter_map(|url| Url::parse(url).ok());
+    let has_cloud =
+        is_cloud(upstream.name.as_str()) || urls.any(|url| url.host_str().is_some_and(is_cloud));
+    if upstream.cloud_identity.is_some() && !has_cloud {
+        let message = "is for private registries of ECR, Artifact Registry and ACR, but neither name, url nor \
+                       mirrors has the host of one";
+        reader.fault(origin, "upstream.cloud_identity", message.to_owned());
+    }
+}
+
+fn check_open_repositories(
+    upstream: &UpstreamSettings,
+    origin: &SettingOrigin,
+    reader: &SettingsReader,
+) {
+    let is_wrong = |key: &&str| reader.is_bad(&format!("upstream.{key}"));
+    let sources = [
+        "username",
+        "password_file",
+        "credentials_file",
+        "credential_helper",
+        "cloud_identity",
+    ];
+    let has_credentials = upstream.has_credentials() || sources.iter().any(is_wrong);
+    if !upstream.open_repositories.is_empty() && !has_credentials {
+        let message = "needs credentials to read them with: set username and password_file, credentials_file, \
+                       credential_helper or cloud_identity";
+        reader.fault(origin, "upstream.open_repositories", message.to_owned());
+    }
+}
+
+/// Names of repositories of `registry` with `*`. One that could match nothing is refused. The hub takes its names in any
+/// case, so those are returned in lower case.
+fn repository_patterns(item: &SettingItem, registry: &str) -> Result<Vec<String>, String> {
+    let pattern = |text: &str| {
+        let pattern = match registry {
+            REGISTRY => text
+                .strip_prefix(SCHEME)
+                .unwrap_or(text)
+                .to_ascii_lowercase(),
+            _ => text.to_owned(),
+        };
+        if let Some((_, rest)) = pattern.split_once('/').filter(|(it, _)| *it == registry) {
+            return Err(format!("{text:?} begins with the registry: write {rest:?}"));
+        }
+        match pattern.replace('*', "a").parse::<RepositoryName>() {
+            Ok(_) => Ok(pattern),
+            Err(_) => Err(format!(
+                "{text:?} is not a repository such as \"team/app\" or \"team/*\", without tag or revision"
+            )),
+        }
+    };
+    parse::words(item)?.into_iter().map(pattern).collect()
 }
 
 fn credentials(

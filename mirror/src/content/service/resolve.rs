@@ -97,9 +97,9 @@ impl ContentService {
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
         let is_anonymous = caller.kind == CallerKind::Anonymous;
-        let resolved = self
-            .resolve_public_or_private(repository, target, caller)
-            .await;
+        let must_log_in = is_anonymous && self.opening_upstream(repository).is_none();
+        let resolve = |caller| self.resolve_public_or_private(repository, target, caller);
+        let resolved = self.resolve_opened(repository, caller, resolve).await;
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
             return resolved;
         };
@@ -110,7 +110,7 @@ impl ContentService {
         }
         match resolved {
             // The client is to log in, so that this node learns which digest to refuse after the tag.
-            Err(ResolveError::NotPublic | ResolveError::Denied) if is_anonymous => resolved,
+            Err(ResolveError::NotPublic | ResolveError::Denied) if must_log_in => resolved,
             _ if self.0.blocked.tag(repository, tag) => Err(ResolveError::Blocked),
             _ => resolved,
         }
@@ -160,7 +160,8 @@ impl ContentService {
             return self.resolve(repository, target, caller).await;
         }
         self.refuse_blocked(repository, target)?;
-        self.resolve_private(repository, target, caller).await
+        let resolve = |caller| self.resolve_private(repository, target, caller);
+        self.resolve_opened(repository, caller, resolve).await
     }
 
     /// The manager has resolved `tag` to `digest`. Drops another meaning that this node remembers, and learns the tag,

@@ -36,7 +36,7 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
         0 => connections,
         limit => limit as usize,
     };
-    let url = given(&rule.url).or_else(|| known_url(&rule.registry).map(str::to_owned))?;
+    let url = given(&rule.url).or_else(|| known_url(&rule.registry))?;
     let defaults = UpstreamSettings::new(rule.registry.clone(), url, connections);
     Some(UpstreamSetup {
         settings: UpstreamSettings {

@@ -133,7 +133,8 @@ impl RegistryFront {
             query: request.query,
             headers,
         };
-        match timeout_at(call.deadline, upstream.relay(request)).await {
+        let relayed = upstream.relay_opened(&repository.name, request, call.deadline);
+        match timeout_at(call.deadline, relayed).await {
             Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
                 tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");

@@ -21,6 +21,7 @@ mod connections;
 mod content;
 mod crowd;
 mod lists;
+mod opened;
 mod prefetch;
 mod private;
 mod refusals;

@@ -1,7 +1,8 @@
 //! The operator's credentials for one registry: a login from the manager, a user name with a password file, a Docker
-//! `config.json`, or a credential helper. Files and helpers are consulted on every use, so a change takes effect with
-//! the next token.
+//! `config.json`, a credential helper, or this process's identity in a cloud. Files and helpers are consulted on every
+//! use, so a change takes effect with the next token.
 
+mod cloud;
 mod config;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,8 @@ use tokio::time::timeout;
 use super::error::UpstreamFault;
 use super::origin::RegistryOrigin;
 use super::setup::UpstreamSetup;
+use super::transport::RegistryTransport;
+use cloud::CloudIdentity;
 use config::{DockerConfig, DockerConfigEntry};
 
 /// Short, because a client is waiting for the request that needs the credentials.
@@ -41,6 +44,7 @@ pub(super) struct Keyring {
     given: Option<settings::Credentials>,
     file: Option<PathBuf>,
     helper: Option<String>,
+    cloud: Option<CloudIdentity>,
     /// The names under which a `config.json` may list the registry.
     hosts: Vec<String>,
     /// The server name that is passed to credential helpers.
@@ -79,6 +83,7 @@ impl Keyring {
             given: settings.credentials.clone(),
             file: settings.credentials_file.clone(),
             helper: settings.credential_helper.clone(),
+            cloud: CloudIdentity::new(settings, origin),
             hosts,
             server,
         }
@@ -87,11 +92,22 @@ impl Keyring {
     /// Whether no source of credentials is configured.
     pub(super) fn is_empty(&self) -> bool {
         let of_files = self.given.is_some() || self.file.is_some() || self.helper.is_some();
-        self.from_manager.is_none() && !of_files
+        self.from_manager.is_none() && self.cloud.is_none() && !of_files
     }
 
     /// The credentials for a repository, as they are now.
     pub(super) async fn login(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+    ) -> Result<Option<RegistryCredential>, UpstreamFault> {
+        match (self.stored_login(repository).await?, &self.cloud) {
+            (None, Some(cloud)) => Box::pin(cloud.login(transport)).await.map(Some),
+            (stored, _) => Ok(stored),
+        }
+    }
+
+    async fn stored_login(
         &self,
         repository: &str,
     ) -> Result<Option<RegistryCredential>, UpstreamFault> {

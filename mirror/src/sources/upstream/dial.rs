@@ -7,10 +7,14 @@
 //! private address. Link-local addresses are dialled only if they are configured literally. Names are resolved and
 //! checked here, and exactly those addresses are dialled, which prevents DNS rebinding. A proxy resolves names itself,
 //! so with a proxy only literal addresses are checked.
+//!
+//! The clouds' registries and their storage have private addresses at private endpoints, each independently of the
+//! other. So for such a registry the hosts of both may be private.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
+use darner_service::cloud;
 use hyper_util::client::proxy::matcher::Matcher;
 use parking_lot::{Mutex, MutexGuard};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -26,9 +30,18 @@ pub(super) enum Zone {
     /// RFC 1918, RFC 2544, RFC 4193, RFC 6598.
     Private,
     Loopback,
-    /// Link-local (cloud metadata services among them), multicast, reserved.
+    /// Link-local, the clouds' metadata services, multicast, reserved.
     Special,
 }
+
+/// Metadata and identity services outside the link-local range: of AWS, EKS, Google, Azure and Alibaba.
+const METADATA_SERVICES: [IpAddr; 5] = [
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+];
 
 /// A redirect led to an address that this upstream may not send us to.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +56,8 @@ pub(super) struct DialGuard(Arc<DialPolicy>);
 struct DialPolicy {
     /// The upstream's own host.
     own: Option<Host>,
+    /// Whether the upstream is a cloud's registry, or several of them.
+    is_cloud: bool,
     /// Proxies are the operator's choice too.
     proxies: Vec<String>,
     /// The most restricted zone that redirects may lead to; `None` until the upstream's name is resolved.
@@ -63,17 +78,24 @@ impl DialGuard {
             Some(Zone::Special) => Some(Zone::Private),
             reach => reach,
         };
-        Self::of(own, reach)
+        let is_cloud = matches!(&own, Some(Host::Domain(name)) if cloud::is_registry(name));
+        Self::of(own, is_cloud, reach)
     }
 
     /// A guard without an upstream host that allows all zones up to `reach`.
     pub(super) fn within(reach: Zone) -> Self {
-        Self::of(None, Some(reach))
+        Self::of(None, false, Some(reach))
     }
 
-    fn of(own: Option<Host>, reach: Option<Zone>) -> Self {
+    /// A guard for all registries of the clouds. Once one of them is private, other private hosts are allowed too.
+    pub(super) fn of_clouds() -> Self {
+        Self::of(None, true, Some(Zone::Public))
+    }
+
+    fn of(own: Option<Host>, is_cloud: bool, reach: Option<Zone>) -> Self {
         Self(Arc::new(DialPolicy {
             own,
+            is_cloud,
             proxies: proxies(),
             reach: Mutex::new(reach),
         }))
@@ -133,6 +155,14 @@ impl DialGuard {
                 *reach = updated_reach(*reach, &found);
                 reach.unwrap_or(Zone::Public).max(Zone::Private)
             }
+            None if self.0.is_cloud && cloud::is_registry(name) => {
+                let mut reach = self.reach();
+                *reach = (*reach).max(updated_reach(*reach, &found));
+                Zone::Private
+            }
+            _ if self.0.is_cloud && (cloud::is_registry(name) || cloud::is_storage(name)) => {
+                self.reach().unwrap_or(Zone::Public).max(Zone::Private)
+            }
             _ => self.reach().unwrap_or(Zone::Public),
         };
         let admitted: Vec<_> = found
@@ -182,6 +212,7 @@ fn proxies() -> Vec<String> {
 /// The class of an address.
 pub(super) fn zone(address: IpAddr) -> Zone {
     match address.to_canonical() {
+        address if METADATA_SERVICES.contains(&address) => Zone::Special,
         IpAddr::V4(address) => zone_v4(address),
         IpAddr::V6(address) => zone_v6(address),
     }
@@ -295,6 +326,41 @@ mod tests {
         assert!(guard.admitted("storage.example", storage).is_ok());
         let loopback = addresses(&["127.0.0.1"]);
         assert!(guard.admitted("storage.example", loopback).is_err());
+    }
+
+    #[test]
+    fn registries_of_clouds_and_their_storage_may_be_private_but_never_local() {
+        let (ecr, s3) = (
+            "1.dkr.ecr.eu-west-1.amazonaws.com",
+            "b.s3.eu-west-1.amazonaws.com",
+        );
+        for guard in [DialGuard::of_clouds(), guard(&format!("https://{ecr}"))] {
+            let admits = |name, address| guard.admitted(name, addresses(&[address])).is_ok();
+            assert!(admits(ecr, "1.1.1.1") && admits(s3, "10.0.0.2"));
+            assert!(!admits("intranet.example", "10.0.0.3"));
+            assert!(admits(ecr, "10.0.0.1") && admits("storage.example", "10.0.0.3"));
+            for local in [
+                "127.0.0.1",
+                "::1",
+                "169.254.169.254",
+                "fd00:ec2::254",
+                "100.100.100.200",
+            ] {
+                for name in [ecr, s3, "acme.eastus.data.azurecr.io", "storage.example"] {
+                    assert!(!admits(name, local), "{name} at {local}");
+                }
+            }
+        }
+        assert!(
+            DialGuard::of_clouds()
+                .admitted(ecr, addresses(&["127.0.0.1"]))
+                .is_err()
+        );
+        assert!(
+            guard("https://r.example")
+                .admitted(s3, addresses(&["10.0.0.2"]))
+                .is_err()
+        );
     }
 
     #[test]

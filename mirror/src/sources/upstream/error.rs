@@ -55,6 +55,8 @@ pub(super) enum UpstreamFault {
     CredentialsFile(&'static str, #[source] TextFileError),
     #[error("cannot be sent credentials: the credential helper cannot be run")]
     CredentialHelper(#[source] std::io::Error),
+    #[error("cannot be sent credentials: cloud_identity gives none: {0}")]
+    CloudIdentity(String),
     #[error("cannot be sent credentials: {0}")]
     Credentials(&'static str),
     #[error("cannot be set up: the HTTP client refuses its settings")]
@@ -142,6 +144,7 @@ impl UpstreamFault {
             | Self::CredentialsFile(..)
             | Self::CredentialHelper(_)
             | Self::Credentials(_)
+            | Self::CloudIdentity(_)
             | Self::Client(_)
             | Self::Limited(_)
             | Self::Network(_)
@@ -269,6 +272,7 @@ impl UpstreamFault {
             | Self::CredentialsFile(..)
             | Self::CredentialHelper(_)
             | Self::Credentials(_)
+            | Self::CloudIdentity(_)
             | Self::Client(_)
             | Self::Full
             | Self::Stopping

@@ -21,7 +21,7 @@ use super::requester::{
 use super::timeouts::UpstreamRetryPolicy;
 use super::validate::{self, CONTENT_DIGEST};
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Relay {
     /// GET or HEAD.
     pub method: Method,

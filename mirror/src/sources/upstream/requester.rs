@@ -253,9 +253,16 @@ impl RegistryRequester {
         credential: Option<HeaderValue>,
     ) -> Result<FinalResponse, UpstreamFault> {
         let account = credential.is_none().then_some(Access::Anonymous);
-        self.transport
-            .follow(outgoing, &HostAuthHeaders::home(credential), account)
-            .await
+        let headers = HostAuthHeaders::home(credential);
+        let hop = self.transport.follow(outgoing, &headers, account).await?;
+        // For preheating and open repositories the client is the operator.
+        if let Some(credential) = headers.home.filter(|_| hop.home && is_denied(&hop)) {
+            let (tokens, url) = (&self.tokens, &outgoing.url);
+            tokens
+                .forget_relayed(&self.transport, url, &credential)
+                .await;
+        }
+        Ok(hop)
     }
 
     /// Tries an anonymous token. If that is denied, the client gets the registry's challenge.

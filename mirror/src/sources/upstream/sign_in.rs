@@ -166,7 +166,7 @@ impl RegistryRequester {
             return Ok(None);
         }
         let key = self.tokens.key(repository, Access::Configured);
-        if let Some(known) = self.tokens.current(&key).await? {
+        if let Some(known) = self.tokens.current(&self.transport, &key).await? {
             return Ok(Some(known));
         }
         // A registry that refuses `HEAD`, or hides repositories, sends its challenge only at `/v2/`.

@@ -24,6 +24,8 @@ pub(super) struct UpstreamTable {
     pub(super) registries: HashMap<RegistryName, Arc<RegistryClient>>,
     /// For names that are not in `registries`; the most specific pattern first.
     wildcards: Vec<Arc<Wildcard>>,
+    /// For the clouds' registries that none of those covers.
+    pub(super) clouds: Option<Arc<Wildcard>>,
     pub(super) routes: Vec<RouteSettings>,
 }
 
@@ -43,6 +45,7 @@ impl UpstreamTable {
     ) -> (Self, Vec<UpstreamError>) {
         let mut new = Self {
             routes: self.routes.clone(),
+            clouds: self.clouds.clone(),
             ..Self::default()
         };
         let mut faults = Vec::new();
@@ -109,7 +112,7 @@ impl UpstreamTable {
 
     /// The pattern that covers a name without an entry of its own.
     pub(super) fn wildcard(&self, name: &RegistryName) -> Option<&Wildcard> {
-        let mut wildcards = self.wildcards.iter();
+        let mut wildcards = self.wildcards.iter().chain(&self.clouds);
         let found = wildcards.find(|wildcard| wildcard.covers(name))?;
         (!self.registries.contains_key(name)).then_some(found)
     }
@@ -126,10 +129,8 @@ impl UpstreamTable {
         registries.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
         let own = registries.into_iter();
         let own = own.flat_map(|inner| inner.registry.requester.transport.routes());
-        let alike = self
-            .wildcards
-            .iter()
-            .filter_map(|wildcard| wildcard.route());
+        let wildcards = self.wildcards.iter().chain(&self.clouds);
+        let alike = wildcards.flat_map(|wildcard| wildcard.routes());
         given.chain(own).chain(alike).collect()
     }
 }
@@ -157,6 +158,7 @@ impl RegistryClientFactory {
             registry: endpoint(&setup)?,
             mirrors: mirrors.collect::<Result<_, _>>()?,
             public: Default::default(),
+            opening: Default::default(),
             setup,
         })
     }

@@ -118,12 +118,13 @@ impl Tokens {
     /// The cached header, unless the operator's credentials have changed since it was issued.
     pub(super) async fn current(
         &self,
+        transport: &RegistryTransport,
         key: &TokenCacheKey,
     ) -> Result<Option<HeaderValue>, UpstreamFault> {
         let Some(grant) = self.cache.get(key).await else {
             return Ok(None);
         };
-        let login = self.keyring.login(&key.repository).await?;
+        let login = self.keyring.login(transport, &key.repository).await?;
         if self.fingerprint(login.as_ref()) == grant.login {
             return Ok(Some(grant.header));
         }
@@ -139,6 +140,24 @@ impl Tokens {
             if grant.is_some_and(|grant| grant.header == credential) {
                 self.cache.invalidate(&key).await;
             }
+        }
+    }
+
+    /// Evicts the operator's header if it is `credential`, which the registry has rejected in a relayed request for `url`.
+    pub(super) async fn forget_relayed(
+        &self,
+        transport: &RegistryTransport,
+        url: &Url,
+        credential: &HeaderValue,
+    ) {
+        let Some(repository) = repository_at(url).filter(|_| self.has_credentials()) else {
+            return;
+        };
+        let key = self.key(repository, Access::Configured);
+        let grant = self.cache.get(&key).await;
+        if grant.is_some_and(|grant| grant.header == credential) {
+            self.cache.invalidate(&key).await;
+            tracing::warn!(registry = %transport.registry(), repository, "a registry refused a request with its configured credentials; check that the account may read the repository");
         }
     }
 
@@ -205,7 +224,7 @@ impl Tokens {
         challenge: &Challenge,
     ) -> Result<CachedAuthHeader, UpstreamFault> {
         let login = match key.access {
-            Access::Configured => self.keyring.login(&key.repository).await?,
+            Access::Configured => self.keyring.login(transport, &key.repository).await?,
             Access::Anonymous => None,
         };
         let fingerprint = self.fingerprint(login.as_ref());

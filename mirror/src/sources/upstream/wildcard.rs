@@ -1,10 +1,11 @@
 //! The registries that match one pattern. Each is set up on first use and kept in an LRU cache. They share their
-//! connections and their metrics label.
+//! connections and their metrics label. The clouds' registries that no entry covers are one more such set.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use darner_proto::name::RegistryName;
+use darner_service::cloud;
 use darner_service::settings::RouteSettings;
 use darner_service::telemetry::with_causes;
 use parking_lot::Mutex;
@@ -24,7 +25,11 @@ const HTTPS: u16 = 443;
 #[derive(Debug)]
 pub(super) struct Wildcard {
     pub(super) setup: UpstreamSetup,
+    /// Whether it stands for the clouds' registries, whatever the name in `setup`.
+    is_built_in: bool,
     pool: GuardedConnectionPool,
+    /// For the clouds' registries, whose names may lead into a private network unless the operator forbids it.
+    cloud_pool: GuardedConnectionPool,
     /// The most recently used comes last.
     cached: Mutex<VecDeque<Arc<RegistryClient>>>,
 }
@@ -32,20 +37,47 @@ pub(super) struct Wildcard {
 impl Wildcard {
     pub(super) fn new(setup: UpstreamSetup) -> Result<Self, UpstreamError> {
         // The client chooses the name, not the operator, so its addresses are not trusted.
-        let guard = DialGuard::within(match setup.settings.private {
-            true => Zone::Private,
-            false => Zone::Public,
-        });
-        let pool = GuardedConnectionPool::new(&setup, guard, false);
+        let guarded = |guard| {
+            let pool = GuardedConnectionPool::new(&setup, guard, false);
+            pool.map_err(|fault| UpstreamError::new(&setup.settings.name, fault))
+        };
+        let pool = guarded(DialGuard::within(match setup.settings.private {
+            Some(true) => Zone::Private,
+            Some(false) | None => Zone::Public,
+        }))?;
+        let cloud_pool = match setup.settings.private {
+            Some(_) => pool.clone(),
+            None => guarded(DialGuard::of_clouds())?,
+        };
         Ok(Self {
-            pool: pool.map_err(|fault| UpstreamError::new(&setup.settings.name, fault))?,
             setup,
+            is_built_in: false,
+            pool,
+            cloud_pool,
             cached: Mutex::default(),
         })
     }
 
+    /// The clouds' registries, with the settings in `setup`.
+    pub(super) fn of_clouds(setup: UpstreamSetup) -> Result<Self, UpstreamError> {
+        Ok(Self {
+            is_built_in: true,
+            ..Self::new(setup)?
+        })
+    }
+
     pub(super) fn covers(&self, name: &RegistryName) -> bool {
-        self.setup.settings.name.covers(name)
+        match self.is_built_in {
+            true => cloud::is_registry(name.as_str()),
+            false => self.setup.settings.name.covers(name),
+        }
+    }
+
+    fn pool_for(&self, name: &RegistryName) -> &GuardedConnectionPool {
+        match cloud::is_registry(name.as_str()) {
+            true => &self.cloud_pool,
+            false => &self.pool,
+        }
     }
 
     /// A registry that the wildcard covers.
@@ -72,8 +104,12 @@ impl Wildcard {
         name: &RegistryName,
         factory: &RegistryClientFactory,
     ) -> Option<Arc<RegistryClient>> {
-        let counts = factory.metrics.of(&self.setup.settings.name);
-        let create_client = factory.inner(name, self.setup.of(name), Some(&self.pool), counts);
+        let counts = match self.is_built_in {
+            true => factory.metrics.of(&cloud::counted_as(name.as_str())?),
+            false => factory.metrics.of(&self.setup.settings.name),
+        };
+        let create_client =
+            factory.inner(name, self.setup.of(name), Some(self.pool_for(name)), counts);
         create_client.map(Arc::new)
             .inspect_err(
                 |error| tracing::error!(error = %with_causes(error), "cannot set up a client for a registry"),
@@ -81,19 +117,23 @@ impl Wildcard {
             .ok()
     }
 
-    /// The route for direct requests to the pattern's hosts. `None` for the catch-all pattern: most hosts are not
+    /// The routes for direct requests to the pattern's hosts. The catch-all pattern has none: most hosts are not
     /// registries, and its route would override how they are handled.
-    pub(super) fn route(&self) -> Option<(RouteSettings, Authorities)> {
-        if self.setup.settings.name.matches_all() {
-            return None;
-        }
-        let name = self.setup.settings.name.as_str();
-        let (host, port) = match name.split_once(':') {
-            Some((host, port)) => (host, port.parse().ok()),
-            None => (name, Some(HTTPS)),
+    pub(super) fn routes(&self) -> Vec<(RouteSettings, Authorities)> {
+        let names = match &self.setup.settings.name {
+            _ if self.is_built_in => cloud::host_patterns().collect(),
+            name if name.matches_all() => Vec::new(),
+            name => vec![name.as_str()],
         };
-        let route = straight((host.to_owned(), port), false);
-        Some((route, self.setup.authorities()))
+        let route = |name: &str| {
+            let (host, port) = match name.split_once(':') {
+                Some((host, port)) => (host, port.parse().ok()),
+                None => (name, Some(HTTPS)),
+            };
+            let route = straight((host.to_owned(), port), false);
+            (route, self.setup.authorities())
+        };
+        names.into_iter().map(route).collect()
     }
 }
 
@@ -107,7 +147,13 @@ mod tests {
     #[test]
     fn patterns_reach_private_addresses_only_if_configured() {
         let names = ["*.r.example", "*"];
-        let cases = names.map(|name| [(name, false, false), (name, true, true)]);
+        let cases = names.map(|name| {
+            [
+                (name, None, false),
+                (name, Some(false), false),
+                (name, Some(true), true),
+            ]
+        });
         for (name, private, inside) in cases.concat() {
             let name = name.parse().unwrap();
             let settings = settings::UpstreamSettings {
@@ -117,12 +163,15 @@ mod tests {
             let wildcard = Wildcard::new(UpstreamSetup::from(&settings)).unwrap();
             let matches_all = settings.name.matches_all();
             assert_eq!(
-                wildcard.route().is_none(),
+                wildcard.routes().is_empty(),
                 matches_all,
                 "most hosts are no registries"
             );
+            let of_cloud = wildcard.pool_for(&"a.azurecr.io".parse().unwrap());
+            let has_own_guard = !std::ptr::eq(of_cloud.guard(), wildcard.pool.guard());
+            assert_eq!(has_own_guard, private.is_none());
             let leads = |url: &str| {
-                let guard = wildcard.pool.guard();
+                let guard = wildcard.pool_for(&"a.r.example".parse().unwrap()).guard();
                 guard.check(&Url::parse(url).unwrap()).is_ok()
             };
             assert!(leads("https://1.1.1.1"));

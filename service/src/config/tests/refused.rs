@@ -653,3 +653,48 @@ fn an_api_open_to_other_hosts_needs_a_certificate() {
         assert!(found, "{faults:?}");
     }
 }
+
+#[test]
+fn cloud_identity_and_open_repositories_need_a_named_registry() {
+    let azure = "name = \"acme.azurecr.io\"\ncloud_identity = true";
+    for (entry, message) in [
+        (
+            "name = \"*.azurecr.io\"\ncloud_identity = true",
+            "name in full",
+        ),
+        (
+            "name = \"*\"\ncredential_helper = \"a\"\nopen_repositories = [\"a\"]",
+            "name in full",
+        ),
+        (
+            "name = \"quay.io\"\ncloud_identity = true",
+            "has the host of one",
+        ),
+        (
+            "name = \"public.ecr.aws\"\ncloud_identity = true",
+            "has the host of one",
+        ),
+        (
+            "name = \"quay.io\"\nopen_repositories = [\"a\"]",
+            "needs credentials",
+        ),
+        (
+            &format!("{azure}\nopen_repositories = [\"acme.azurecr.io/a\"]"),
+            "write \"a\"",
+        ),
+        (
+            &format!("{azure}\nopen_repositories = [\"team/app:1\"]"),
+            "without tag",
+        ),
+        (
+            &format!("{azure}\nopen_repositories = [\"team/\"]"),
+            "not a repository",
+        ),
+    ] {
+        given(&format!("[[upstream]]\n{entry}\n")).refused(
+            ProcessCommand::Up,
+            "darner.toml:",
+            message,
+        );
+    }
+}

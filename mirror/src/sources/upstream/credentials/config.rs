@@ -1,7 +1,7 @@
 //! Docker's `config.json`, Kubernetes' `.dockerconfigjson` and the older `.dockercfg`: which entry is
 //! a registry's. Pure.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::alphabet;
@@ -11,6 +11,7 @@ use serde::Deserialize;
 
 use super::RegistryCredential;
 
+const HTTPS_PORT: &str = ":443";
 /// With `=` at the end or without, as Kubernetes reads it.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
@@ -21,8 +22,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct DockerConfig {
-    auths: HashMap<String, Auth>,
-    cred_helpers: HashMap<String, String>,
+    auths: BTreeMap<String, Auth>,
+    cred_helpers: BTreeMap<String, String>,
     creds_store: Option<String>,
 }
 
@@ -65,15 +66,16 @@ impl DockerConfig {
     /// The entry for a repository of a registry that is called any of `hosts`: a helper of its own,
     /// else the entry with the longest path, else the default credential store.
     pub(super) fn find(&self, hosts: &[String], repository: &str) -> Option<DockerConfigEntry> {
-        for host in hosts {
+        let hosts: Vec<_> = hosts.iter().map(|host| parts(host).0).collect();
+        for host in &hosts {
             let helper = self.cred_helpers.iter();
-            let mut helper = helper.filter(|(key, _)| parts(key) == (host.as_str(), ""));
-            if let Some((_, name)) = helper.next() {
+            let mut helper = helper.filter(|(key, _)| parts(key) == (host.clone(), String::new()));
+            if let Some((_, name)) = helper.next_back() {
                 return is_name(name).then(|| DockerConfigEntry::Helper(name.clone()));
             }
         }
         let best = self.auths.iter().filter_map(|(key, auth)| {
-            let rank = rank(key, hosts, repository)?;
+            let rank = rank(key, &hosts, repository)?;
             Some((rank, auth.login()?))
         });
         let best = best.max_by_key(|(rank, _)| *rank);
@@ -113,27 +115,29 @@ fn password(username: &str, password: &str) -> Option<RegistryCredential> {
     })
 }
 
-/// How well a key fits: an exact host before a pattern, then by the length of its path.
-fn rank(key: &str, hosts: &[String], repository: &str) -> Option<(bool, usize)> {
+/// How well a key fits: an exact host before a pattern, then by the length of its path, then without a port.
+fn rank(key: &str, hosts: &[String], repository: &str) -> Option<(bool, usize, bool)> {
     let (host, path) = parts(key);
-    let exact = hosts.iter().any(|known| known == host);
-    if !exact && !hosts.iter().any(|known| matches(host, known)) {
+    let exact = hosts.contains(&host);
+    if !exact && !hosts.iter().any(|known| matches(&host, known)) {
         return None;
     }
-    let rest = repository.strip_prefix(path)?;
+    let rest = repository.strip_prefix(&path)?;
     let fits = path.is_empty() || rest.is_empty() || rest.starts_with('/');
-    fits.then_some((exact, path.len()))
+    fits.then_some((exact, path.len(), !key.contains(HTTPS_PORT)))
 }
 
-/// A key's host and path: `https://index.docker.io/v1/` is a host alone.
-fn parts(key: &str) -> (&str, &str) {
-    let key = key.split_once("://").map_or(key, |(_, rest)| rest);
+/// A key's host and path, in lower case and without the default port. `https://index.docker.io/v1/` is a host alone.
+fn parts(key: &str) -> (String, String) {
+    let key = key.to_ascii_lowercase();
+    let key = key.split_once("://").map_or(&*key, |(_, rest)| rest);
     let (host, path) = key.split_once('/').unwrap_or((key, ""));
-    let path = path.trim_matches('/');
-    match path {
-        "v1" | "v2" => (host, ""),
-        path => (host, path),
-    }
+    let host = host.strip_suffix(HTTPS_PORT).unwrap_or(host);
+    let path = match path.trim_matches('/') {
+        "v1" | "v2" => "",
+        path => path,
+    };
+    (host.to_owned(), path.to_owned())
 }
 
 /// Kubernetes' patterns: `*` within a label, as many labels as the host has.
@@ -233,6 +237,28 @@ mod tests {
         assert_eq!(user(&["me.azurecr.test"], "x").as_deref(), Some("azure"));
         assert_eq!(user(&["a.b.azurecr.test"], "x"), None);
         assert_eq!(user(&["r.test.evil.test"], "x"), None);
+    }
+
+    #[test]
+    fn keys_match_in_any_case_and_with_the_default_port() {
+        for (key, host, matches) in [
+            ("MyReg.AzureCR.test", "myreg.azurecr.test", true),
+            ("HTTPS://R.test:443/V1/", "r.test", true),
+            ("r.test:443", "r.test", true),
+            ("r.test", "r.test:443", true),
+            ("R.test:443/Team", "r.test", true),
+            ("*.R.test:443", "a.r.test", true),
+            ("r.test:443", "r.test:5000", false),
+            ("r.test:8443", "r.test", false),
+            ("r.test:4430", "r.test", false),
+        ] {
+            let json = format!(r#"{{"auths":{{"{key}":{{"auth":"bWU6cHc="}}}}}}"#);
+            assert_eq!(find(&json, &[host], "team/x").is_some(), matches, "{key}");
+        }
+        let json = r#"{"credHelpers":{"R.test:443":"pass"}}"#;
+        assert_eq!(find(json, &["r.test"], "x").as_deref(), Some("helper pass"));
+        let json = r#"{"auths":{"r.test":{"username":"plain"},"r.test:443":{"username":"port"}}}"#;
+        assert_eq!(find(json, &["r.test"], "x").as_deref(), Some("plain "));
     }
 
     #[test]

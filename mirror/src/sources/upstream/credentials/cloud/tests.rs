@@ -1,0 +1,437 @@
+//! Logins at mocks of the clouds' identity services. Every test overrides every address that it could reach.
+
+use aws_lc_rs::{digest, hmac};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use darner_mock::{MockRequest, MockResponse, MockServer};
+use darner_service::clock::now_ms;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::shutdown::ProcessShutdown;
+use serde_json::json;
+
+use super::*;
+use crate::sources::upstream::{UpstreamError, Upstreams};
+
+const ECR: &str = "123456789012.dkr.ecr.eu-west-1.amazonaws.com";
+const SECRET_KEY: &str = "canary/secret+key";
+const SESSION_TOKEN: &str = "canary-session";
+/// The token of the pod's service account.
+const POD_TOKEN: &str = "canary-pod";
+const ACR_AUDIENCE: &str = "https://containerregistry.azure.net";
+
+fn json(status: u16, value: &Value) -> MockResponse {
+    MockResponse::typed(status, "application/json", value.to_string())
+}
+
+fn basic(login: &str) -> String {
+    format!("Basic {}", STANDARD.encode(login))
+}
+
+fn hex(bytes: impl AsRef<[u8]>) -> String {
+    bytes
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
+/// Checks Signature Version 4 as AWS documents it, for ECR in the registry's region.
+fn is_signed(request: &MockRequest) -> bool {
+    let sha256 = |bytes: &[u8]| hex(digest::digest(&digest::SHA256, bytes));
+    let (time, authorization) = (
+        request.header("x-amz-date"),
+        request.header("authorization"),
+    );
+    let names = authorization
+        .split("SignedHeaders=")
+        .nth(1)
+        .unwrap_or_default();
+    let names = names.split(',').next().unwrap_or_default();
+    let line = |name: &str| format!("{name}:{}\n", request.header(name));
+    let headers: String = names.split(';').map(line).collect();
+    let canonical = format!("POST\n/\n\n{headers}\n{names}\n{}", sha256(&request.body));
+    let scope = format!("{}/eu-west-1/ecr/aws4_request", &time[..8]);
+    let text = format!(
+        "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
+        sha256(canonical.as_bytes())
+    );
+    let mut key = format!("AWS4{SECRET_KEY}").into_bytes();
+    for part in scope.split('/').chain([text.as_str()]) {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes());
+        key = tag.as_ref().to_vec();
+    }
+    let signature = hex(key);
+    let expected = format!(
+        "AWS4-HMAC-SHA256 Credential=ASIA1/{scope}, SignedHeaders={names}, Signature={signature}"
+    );
+    authorization == expected
+        && names.contains("host")
+        && request.header("x-amz-security-token") == SESSION_TOKEN
+}
+
+/// The instance metadata service (version 2 only), the agent of EKS Pod Identity, STS and ECR's API.
+fn aws_services(request: &MockRequest) -> MockResponse {
+    const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
+    let expiration = "2099-01-01T00:00:00Z";
+    let keys = json!({"AccessKeyId": "ASIA1", "SecretAccessKey": SECRET_KEY, "Token": SESSION_TOKEN, "Expiration": expiration});
+    let has_session = request.header("x-aws-ec2-metadata-token") == "session";
+    let has_ttl = !request
+        .header("x-aws-ec2-metadata-token-ttl-seconds")
+        .is_empty();
+    let is = |name, value: &str| request.parameter(name).as_deref() == Some(value);
+    match (request.method.as_str(), request.path.as_str()) {
+        ("PUT", "/latest/api/token") if has_ttl => MockResponse::new(200, "session"),
+        ("GET", ROLES) if has_session => MockResponse::new(200, "node"),
+        ("GET", path) if has_session && path == format!("{ROLES}node") => json(200, &keys),
+        ("GET", "/v1/credentials") if request.header("authorization") == POD_TOKEN => {
+            json(200, &keys)
+        }
+        ("POST", "/sts")
+            if is("Action", "AssumeRoleWithWebIdentity")
+                && is("WebIdentityToken", POD_TOKEN)
+                && is("RoleArn", "arn:role") =>
+        {
+            let keys = format!(
+                "<AccessKeyId>ASIA1</AccessKeyId><SecretAccessKey>{SECRET_KEY}</SecretAccessKey><SessionToken>{SESSION_TOKEN}</SessionToken><Expiration>{expiration}</Expiration>"
+            );
+            let result = format!(
+                "<AssumeRoleWithWebIdentityResult><Credentials>{keys}</Credentials></AssumeRoleWithWebIdentityResult>"
+            );
+            MockResponse::typed(
+                200,
+                "text/xml",
+                format!(
+                    "<AssumeRoleWithWebIdentityResponse>{result}</AssumeRoleWithWebIdentityResponse>"
+                ),
+            )
+        }
+        ("POST", "/") => {
+            let is_call = request.header("content-type") == "application/x-amz-json-1.1"
+                && request.header("x-amz-target")
+                    == "AmazonEC2ContainerRegistry_V20150921.GetAuthorizationToken";
+            let data = json!({"authorizationToken": STANDARD.encode("AWS:canary-ecr"), "expiresAt": now_ms() / 1000 + 12 * 3600});
+            match is_call && is_signed(request) {
+                true => json(200, &json!({"authorizationData": [data]})),
+                false => json(
+                    400,
+                    &json!({"__type": "InvalidSignatureException", "message": SESSION_TOKEN}),
+                ),
+            }
+        }
+        _ => MockResponse::new(403, ""),
+    }
+}
+
+fn google_services(request: &MockRequest) -> MockResponse {
+    let path = "/computeMetadata/v1/instance/service-accounts/default/token";
+    match request.path == path && request.header("metadata-flavor") == "Google" {
+        true => json(
+            200,
+            &json!({"access_token": "canary-google", "expires_in": 3599, "token_type": "Bearer"}),
+        ),
+        false => MockResponse::new(403, ""),
+    }
+}
+
+/// The instance metadata service of a machine with several identities, and Entra ID.
+fn azure_services(request: &MockRequest) -> MockResponse {
+    let has = |name, value: &str| {
+        request
+            .parameter(name)
+            .or_else(|| request.field(name))
+            .as_deref()
+            == Some(value)
+    };
+    let is_valid = match (request.method.as_str(), request.path.as_str()) {
+        ("GET", "/metadata/identity/oauth2/token") => {
+            request.header("metadata") == "true"
+                && has("api-version", "2018-02-01")
+                && has("resource", ACR_AUDIENCE)
+        }
+        ("POST", "/tenant/oauth2/v2.0/token") => {
+            has("grant_type", "client_credentials")
+                && has("scope", &format!("{ACR_AUDIENCE}/.default"))
+                && has(
+                    "client_assertion_type",
+                    "urn:ietf:params:oauth:client-assertion-type:jwt-bearer",
+                )
+                && has("client_assertion", POD_TOKEN)
+        }
+        _ => false,
+    };
+    match is_valid && has("client_id", "client") {
+        true => json(
+            200,
+            &json!({"access_token": "canary-entra", "expires_in": "3599"}),
+        ),
+        false => json(
+            400,
+            &json!({"error": "invalid_request", "error_description": POD_TOKEN}),
+        ),
+    }
+}
+
+/// A registry that issues the token `granted` for `login`. Like ACR, it exchanges tokens of Entra ID.
+fn registry_with_tokens(login: &'static str) -> MockServer {
+    MockServer::start(move |request| {
+        let has = |name, value: &str| request.field(name).as_deref() == Some(value);
+        match request.path.as_str() {
+            "/oauth2/exchange"
+                if has("grant_type", "access_token")
+                    && has("service", "acme.azurecr.io")
+                    && has("access_token", "canary-entra") =>
+            {
+                json(200, &json!({"refresh_token": "canary-refresh"}))
+            }
+            "/token" if request.header("authorization") == basic(login) => {
+                json(200, &json!({"access_token": "granted"}))
+            }
+            _ => {
+                let realm = format!(
+                    "Bearer realm=\"http://{}/token\",service=\"s\"",
+                    request.header("host")
+                );
+                MockResponse::refusal(401).with("www-authenticate", realm)
+            }
+        }
+    })
+}
+
+fn registry_with_passwords() -> MockServer {
+    MockServer::start(|_| {
+        MockResponse::refusal(401).with("www-authenticate", "Basic realm=\"ecr\"")
+    })
+}
+
+/// Settings for `name` at `registry`, with all identity services at `cloud`.
+fn settings(
+    name: &str,
+    registry: &MockServer,
+    cloud: &MockServer,
+    more: &[(&str, &str)],
+) -> UpstreamSettings {
+    let url = cloud.url();
+    let addresses = [
+        ("AWS_EC2_METADATA_SERVICE_ENDPOINT", format!("{url}/")),
+        ("AWS_ENDPOINT_URL_STS", format!("{url}/sts")),
+        ("AWS_ENDPOINT_URL_ECR", url.clone()),
+        ("GCE_METADATA_HOST", cloud.address().to_string()),
+        ("AZURE_POD_IDENTITY_AUTHORITY_HOST", url.clone()),
+        ("AZURE_AUTHORITY_HOST", format!("{url}/")),
+    ];
+    let addresses = addresses
+        .iter()
+        .map(|(name, value)| (*name, value.as_str()));
+    let all = addresses.chain(more.iter().copied());
+    let environment: Vec<_> = all
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect();
+    UpstreamSettings {
+        cloud_identity: Some(CloudVariables::of(&environment)),
+        ..UpstreamSettings::new(name.parse().unwrap(), registry.url(), 4)
+    }
+}
+
+/// The operator's header for the last of three repositories.
+async fn header(settings: UpstreamSettings) -> Result<String, UpstreamError> {
+    let name = settings.name.single_registry().unwrap();
+    let upstreams = Upstreams::new(
+        &[settings],
+        &MetricsRegistry::default(),
+        &ProcessShutdown::default(),
+    );
+    let upstream = upstreams.unwrap().get(&name).unwrap();
+    for repository in ["a", "b"] {
+        let _ = upstream.own_credential(&repository.parse().unwrap()).await;
+    }
+    let header = upstream.own_credential(&"c".parse().unwrap()).await?;
+    assert!(!format!("{upstream:?}").contains("canary"));
+    Ok(header.map_or_else(String::new, |header| header.to_str().unwrap().to_owned()))
+}
+
+fn token_file() -> (tempfile::TempPath, String) {
+    let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    std::fs::write(&file, POD_TOKEN).unwrap();
+    let path = file.display().to_string();
+    (file, path)
+}
+
+#[tokio::test]
+async fn ecr_issues_one_password_for_the_keys_of_each_source() {
+    let (registry, cloud) = (registry_with_passwords(), MockServer::start(aws_services));
+    let ((_file, path), agent) = (token_file(), format!("{}/v1/credentials", cloud.url()));
+    let sources: [(&[(&str, &str)], usize); 4] = [
+        (&[], 4),
+        (
+            &[
+                ("AWS_WEB_IDENTITY_TOKEN_FILE", &path),
+                ("AWS_ROLE_ARN", "arn:role"),
+            ],
+            2,
+        ),
+        (
+            &[
+                ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &agent),
+                ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", &path),
+            ],
+            2,
+        ),
+        (
+            &[
+                ("AWS_ACCESS_KEY_ID", "ASIA1"),
+                ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
+                ("AWS_SESSION_TOKEN", SESSION_TOKEN),
+            ],
+            1,
+        ),
+    ];
+    for (variables, requests) in sources {
+        let before = cloud.seen().len();
+        let header = header(settings(ECR, &registry, &cloud, variables)).await;
+        assert_eq!(header.unwrap(), basic("AWS:canary-ecr"), "{variables:?}");
+        assert_eq!(cloud.seen().len() - before, requests, "{variables:?}");
+    }
+}
+
+#[tokio::test]
+async fn artifact_registry_gets_the_token_of_the_metadata_server() {
+    let registry = registry_with_tokens("oauth2accesstoken:canary-google");
+    let cloud = MockServer::start(google_services);
+    let header = header(settings("us-docker.pkg.dev", &registry, &cloud, &[])).await;
+    assert_eq!(header.unwrap(), "Bearer granted");
+    assert_eq!(cloud.seen().len(), 1);
+}
+
+#[tokio::test]
+async fn acr_exchanges_the_token_of_the_machine_or_of_the_pod() {
+    let registry = registry_with_tokens("00000000-0000-0000-0000-000000000000:canary-refresh");
+    let ((_file, path), client) = (token_file(), ("AZURE_CLIENT_ID", "client"));
+    let pod = [
+        client,
+        ("AZURE_TENANT_ID", "tenant"),
+        ("AZURE_FEDERATED_TOKEN_FILE", &path),
+    ];
+    for (variables, method) in [(&[client][..], "GET"), (&pod[..], "POST")] {
+        let cloud = MockServer::start(azure_services);
+        let header = header(settings("acme.azurecr.io", &registry, &cloud, variables)).await;
+        assert_eq!(header.unwrap(), "Bearer granted");
+        assert!(matches!(&cloud.seen()[..], [one] if one.method == method));
+    }
+}
+
+#[tokio::test]
+async fn a_failure_names_its_step_without_a_secret_and_is_not_repeated_at_once() {
+    let (_file, path) = token_file();
+    let wrong_keys = [
+        ("AWS_ACCESS_KEY_ID", "ASIA1"),
+        ("AWS_SECRET_ACCESS_KEY", "canary-wrong"),
+    ];
+    let broken_keys = [
+        wrong_keys[0],
+        wrong_keys[1],
+        ("AWS_SESSION_TOKEN", "canary\n"),
+    ];
+    let wrong_role = [
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", &*path),
+        ("AWS_ROLE_ARN", "arn:other"),
+    ];
+    let no_tenant = [("AZURE_FEDERATED_TOKEN_FILE", &*path)];
+    let redirect: fn(&MockRequest) -> MockResponse =
+        |_| MockResponse::new(302, "").with("location", "/elsewhere");
+    let endless: fn(&MockRequest) -> MockResponse =
+        |_| MockResponse::new(200, "canary".repeat(20_000));
+    for (name, script, variables, expected) in [
+        (
+            "eu.gcr.io",
+            redirect,
+            &[][..],
+            "metadata server answered 302",
+        ),
+        ("eu.gcr.io", endless, &[], "more than 64 KiB"),
+        (
+            ECR,
+            aws_services,
+            &wrong_keys,
+            "400 Bad Request (InvalidSignatureException)",
+        ),
+        (ECR, aws_services, &broken_keys, "cannot sign"),
+        (ECR, aws_services, &wrong_role, "AWS has no keys"),
+        (
+            "acme.azurecr.io",
+            azure_services,
+            &[],
+            "service answered 400 Bad Request (invalid_request)",
+        ),
+        (
+            "acme.azurecr.io",
+            azure_services,
+            &no_tenant,
+            "AZURE_TENANT_ID is missing",
+        ),
+    ] {
+        let (registry, cloud) = (registry_with_passwords(), MockServer::start(script));
+        let error = header(settings(name, &registry, &cloud, variables))
+            .await
+            .unwrap_err();
+        let text = format!("{} {error:?}", with_causes(&error));
+        assert!(
+            text.contains(expected) && !text.contains("canary"),
+            "{text}"
+        );
+        assert!(cloud.seen().len() <= 1, "{expected}");
+    }
+}
+
+#[test]
+fn only_a_registry_of_a_cloud_gets_the_identity_and_only_if_asked() {
+    use crate::sources::upstream::UpstreamSetup;
+    let has_identity = |setup: &UpstreamSetup| {
+        let origin = RegistryOrigin::new(&setup.settings.name, &setup.settings.url).unwrap();
+        CloudIdentity::new(&setup.settings, &origin).is_some()
+    };
+    let (ecr, cache) = (format!("https://{ECR}"), "https://cache.example");
+    for (name, url, expected) in [
+        (ECR, &*ecr, true),
+        ("docker.io", &*ecr, true),
+        ("docker.io", cache, false),
+    ] {
+        let mut setup = UpstreamSetup::from(&UpstreamSettings::new(name.parse().unwrap(), url, 1));
+        assert!(!has_identity(&setup) && !has_identity(&setup.of_mirror(&ecr)));
+        setup.settings.cloud_identity = Some(CloudVariables::default());
+        assert_eq!(has_identity(&setup), expected, "{name} at {url}");
+        assert!(has_identity(&setup.of_mirror(&ecr)) && !has_identity(&setup.of_mirror(cache)));
+    }
+}
+
+#[test]
+fn a_login_is_renewed_early_and_outlasts_a_failed_renewal() {
+    let start = Instant::now();
+    let at = |minutes: u64| start + Duration::from_secs(60 * minutes);
+    let mut cache = CloudLoginCache::default();
+    assert!(cache.is_due(start));
+    let login = CloudLogin {
+        username: "user".to_owned(),
+        password: Secret::new("password"),
+        life: Duration::from_secs(20 * 60),
+    };
+    cache.record(start, Ok(login));
+    assert!(!cache.is_due(at(9)) && cache.is_due(at(10)));
+    cache.record(at(10), Err("down".to_owned()));
+    assert!(!cache.is_due(at(10)) && cache.is_due(at(11)));
+    assert!(cache.get(at(19)).is_ok());
+    assert_eq!(cache.get(at(20)).unwrap_err(), "down");
+}
+
+#[test]
+fn mutated_replies_do_not_panic() {
+    let good = [
+        &br#"{"authorizationData":[{"authorizationToken":"QVdTOnB3","expiresAt":1.7e9}]}"#[..],
+        br#"{"__type":"AccessDeniedException","errors":[{"code":"DENIED"}]}"#,
+    ];
+    darner_mutate::each("cloud-replies", &good, |bytes| {
+        assert!(error_code(bytes).is_none_or(|code| !code.contains(char::is_control)));
+        let reply = serde_json::from_slice::<aws::EcrTokenReply>(bytes).ok();
+        let login = reply.and_then(|reply| reply.login(Duration::ZERO));
+        CloudLoginCache::default().record(Instant::now(), login.ok_or_else(String::new));
+    });
+}
