@@ -150,6 +150,7 @@ mod timed {
         refused_ports_with_gossip: Gossip, Ports(Refused), Image, 2;
         dropped_ports_with_gossip: Gossip, Ports(Dropped), Image, 4;
         dropped_ports_of_seeds: Seeds(3), SeedPorts(Dropped), Image, 5;
+        silent_seeds: Seeds(2), SilentSeeds, Image, 2;
         many_silent_seeds: Seeds(5), SilentSeeds, Image, 5;
         silent_scheduler: Seeds(1), SilentScheduler, Image, 6;
         scheduler_that_says_nothing: Lying(SchedulerLie::Nothing), ClusterFault::None, Image, 6;
@@ -168,6 +169,7 @@ mod timed {
         model_and_silent_seeds: Seeds(2), SilentSeeds, Model, 5;
         private_image_and_refused_ports: Seeds(1), Ports(Refused), PrivateImage, 2;
         private_image_and_dropped_ports: Seeds(1), Ports(Dropped), PrivateImage, 5;
+        private_image_and_silent_seeds: Seeds(2), SilentSeeds, PrivateImage, 5;
         private_image_and_silent_scheduler: Seeds(1), SilentScheduler, PrivateImage, 6;
     }
 }

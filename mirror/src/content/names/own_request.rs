@@ -3,16 +3,19 @@
 //! An owner may have no way to the registry, or be treated differently by it. So its failures are checked, and an owner that
 //! takes long is overtaken if the registry is quick for this node. A registry that is slow for all sends its manifest once.
 
+use std::convert::Infallible;
+
 use darner_proto::id::Host;
 use darner_proto::name::Repository;
 use darner_proto::peer::{
     FailureCause, RESOLVE_DEADLINE, RESOLVE_TIMEOUT, ResolveMode, ResolveTarget,
 };
 use darner_proto::timeouts;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::Resolver;
 use super::answer::{LookupAnswer, digest_of};
+use super::{Resolver, plan};
 use crate::sources::swarm::{COSTLY_WAIT, ClusterService};
 use crate::sources::upstream::{Access, UpstreamErrorKind};
 
@@ -30,7 +33,10 @@ impl OwnerLookup<'_> {
     pub(super) async fn ask(self, owner: &Host) -> Option<LookupAnswer> {
         let resolver = self.resolver;
         let request = resolver.request(self.repository, self.target, ResolveMode::Owner);
-        let answer = resolver.ask_node(owner, &request, RESOLVE_TIMEOUT).await?;
+        let answer = tokio::select! {
+            answer = resolver.ask_node(owner, &request, RESOLVE_TIMEOUT) => answer?,
+            never = self.ping_owners() => match never {},
+        };
         if self.is_doubtful(&answer) {
             return Some(self.ask_briefly().await.unwrap_or(answer));
         }
@@ -39,6 +45,16 @@ impl OwnerLookup<'_> {
             failures.delivered(ClusterService::Lookups, Some(&self.repository.registry));
         }
         Some(answer)
+    }
+
+    /// Pings all owners of the repository when one is slow, so that two silent ones cost one wait.
+    async fn ping_owners(self) -> Infallible {
+        sleep(timeouts::PING_AFTER.get()).await;
+        let (swarm, peers) = (&self.resolver.inner.swarm, &self.resolver.inner.peers);
+        let trusted = plan::trusted(self.target, swarm.owners());
+        let owners = plan::owners(self.repository, &trusted, &swarm.me().id);
+        join_all(owners.iter().map(|owner| peers.reachability().ping(owner))).await;
+        std::future::pending().await
     }
 
     /// Whether the client would get an error or an old tag. A refusal of the repository is not doubtful: the front ends then

@@ -235,6 +235,8 @@ impl Sessions {
             SessionInput::PingMe { round } => {
                 let index = (round as usize).checked_rem(self.connected.len());
                 if let Some(scheduler) = index.and_then(|index| self.connected.iter().nth(index)) {
+                    // Each scheduler gets consecutive numbers, so that it tries all nodes.
+                    let round = round / self.connected.len() as u32;
                     let message = NodeMessage::PingMe { round };
                     out.push(SessionOutput::Send(scheduler.clone(), message));
                 }

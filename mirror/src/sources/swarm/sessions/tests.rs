@@ -53,6 +53,22 @@ fn up(sessions: &mut Sessions, name: &str) -> Vec<SessionOutput> {
     })
 }
 
+#[test]
+fn each_scheduler_gets_every_round_of_pings() {
+    let mut sessions = two_schedulers();
+    assert_eq!(sessions.apply(SessionInput::PingMe { round: 0 }), []);
+    up(&mut sessions, "s-1");
+    up(&mut sessions, "s-2");
+    let expected = [("s-1", 0), ("s-2", 0), ("s-1", 1), ("s-2", 1)];
+    for (number, (scheduler, round)) in (0..).zip(expected) {
+        let sent = SessionOutput::Send(id(scheduler), NodeMessage::PingMe { round });
+        assert_eq!(
+            sessions.apply(SessionInput::PingMe { round: number }),
+            [sent]
+        );
+    }
+}
+
 fn joined_at(out: &[SessionOutput]) -> Option<(HostId, Join)> {
     out.iter().find_map(|output| match output {
         SessionOutput::Send(to, NodeMessage::Join(join)) => Some((to.clone(), join.clone())),
