@@ -49,11 +49,15 @@ impl OwnerLookup<'_> {
 
     /// Pings all owners of the repository when one is slow, so that two silent ones cost one wait.
     async fn ping_owners(self) -> Infallible {
-        sleep(timeouts::PING_AFTER.get()).await;
         let (swarm, peers) = (&self.resolver.inner.swarm, &self.resolver.inner.peers);
         let trusted = plan::trusted(self.target, swarm.owners());
         let owners = plan::owners(self.repository, &trusted, &swarm.me().id);
-        join_all(owners.iter().map(|owner| peers.reachability().ping(owner))).await;
+        join_all(
+            owners
+                .iter()
+                .map(|owner| peers.reachability().until_silent(owner)),
+        )
+        .await;
         std::future::pending().await
     }
 

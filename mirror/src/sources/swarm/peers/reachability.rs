@@ -147,6 +147,16 @@ impl Reachability {
         Some(unreachable.map_or(Ok(()), |it| Err(it.failure)))
     }
 
+    /// Pings `host` after a moment, and again while it answers: it may fall silent at any time.
+    pub async fn until_silent(&self, host: &Host) {
+        loop {
+            sleep(timeouts::PING_AFTER.get()).await;
+            if self.ping(host).await == Some(Err(PingFailure::Silent)) {
+                return;
+            }
+        }
+    }
+
     /// Records that `host` has responded to a request.
     pub(super) fn responded(&self, host: &Host) {
         if let Some(state) = self.hosts.lock().get(host) {
@@ -154,7 +164,7 @@ impl Reachability {
         }
     }
 
-    /// Waits for the response to a request for as long as `host` answers its ping.
+    /// Waits for the response to a request for as long as `host` answers pings.
     pub(super) async fn guard<T>(
         &self,
         host: &Host,
@@ -164,14 +174,10 @@ impl Reachability {
         if unreachable.is_some_and(|it| it.failure == PingFailure::Silent) {
             return Err(PeerError::NoPing);
         }
-        let ping = async {
-            sleep(timeouts::PING_AFTER.get()).await;
-            self.ping(host).await
-        };
         let response = tokio::select! {
             biased;
             response = request => response,
-            Some(Err(PingFailure::Silent)) = ping => return Err(PeerError::NoPing),
+            () = self.until_silent(host) => return Err(PeerError::NoPing),
         };
         match &response {
             Ok(_) => self.responded(host),
@@ -302,7 +308,7 @@ mod tests {
             Ok(())
         };
         assert!(reachability.guard(&slow, request).await.is_ok());
-        assert_eq!(server.seen().len(), 1);
+        assert!((1..=3).contains(&server.seen().len()));
     }
 
     #[tokio::test]
