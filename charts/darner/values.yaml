@@ -28,7 +28,7 @@ fullnameOverride: ""
 # Also mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper, as in docs/how-to/registries.md, private-images.md and outages.md.
 # - name: "*.dkr.ecr.us-east-1.amazonaws.com"  # each registry called so, at https:// and its name
 #   private: true                              # they may have addresses of private networks
-#   seeds_see_passwords: true                  # private images leave them once for all nodes
+#   keep_private_on_node: true                 # nodes do not share their private images
 upstreams: []
 # The registry meant by requests that name none (dockerd names none).
 defaultUpstream: docker.io

@@ -30,6 +30,7 @@ upstreams:
     password: { secret: docker-login, key: token }
   - name: "*.dkr.ecr.*.amazonaws.com"
     private: true
+    keep_private_on_node: true
     seeds_see_passwords: true
     tag_ttl: 1h
   - name: acme.azurecr.io

@@ -1,6 +1,7 @@
-//! A member of a cluster within the test's process. It gets its certificate like any process, but
-//! serves nothing. Also clients without a certificate.
+//! A member of a cluster within the test's process. It gets its certificate like any process, and
+//! does only what the test says. Also clients without a certificate.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,16 +13,21 @@ use darner_proto::id::{HostId, Role};
 use darner_proto::wire;
 use darner_proto::wire::manager_client::ManagerClient;
 use darner_service::config::{Flag, ProcessCommand, Sources, load};
-use darner_service::identity::{Connector, IdentityMetrics, PeerRole, ProcessIdentity, Protocol};
+use darner_service::identity::{
+    AcceptedCallers, Connector, IdentityMetrics, PeerRole, ProcessIdentity, Protocol, TlsSessionId,
+};
 use darner_service::shutdown::ProcessShutdown;
-use http::Request;
+use http::request::Parts;
+use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -144,15 +150,42 @@ impl TestMember {
 
     /// Sends a request to `port`. Returns the status and the body.
     pub async fn send_request(&self, port: &Port, request: Request<Bytes>) -> Result<(u16, Bytes)> {
+        let response = self.send_in_session(port, |_| Ok(request)).await?;
+        Ok((response.status().as_u16(), response.into_body()))
+    }
+
+    /// Connects to `port`, and sends the request that `request_for` builds for that TLS session.
+    pub async fn send_in_session(
+        &self,
+        port: &Port,
+        request_for: impl FnOnce(&TlsSessionId) -> Result<Request<Bytes>>,
+    ) -> Result<Response<Bytes>> {
         let mut connector = self.connector(port.protocol);
         let stream = connector.call(port.url("https").parse()?).await?;
+        let request = request_for(&stream.inner().session().context("no TLS session")?)?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         let connection_task = self.shutdown.spawn(connection);
-        let response = sender.send_request(request.map(Full::new)).await?;
-        let status = response.status().as_u16();
-        let body = response.into_body().collect().await?.to_bytes();
+        let (head, body) = sender
+            .send_request(request.map(Full::new))
+            .await?
+            .into_parts();
+        let body = body.collect().await?.to_bytes();
         connection_task.abort();
-        Ok((status, body))
+        Ok(Response::from_parts(head, body))
+    }
+
+    /// Answers the requests of other members, over HTTP/1.1 and HTTP/2, until the test ends.
+    pub fn serve(
+        &self,
+        listener: TcpListener,
+        answer: impl Fn(&Parts) -> Response<Bytes> + Clone + Send + 'static,
+    ) {
+        let (identity, shutdown) = (self.identity.clone(), self.shutdown.clone());
+        self.shutdown.spawn(async move {
+            while let Ok((tcp, _)) = listener.accept().await {
+                shutdown.spawn(serve_connection(identity.clone(), tcp, answer.clone()));
+            }
+        });
     }
 
     /// The status with which `port` answers a `GET` of `path` over HTTP/2.
@@ -171,11 +204,16 @@ impl TestMember {
 
     /// Opens a session with the scheduler at `port`, as a mirror with an unreachable address.
     pub async fn open_session(&self, port: &Port) -> Result<SimulatedNode> {
+        self.open_session_at(port, SocketAddr::from(([127, 0, 0, 1], 9)))
+            .await
+    }
+
+    /// The same, as a mirror that advertises `address`.
+    pub async fn open_session_at(&self, port: &Port, address: SocketAddr) -> Result<SimulatedNode> {
         let endpoint = Endpoint::from_shared(port.url("https"))?;
         let connector = self.connector(port.protocol);
         let channel = endpoint.connect_with_connector(connector).await?;
-        let unreachable_address = SocketAddr::from(([127, 0, 0, 1], 9));
-        SimulatedNode::open_session_over(channel, self.id.as_str(), unreachable_address).await
+        SimulatedNode::open_session_over(channel, self.id.as_str(), address).await
     }
 
     /// Registers `id` in `role` with the manager at `port`.
@@ -189,6 +227,35 @@ impl TestMember {
     fn connector(&self, protocol: Protocol) -> Connector {
         self.identity.connector(protocol, ANY_ROLE)
     }
+}
+
+async fn serve_connection(
+    identity: ProcessIdentity,
+    tcp: TcpStream,
+    answer: impl Fn(&Parts) -> Response<Bytes>,
+) -> Result<()> {
+    let accepted = identity.accept(
+        tcp,
+        Protocol::AnyHttp,
+        AcceptedCallers::Known,
+        PeerRole::NODES,
+    );
+    let stream = accepted.await.ok().context("refused")?;
+    let service = service_fn(move |request: Request<Incoming>| {
+        std::future::ready(Ok::<_, Infallible>(
+            answer(&request.into_parts().0).map(Full::new),
+        ))
+    });
+    if stream.is_http2() {
+        let http2 = hyper::server::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
+        return Ok(http2
+            .serve_connection(TokioIo::new(stream), service)
+            .await?);
+    }
+    let http1 = hyper::server::conn::http1::Builder::new();
+    Ok(http1
+        .serve_connection(TokioIo::new(stream), service)
+        .await?)
 }
 
 /// Separate settings, since there may be a process with the same name.

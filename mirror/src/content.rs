@@ -2,7 +2,7 @@
 //!
 //! [`service`] is the way in. It uses [`names`], which resolves tags and finds a repository's owner, [`access`], which
 //! authorises reads of private content, and [`downloads`], which brings a blob to the [`store`] once for all clients
-//! that wait for it.
+//! that wait for it. [`sharing`] decides which other nodes get private blobs.
 
 pub mod access;
 pub(crate) mod blocked;
@@ -15,4 +15,5 @@ pub(crate) mod removal;
 pub(crate) mod repair;
 pub(crate) mod runtime;
 pub(crate) mod service;
+pub(crate) mod sharing;
 pub mod store;

@@ -20,7 +20,9 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use darner_service::identity::local::LocalTlsServer;
-use darner_service::identity::{AcceptedCallers, PeerCaller, PeerRole, ProcessIdentity, Protocol};
+use darner_service::identity::{
+    AcceptedCallers, PeerCaller, PeerRole, PeerStream, ProcessIdentity, Protocol, TlsSessionId,
+};
 use darner_service::listener::{AcceptError, ConnectionSlot, Listener, SlotInUse, SlotUsage};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceSpan};
@@ -117,7 +119,7 @@ pub(crate) trait Front: Send + Sync + 'static {
         Some(self.options().name)
     }
 
-    /// Answers one request, which has [`PeerCaller`] and [`ClientAddress`] as extensions. Content from files
+    /// Answers one request, which has [`PeerCaller`], `Option<TlsSessionId>` and [`ClientAddress`] as extensions. Content from files
     /// goes to `outlet`. The front itself must limit the time for reading the request's body.
     fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse;
 }
@@ -202,7 +204,7 @@ async fn connection(
             // Boxed, so that other connections need no memory for its state.
             return Box::pin(serving).await;
         }
-        let caller = stream.caller();
+        let caller = ConnectedCaller::of(&stream);
         return serve(stream, outlet, caller, client, front, shutdown).await;
     }
     let mut first = [0];
@@ -218,7 +220,7 @@ async fn connection(
             };
             match tls.accept(stream).await {
                 Ok(stream) => {
-                    let caller = stream.caller();
+                    let caller = ConnectedCaller::of(&stream);
                     serve(
                         stream,
                         BodyOutlet::of_bytes(copies),
@@ -249,12 +251,33 @@ async fn connection(
     serve(
         stream,
         outlet,
-        PeerCaller::PlainText,
+        ConnectedCaller::PLAIN,
         client,
         front,
         shutdown,
     )
     .await;
+}
+
+/// What the handshake has established about the sender of a connection's requests.
+#[derive(Debug, Clone)]
+struct ConnectedCaller {
+    identity: PeerCaller,
+    session: Option<TlsSessionId>,
+}
+
+impl ConnectedCaller {
+    const PLAIN: Self = Self {
+        identity: PeerCaller::PlainText,
+        session: None,
+    };
+
+    fn of(stream: &PeerStream) -> Self {
+        Self {
+            identity: stream.caller(),
+            session: stream.session(),
+        }
+    }
 }
 
 /// Serves a connection that is tunnelled in another.
@@ -271,7 +294,7 @@ pub(crate) async fn serve_within(
     serve(
         stream,
         outlet,
-        PeerCaller::PlainText,
+        ConnectedCaller::PLAIN,
         client,
         front,
         shutdown,
@@ -282,7 +305,7 @@ pub(crate) async fn serve_within(
 async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     outlet: BodyOutlet,
-    caller: PeerCaller,
+    caller: ConnectedCaller,
     client: ClientConnection,
     front: Arc<dyn Front>,
     shutdown: ProcessShutdown,
@@ -324,11 +347,12 @@ fn respond(
     front: Arc<dyn Front>,
     mut request: Request<Incoming>,
     outlet: &BodyOutlet,
-    caller: PeerCaller,
+    caller: ConnectedCaller,
     address: ClientAddress,
     activity: &ConnectionActivity,
 ) -> impl Future<Output = Result<Response<TrackedBody>, Infallible>> + Send + use<> {
-    request.extensions_mut().insert(caller);
+    request.extensions_mut().insert(caller.identity);
+    request.extensions_mut().insert(caller.session);
     request.extensions_mut().insert(address);
     let answering = Arc::new(activity.begin());
     request.extensions_mut().insert(KeptOpen(answering.clone()));

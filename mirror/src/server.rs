@@ -22,6 +22,7 @@ use darner_service::listener;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::future::OptionFuture;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -36,6 +37,7 @@ use crate::content::repair::Repair;
 use crate::content::runtime::RuntimeContent;
 use crate::content::runtime::images::RuntimeImageList;
 use crate::content::service::ContentService;
+use crate::content::sharing::offers::PrivateOffers;
 use crate::content::store::{ContentStore, ScrubSchedule, StoreError, StoreOptions};
 use crate::control::figures;
 use crate::control::preheat::Preheater;
@@ -145,7 +147,8 @@ impl MirrorServer {
         let me = host(settings, pieces_address, &signer)?;
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
-        let held = inventory(&store, pieces_metrics.clone());
+        let offers = PrivateOffers::default();
+        let held = inventory(&store, &offers, pieces_metrics.clone());
         let gossip = gossip(settings, &me, &identity, metrics, shutdown);
         let schedulers = schedulers(&directory, gossip.as_ref());
         let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
@@ -166,7 +169,8 @@ impl MirrorServer {
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
         PortCheck::start(&swarm, &peers, health, shutdown);
-        let private = PrivateServing::open(settings, &identity, &downloads, metrics).await?;
+        let private =
+            PrivateServing::open(settings, &identity, &downloads, offers, metrics).await?;
         let downloads = Downloads::new(downloads);
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let for_clients = private.as_ref().map(PrivateServing::for_clients);
@@ -193,7 +197,7 @@ impl MirrorServer {
             gossip,
             pieces_metrics,
         );
-        let for_nodes = PrivateServing::for_nodes(private.as_ref(), &serving)?;
+        let for_nodes = private.as_ref().map(|private| private.for_nodes(&serving));
         Ok(Self {
             clients,
             pieces: PeerListener::new(listener, identity, serving, for_nodes),
@@ -265,15 +269,15 @@ impl MirrorServer {
         part.ready();
         let ending = shutdown.clone();
         shutdown.spawn(async move {
-            announce(&store, &swarm, &ending).await;
-            part.not_ready("stopping");
+            let public = async {
+                announce(&store, &swarm, &ending).await;
+                part.not_ready("stopping");
+                downloads.idle().await;
+            };
             // Running downloads still need the scheduler and their parents.
-            downloads.idle().await;
+            tokio::join!(public, OptionFuture::from(private.map(PrivateServing::run)));
             swarm.stop();
             store.flush().await;
-            if let Some(private) = private {
-                private.close().await;
-            }
         });
     }
 }
@@ -297,7 +301,7 @@ fn runtime(
     resolver: Resolver,
 ) -> Option<(RuntimeContent, RuntimeImageList, HealthPart)> {
     let folder = settings.store.runtime_content.as_ref()?;
-    let private = private.map(|private| private.store().clone());
+    let private = private.map(|private| private.links().clone());
     let content = RuntimeContent::new(&settings.data_dir, folder, store.clone(), private);
     let images = RuntimeImageList::new(&content, resolver);
     let part = health.part("runtime_content");

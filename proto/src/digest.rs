@@ -13,6 +13,8 @@ use crate::invalid::Invalid;
 const HEX: &[u8; 16] = b"0123456789abcdef";
 /// Starts the key of a git blob. Its size follows in four bytes, then its SHA-1.
 const GIT_BLOB: [u8; 8] = *b"git blob";
+/// Starts the id of a task for private content.
+const PRIVATE_TASK: [u8; 8] = *b"private:";
 
 /// The key of a content. The OCI image specification registers no digest weaker than sha256.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -78,6 +80,18 @@ impl Digest {
         };
         let size = key.strip_prefix(&GIT_BLOB)?.first_chunk()?;
         Some(u32::from_be_bytes(*size))
+    }
+
+    /// The id under which schedulers know a private blob, made from a hash that does not reveal it. It has the form of a
+    /// file's key, which schedulers of all versions accept. No store has content under it.
+    pub fn private_task(hash: &[u8; 32]) -> Self {
+        let mut key = *hash;
+        key[..8].copy_from_slice(&PRIVATE_TASK);
+        Self::File(key)
+    }
+
+    pub fn is_private_task(&self) -> bool {
+        matches!(self, Self::File(key) if key.starts_with(&PRIVATE_TASK))
     }
 
     pub fn algorithm(&self) -> &'static str {

@@ -24,11 +24,12 @@ use crate::wire;
 ///
 /// `POST /v1/resolve`: takes a [`ResolveRequest`], returns a [`ResolveReply`].
 pub const PATH_PREFIX: &str = "/v1";
-/// The same paths for private content, served by seeds only. `resolve` takes a [`PrivateRequest`]
-/// and returns a [`PrivateReply`]; the other paths need the ticket it contains.
+/// `availability`, `pieces` and `doubt` for private content, by [the id of its task](Digest::private_task). Each request
+/// and each response carries a [`KEY_PROOF`]. With `?digest=&registry=&repository=`, a seed that has credentials of its
+/// own starts the download if it has none.
 pub const PRIVATE_PREFIX: &str = "/v1/private";
-/// Request header: the ticket for a private content, from a [`PrivateReply`].
-pub const TICKET: &str = "darner-ticket";
+/// Header: shows that the sender knows the key of a private blob. It is valid only in its own TLS session.
+pub const KEY_PROOF: &str = "darner-key-proof";
 /// Response header: the first piece of the run that is sent.
 pub const FIRST_PIECE: &str = "darner-first-piece";
 /// Response header: the number of pieces in that run.
@@ -277,32 +278,6 @@ pub struct Resolved {
     pub content: Vec<u8>,
 }
 
-/// A look-up in a private repository, with the client's credentials. `Debug` omits them.
-#[derive(Clone, PartialEq, Eq)]
-pub struct PrivateRequest {
-    pub request: ResolveRequest,
-    /// The client's `Authorization` header.
-    pub authorization: String,
-}
-
-impl std::fmt::Debug for PrivateRequest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut debug = f.debug_struct("PrivateRequest");
-        debug
-            .field("request", &self.request)
-            .finish_non_exhaustive()
-    }
-}
-
-/// A seed's reply to a [`PrivateRequest`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrivateReply {
-    /// `NotPublic` if upstream refuses the credentials.
-    pub reply: ResolveReply,
-    /// For a blob that was found: a ticket and its lifetime.
-    pub ticket: Option<(String, Duration)>,
-}
-
 fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
@@ -518,52 +493,5 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
             }
             wire::ResolveOutcome::Unspecified => Err(Invalid::new("outcome", "is missing")),
         }
-    }
-}
-
-impl From<&PrivateRequest> for wire::PrivateRequest {
-    fn from(request: &PrivateRequest) -> Self {
-        Self {
-            request: Some((&request.request).into()),
-            authorization: request.authorization.clone(),
-        }
-    }
-}
-
-impl TryFrom<wire::PrivateRequest> for PrivateRequest {
-    type Error = Invalid;
-
-    fn try_from(request: wire::PrivateRequest) -> Result<Self, Invalid> {
-        let inner = request.request;
-        let inner = inner.ok_or_else(|| Invalid::new("request", "is missing"))?;
-        Ok(Self {
-            request: inner.try_into()?,
-            authorization: request.authorization,
-        })
-    }
-}
-
-impl From<&PrivateReply> for wire::PrivateReply {
-    fn from(reply: &PrivateReply) -> Self {
-        let (ticket, lifetime) = reply.ticket.clone().unwrap_or_default();
-        Self {
-            reply: Some((&reply.reply).into()),
-            ticket,
-            ticket_ms: millis(lifetime),
-        }
-    }
-}
-
-impl TryFrom<wire::PrivateReply> for PrivateReply {
-    type Error = Invalid;
-
-    fn try_from(reply: wire::PrivateReply) -> Result<Self, Invalid> {
-        let answer = reply.reply;
-        let answer = answer.ok_or_else(|| Invalid::new("reply", "is missing"))?;
-        let ticket = (reply.ticket, Duration::from_millis(reply.ticket_ms.into()));
-        Ok(Self {
-            reply: answer.try_into()?,
-            ticket: (!ticket.0.is_empty()).then_some(ticket),
-        })
     }
 }

@@ -263,6 +263,7 @@ mod tests {
                 password: "canary".to_owned(),
             }),
             seeds_see_passwords: true,
+            keep_private_on_node: true,
         };
         Rules {
             upstreams: vec![rule.try_into().unwrap()],

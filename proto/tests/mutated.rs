@@ -12,8 +12,7 @@ use darner_proto::invalid::Invalid;
 use darner_proto::manager::Configuration;
 use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Tag};
 use darner_proto::peer::{
-    Availability, PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest,
-    ResolveTarget, Resolved, Waiting,
+    Availability, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved, Waiting,
 };
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
@@ -121,14 +120,6 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
             age_ms: 3,
         }),
     };
-    let private = PrivateRequest {
-        request: request.clone(),
-        authorization: "Bearer t".to_owned(),
-    };
-    let reply = PrivateReply {
-        reply: found.clone(),
-        ticket: Some(("t".to_owned(), Duration::from_secs(60))),
-    };
     let frame = Availability {
         size: 3 << 20,
         available: vec![0..2],
@@ -142,16 +133,12 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         encoded::<wire::ResolveRequest>(&request),
         encoded::<wire::ResolveReply>(&found),
         encoded::<wire::ResolveReply>(&unavailable),
-        encoded::<wire::PrivateRequest>(&private),
-        encoded::<wire::PrivateReply>(&reply),
         encoded::<wire::Availability>(&frame),
     ];
     let good: Vec<_> = good.iter().map(Vec::as_slice).collect();
     darner_mutate::each("peer-messages", &good, |bytes| {
         reads::<wire::ResolveRequest, ResolveRequest>(bytes);
         reads::<wire::ResolveReply, ResolveReply>(bytes);
-        reads::<wire::PrivateRequest, PrivateRequest>(bytes);
-        reads::<wire::PrivateReply, PrivateReply>(bytes);
         reads::<wire::Availability, Availability>(bytes);
         let _ = Digest::from_wire(bytes);
     });
@@ -173,6 +160,7 @@ fn rules() -> Result<Rules, Invalid> {
             password: "secret".to_owned(),
         }),
         seeds_see_passwords: true,
+        keep_private_on_node: true,
     };
     Ok(Rules {
         upstreams: vec![rule.try_into()?],

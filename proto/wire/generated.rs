@@ -1380,12 +1380,15 @@ pub struct UpstreamRule {
     /// How long content is still served after the registry removed it.
     #[prost(uint64, optional, tag = "9")]
     pub keep_removed_ms: ::core::option::Option<u64>,
-    /// Whether nodes may pass clients' passwords on to seeds.
+    /// Whether nodes of earlier versions may pass clients' passwords on to seeds.
     #[prost(bool, tag = "10")]
     pub seeds_see_passwords: bool,
     /// The URL of its token service; empty if it is on its own host.
     #[prost(string, tag = "11")]
     pub token_service: ::prost::alloc::string::String,
+    /// Whether its private content stays on the node that read it.
+    #[prost(bool, tag = "12")]
+    pub keep_private_on_node: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
@@ -2315,26 +2318,6 @@ pub struct Withdrawal {
     /// Time since upstream's response.
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
-}
-/// To a seed: a look-up in a private repository, with the credentials of the sender's client.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PrivateRequest {
-    #[prost(message, optional, tag = "1")]
-    pub request: ::core::option::Option<ResolveRequest>,
-    /// The Authorization header, which never contains a password.
-    #[prost(string, tag = "2")]
-    pub authorization: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PrivateReply {
-    /// NOT_PUBLIC if upstream refuses the credentials.
-    #[prost(message, optional, tag = "1")]
-    pub reply: ::core::option::Option<ResolveReply>,
-    /// For a blob that was found: a ticket for its pieces, and the ticket's lifetime.
-    #[prost(string, tag = "2")]
-    pub ticket: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "3")]
-    pub ticket_ms: u32,
 }
 /// What a sender of pieces waits for while it has nothing new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -58,7 +58,7 @@ pub(crate) use join::is_refusal;
 pub use material::{KeyMaterial, MaterialError, request};
 pub use metrics::{IdentityMetrics, PeerRefusal};
 pub use peer::{Peer, PeerRole};
-pub use stream::{PeerCaller, PeerStream};
+pub use stream::{PeerCaller, PeerStream, TlsSessionId};
 pub use tls::{AcceptedCallers, Protocol};
 
 use cluster_key::ClusterKey;

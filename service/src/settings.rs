@@ -152,10 +152,10 @@ pub struct UpstreamSettings {
     /// as `["team/app", "shared/*"]`; `*` stands for any text. For `huggingface.co` they are models, such as
     /// `team/model`, and `datasets/team/data`. Not for a name with `*`.
     pub open_repositories: Vec<String>,
-    /// Clients' passwords for this registry are sent to a seed, so that private images are read upstream once
-    /// for all nodes. Registries with tokens do not need this. Set it on mirrors and on seeds. It has no
-    /// effect with `[identity] insecure` or `cluster_key_file`, where a seed cannot prove that it is one.
+    /// Private content of this registry stays on the node that read it, so every node reads it from the registry.
     /// Default: `false`.
+    pub keep_private_on_node: bool,
+    /// Has no effect: no credential of a client leaves its node. Default: `false`.
     pub seeds_see_passwords: bool,
     /// How long the registry's answer for a tag is fresh. `"0s"` asks the registry each time, which always
     /// happens for a tag that did not exist. Default: `"60s"`.
@@ -519,6 +519,7 @@ impl UpstreamSettings {
             credential_helper: None,
             cloud_identity: None,
             open_repositories: Vec::new(),
+            keep_private_on_node: false,
             seeds_see_passwords: false,
             tag_ttl: TAG_TTL,
             tag_stale: MAX_TAG_TIME,

@@ -32,6 +32,10 @@ const REGISTRIES: CliTable = CliTable {
             Value::Null => String::new(),
             _ => "given".to_owned(),
         }),
+        formatted("PRIVATE", "/keep_private_on_node", |flag| match flag {
+            Value::Bool(true) => "kept on the node".to_owned(),
+            _ => String::new(),
+        }),
         formatted("PASSWORDS", "/seeds_see_passwords", |flag| match flag {
             Value::Bool(true) => "seen by seeds".to_owned(),
             _ => String::new(),
@@ -104,7 +108,10 @@ pub(crate) struct ClusterRegistryArgs {
     /// Account that seeds use; its password is read from standard input, and an empty line keeps the stored one
     #[arg(long, value_name = "NAME")]
     username: Option<String>,
-    /// Send clients' passwords to a seed, so that private images are downloaded once for all nodes
+    /// Keep its private content on the node that read it
+    #[arg(long)]
+    keep_private_on_node: bool,
+    /// Only for nodes of earlier versions: send clients' passwords to a seed
     #[arg(long)]
     seeds_see_passwords: bool,
     /// Add it with default settings, which is enough for a pattern such as *.dkr.ecr.us-east-1.amazonaws.com
@@ -233,6 +240,7 @@ impl ClusterRegistryArgs {
             "keep_removed_seconds": seconds(self.keep_removed),
             "max_connections": self.max_connections,
             "username": self.username,
+            "keep_private_on_node": self.keep_private_on_node.then_some(true),
             "seeds_see_passwords": self.seeds_see_passwords.then_some(true),
         });
         let mut rule = object(&mut { rule });

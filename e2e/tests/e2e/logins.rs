@@ -210,7 +210,7 @@ fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
 }
 
 #[test]
-fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token() {
+fn podman_on_two_nodes_gets_a_private_image_with_one_read_of_the_registry() {
     scene::run("logins_seed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(format!("Basic {ACCOUNT}"))));
@@ -231,9 +231,7 @@ fn podman_on_two_nodes_gets_a_private_image_from_a_seed_that_checked_the_token()
             podman.log_in_and_pull(&upstream, image).await?;
             mirrors.push(mirror);
         }
-        let tickets = cluster.seeds[0].metrics().await?;
-        let tickets = tickets.sum("darner_private_tickets_total", "");
-        ensure!(tickets >= 2.0, "{tickets} tickets");
+        upstream.check_read_once(image)?;
         for process in mirrors.iter().chain(&cluster.seeds) {
             check_no_secret_logged(process)?;
         }

@@ -215,7 +215,17 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
         // The hub itself gives the other small files to clients without a token.
         for path in [WEIGHTS, VOCABULARY, "config.json"] {
             let size = hub.content(path)?.len() as u64;
-            ensure!(hub.sent(path) == size, "{path}: {} bytes", hub.sent(path));
+            // Each node reads a sample of a large file, and all of a small one.
+            let expected = if size > 32 << 10 {
+                size + 2 * 2048
+            } else {
+                2 * size
+            };
+            ensure!(
+                hub.sent(path) == expected,
+                "{path}: {} bytes",
+                hub.sent(path)
+            );
             // Its hash opens it neither in the gated repository nor as a file.
             let (node, key) = (cluster.mirrors[0].url("registry")?, hub.key(path)?);
             let name = format!("huggingface.co/models/team--1/gated--1/{COMMIT}");

@@ -1,301 +1,333 @@
-//! Private content between nodes: it is read from upstream once, and a seed serves it to a node only after checking the
-//! credentials of that node's client.
+//! Private blobs travel through the swarm: each leaves the registry once, and no credential leaves its node.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::Bytes;
 use darner_e2e::client::{SOURCE, TestClient};
-use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
+use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
-use darner_proto::digest::Digest;
-use darner_proto::id::Role;
-use darner_proto::name::{Reference, Repository};
-use darner_proto::peer::{
-    PRIVATE_PREFIX, PrivateReply, PrivateRequest, ResolveMode, ResolveReply, ResolveRequest,
-    ResolveTarget, TICKET,
-};
-use darner_proto::wire;
+use darner_mock::MockRegistry;
 use futures_util::future::try_join_all;
-use http::{Method, Request};
-use prost::Message as _;
+use http::Method;
 
-const ALICE: &str = "canary-of-alice-5ecre7";
-const BOB: &str = "canary-of-bob-5ecre7";
+const TOKEN_PREFIX: &str = "canary-of-a-client";
+const PASSWORD: &str = "canary-password-of-a-caller";
+/// `alice:canary-password-of-a-caller`.
+const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
-fn tokens(image: &TestImage, other_image: &TestImage) -> TestUpstreamAuth {
-    let entry = |image: &TestImage, token: &str| (image.repository.clone(), token.to_owned());
-    TestUpstreamAuth::Tokens(vec![entry(image, ALICE), entry(other_image, BOB)])
+fn token(number: usize) -> String {
+    format!("{TOKEN_PREFIX}-{number}")
 }
 
-/// Neither a log nor a file of any process holds a credential.
-fn check_secrecy(scene: &Scene, cluster: &TestCluster) -> Result<()> {
-    for process in cluster.seeds.iter().chain(&cluster.mirrors) {
-        for secret in [ALICE, BOB] {
-            ensure!(!process.output().contains(secret), "{}", process.name());
+/// Accepts the tokens with these numbers for the image.
+fn allow(upstream: &TestUpstream, image: &TestImage, numbers: impl IntoIterator<Item = usize>) {
+    let entry = |number| (image.repository.clone(), token(number));
+    upstream.guard(TestUpstreamAuth::Tokens(
+        numbers.into_iter().map(entry).collect(),
+    ));
+}
+
+/// A client for each mirror, with a token of its own.
+fn clients(cluster: &TestCluster) -> Result<Vec<TestClient>> {
+    let clients = cluster.clients()?.into_iter().enumerate();
+    Ok(clients
+        .map(|(number, client)| client.with_token(&token(number)))
+        .collect())
+}
+
+async fn pull_all(clients: &[TestClient], image: &TestImage) -> Result<()> {
+    try_join_all(clients.iter().map(|client| client.pull(image)))
+        .await
+        .map(drop)
+}
+
+/// A cluster with a node for each of `roles`, whose settings `change` has changed.
+async fn start(
+    scene: &Scene,
+    upstream: &TestUpstream,
+    roles: &[&str],
+    change: impl Fn(usize, TestSettings) -> TestSettings,
+) -> Result<TestCluster> {
+    let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
+    for (number, role) in roles.iter().enumerate() {
+        let name = format!("{role}-{number}");
+        let settings = change(number, mirror_settings(scene, upstream, &name)?);
+        let node = join_with(scene, &cluster.manager, settings, role, &name).await?;
+        match *role {
+            "seed" => cluster.seeds.push(node),
+            _ => cluster.mirrors.push(node),
         }
     }
-    scene.check_no_secrets_in("", &[ALICE, BOB])
+    cluster.wait_for_nodes().await?;
+    Ok(cluster)
+}
+
+async fn from_peers(nodes: &[Darner]) -> Result<f64> {
+    let metrics = try_join_all(nodes.iter().map(Darner::metrics)).await?;
+    let fetched = metrics
+        .iter()
+        .map(|one| one.sum("darner_fetched_bytes_total", "source=\"peer\""));
+    Ok(fetched.sum())
+}
+
+async fn until_stored(client: &TestClient, path: &str) -> Result<()> {
+    wait::until("the blob to be stored", async || {
+        let response = client.range(path, "0-0").await.ok()?;
+        (response.header(SOURCE).ok()? == "store").then_some(())
+    })
+    .await
 }
 
 #[test]
-fn a_private_image_is_read_from_upstream_once_for_all_authorised_clients() {
+fn mirrors_pass_on_a_private_image_and_tell_seeds_and_schedulers_nothing() {
     scene::run_healthy("private_once", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(3)).await?;
-        let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);
-        upstream.guard(tokens(image, other_image));
-        let clients: Vec<_> = cluster
-            .clients()?
-            .iter()
-            .map(|client| client.with_token(ALICE))
-            .collect();
-        try_join_all(clients.iter().map(|client| client.pull(image))).await?;
-        upstream.check_read_once(image)?;
-        for client in &clients {
-            let blob = image.blob_path(&image.blobs[0]);
-            wait::until("the node to cache the blob", async || {
-                let cached = client.get(&blob).await.ok()?;
-                (cached.header(SOURCE).ok()? == "store").then_some(())
-            })
-            .await?;
-            // Neither another tenant's token nor an invalid one gives access.
-            let path = format!("{}/manifests/{}", image.repository, image.tag);
-            for stranger in [client.with_token(BOB), client.with_token("none")] {
-                for path in [&path, &blob] {
-                    let refused = stranger.get(path).await?;
-                    ensure!(refused.status == 401, "{}", refused.describe());
-                }
-            }
-        }
-        let tickets = cluster.seeds.iter().map(async |seed| {
-            let metrics = seed.metrics().await?;
-            Ok::<_, anyhow::Error>(metrics.sum("darner_private_tickets_total", ""))
-        });
-        let tickets: f64 = try_join_all(tickets).await?.iter().sum();
-        ensure!(tickets >= 3.0, "{tickets} tickets");
-        check_secrecy(scene, &cluster)
-    });
-}
-
-#[test]
-fn with_no_seed_left_each_node_reads_for_itself() {
-    scene::run("private_seedless", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);
-        upstream.guard(tokens(image, other_image));
-        cluster.seeds[0].kill()?;
-        let client = TestClient::new(&cluster.mirrors[0], NAME)?.with_token(ALICE);
-        client.pull(image).await.map(drop)
-    });
-}
-
-struct SeedClient<'a> {
-    guest: &'a TestMember,
-    port: &'a Port,
-}
-
-impl SeedClient<'_> {
-    /// Sends credentials to the seed, and returns its reply.
-    async fn prove(
-        &self,
-        image: &TestImage,
-        target: ResolveTarget,
-        credentials: &str,
-    ) -> Result<PrivateReply> {
-        let request = PrivateRequest {
-            request: ResolveRequest {
-                repository: Repository {
-                    registry: NAME.parse()?,
-                    name: image.repository.parse()?,
-                },
-                target,
-                mode: ResolveMode::Owner,
-                backoff: Duration::ZERO,
-            },
-            authorization: credentials.to_owned(),
-        };
-        let body = wire::PrivateRequest::from(&request).encode_to_vec();
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri(format!("{PRIVATE_PREFIX}/resolve"))
-            .header("host", "seed")
-            .body(Bytes::from(body))?;
-        let (status, body) = self.guest.send_request(self.port, request).await?;
-        ensure!(status == 200, "{status}");
-        Ok(wire::PrivateReply::decode(body)?.try_into()?)
-    }
-
-    async fn piece(&self, digest: &Digest, ticket: Option<&str>) -> Result<(u16, Bytes)> {
-        self.get(digest, "pieces?want=0-0", ticket).await
-    }
-
-    async fn get(&self, digest: &Digest, what: &str, ticket: Option<&str>) -> Result<(u16, Bytes)> {
-        let mut request = Request::builder()
-            .uri(format!("{PRIVATE_PREFIX}/tasks/{digest}/{what}"))
-            .header("host", "seed");
-        if let Some(ticket) = ticket {
-            request = request.header(TICKET, ticket);
-        }
-        self.guest
-            .send_request(self.port, request.body(Bytes::new())?)
-            .await
-    }
-}
-
-fn refused(reply: &PrivateReply) -> bool {
-    reply.reply == ResolveReply::NotPublic && reply.ticket.is_none()
-}
-
-#[test]
-fn a_member_gets_nothing_private_without_a_proof_of_its_own() {
-    scene::run("private_nodes_member", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let (image, other_image) = (&upstream.images.middle, &upstream.images.tiny);
-        upstream.guard(tokens(image, other_image));
-        let (blob, seed) = (image.blobs[0].digest, &cluster.seeds[0]);
-        let port = Port::of(seed, "pieces")?;
-        let one = TestMember::join(scene, &cluster.manager, Role::Mirror, "one").await?;
-        let two = TestMember::join(scene, &cluster.manager, Role::Mirror, "two").await?;
-        let one = SeedClient {
-            guest: &one,
-            port: &port,
-        };
-        let two = SeedClient {
-            guest: &two,
-            port: &port,
-        };
-        let bearer = |token: &str| format!("Bearer {token}");
-        // The responses are the same whether or not the content is cached.
-        for round in ["cold", "held"] {
-            for what in [
-                "pieces?want=0-0",
-                "availability?size=5&registry=a&repository=b",
-            ] {
-                for ticket in [None, Some("guessed")] {
-                    let response = one.get(&blob, what, ticket).await?;
-                    ensure!(
-                        response == (403, Bytes::new()),
-                        "{round} {what}: {response:?}"
-                    );
-                }
-            }
-            let manifest = ResolveTarget::Manifest(Reference::Digest(image.digest));
-            for target in [ResolveTarget::Blob(blob), manifest] {
-                for credentials in [
-                    bearer(BOB),
-                    bearer("wrong"),
-                    String::new(),
-                    "Basic YTpi".to_owned(),
-                ] {
-                    let reply = one.prove(image, target.clone(), &credentials).await?;
-                    let passwordless = !credentials.starts_with("Basic");
-                    ensure!(reply.ticket.is_none(), "{round} {credentials}: {reply:?}");
-                    ensure!(
-                        refused(&reply) == passwordless,
-                        "{round} {credentials}: {reply:?}"
-                    );
-                }
-                // The same digest, through a repository that the token can read.
-                let reply = one.prove(other_image, target, &bearer(BOB)).await?;
-                ensure!(refused(&reply), "{round}: {reply:?}");
-            }
-            let client = TestClient::new(&cluster.mirrors[0], NAME)?;
-            client.with_token(ALICE).pull(image).await?;
-        }
-        // The public piece endpoint does not serve it either.
-        let open = Request::builder()
-            .uri(format!("/v1/tasks/{blob}/pieces?want=0-0"))
-            .header("host", "seed")
-            .body(Bytes::new())?;
-        let (status, _) = one.guest.send_request(&port, open).await?;
-        ensure!(status == 404, "{status}");
-        // A ticket opens the piece only for its holder and its content.
-        let reply = one
-            .prove(image, ResolveTarget::Blob(blob), &bearer(ALICE))
-            .await?;
-        let (ticket, _) = reply.ticket.context("no ticket")?;
-        let (status, bytes) = one.piece(&blob, Some(&ticket)).await?;
-        ensure!(status == 200 && !bytes.is_empty(), "{status}");
-        let replayed = two.piece(&blob, Some(&ticket)).await?.0;
-        let elsewhere = one.piece(&image.blobs[1].digest, Some(&ticket)).await?.0;
-        ensure!(
-            (replayed, elsewhere) == (403, 403),
-            "{replayed} {elsewhere}"
-        );
-        check_secrecy(scene, &cluster)
-    });
-}
-
-#[test]
-fn revoked_access_ends_between_nodes_when_the_grant_expires() {
-    scene::run("private_revoked", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(0)).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(4)).await?;
         let image = &upstream.images.middle;
-        // A token's expiry shortens the grant.
-        let lifetime = Duration::from_secs(6);
-        let expiry = SystemTime::now().duration_since(UNIX_EPOCH)? + lifetime;
-        let token = format!(
-            "e30.{}.x",
-            base64url(&format!(r#"{{"exp":{}}}"#, expiry.as_secs()))
-        );
-        upstream.guard(TestUpstreamAuth::Tokens(vec![(
-            image.repository.clone(),
-            token.clone(),
-        )]));
-        let port = Port::of(&cluster.seeds[0], "pieces")?;
-        let guest = TestMember::join(scene, &cluster.manager, Role::Mirror, "one").await?;
-        let one = SeedClient {
-            guest: &guest,
-            port: &port,
-        };
-        let blob = image.blobs[0].digest;
-        let credentials = format!("Bearer {token}");
-        let reply = one
-            .prove(image, ResolveTarget::Blob(blob), &credentials)
-            .await?;
-        let (ticket, good_for) = reply.ticket.context("no ticket")?;
-        ensure!(good_for <= lifetime, "{good_for:?}");
-        one.get(&blob, "availability", Some(&ticket)).await?;
-        ensure!(one.piece(&blob, Some(&ticket)).await?.0 == 200);
-        upstream.guard(TestUpstreamAuth::Tokens(Vec::new()));
-        let started = SystemTime::now();
-        while one.piece(&blob, Some(&ticket)).await?.0 == 200 {
-            ensure!(
-                started.elapsed()? < 2 * lifetime,
-                "the ticket does not expire"
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        allow(&upstream, image, 0..4);
+        let clients = clients(&cluster)?;
+        pull_all(&clients[..3], image).await?;
+        upstream.check_read_once(image)?;
+        let passed_on = from_peers(&cluster.mirrors).await? / image.bytes() as f64;
+        ensure!(passed_on > 1.9, "{passed_on} copies from peers");
+        for blob in &image.blobs {
+            until_stored(&clients[0], &image.blob_path(blob)).await?;
         }
-        ensure!(one.piece(&blob, Some(&ticket)).await?.0 == 403);
-        let reply = one
-            .prove(image, ResolveTarget::Blob(blob), &credentials)
-            .await?;
-        ensure!(refused(&reply), "{reply:?}");
+        for client in &clients {
+            let refused = client
+                .with_token("none")
+                .get(&image.blob_path(image.largest()?))
+                .await?;
+            ensure!(refused.status == 401, "{}", refused.describe());
+        }
+
+        // A restarted holder has no credential, and derives the keys from its own bytes.
+        for mirror in &mut cluster.mirrors[..3] {
+            mirror.stop().await?;
+        }
+        cluster.mirrors[0].restart().await?;
+        darner_e2e::cluster::wait_for_nodes(&cluster.scheduler, 3).await?;
+        clients[3].pull(image).await?;
+        upstream.check_read_once(image)?;
+
+        let seed = cluster.seeds[0].metrics().await?;
+        ensure!(seed.require("darner_store_blobs")? == 0.0);
+        ensure!(seed.require("darner_private_tickets_total")? == 0.0);
+        scene.check_no_secrets_in("", &[TOKEN_PREFIX])
+    });
+}
+
+#[test]
+fn a_registry_with_passwords_and_a_broken_head_sends_an_image_once() {
+    scene::run_healthy("private_passwords", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
+        // The old setting is accepted, and changes nothing.
+        let cluster = start(scene, &upstream, &["mirror"; 3], |_, settings| {
+            settings
+                .of_upstream("seeds_see_passwords", true)
+                .set("log.filter", "trace")
+        })
+        .await?;
+        let clients = cluster.clients()?;
+        let alice: Vec<_> = clients
+            .iter()
+            .map(|one| one.with_credentials("alice", PASSWORD))
+            .collect();
+        for (image, status) in [
+            (&upstream.images.middle, 403),
+            (&upstream.images.multi, 401),
+        ] {
+            upstream.clear_rules();
+            upstream.rule(
+                InjectionRule::new("/blobs/", InjectedFault::Status(status)).method(Method::HEAD),
+            );
+            upstream.rule(InjectionRule::new("/blobs/", InjectedFault::Redirect));
+            pull_all(&alice, image).await?;
+            let path = image.blob_path(image.largest()?);
+            let refused = clients[0]
+                .with_credentials("alice", "wrong")
+                .get(&path)
+                .await?;
+            ensure!(refused.status == 401, "{}", refused.describe());
+        }
+        upstream.check_read_once(&upstream.images.middle)?;
+        ensure!(
+            cluster.mirrors[0].output().contains("\"TRACE\""),
+            "trace logging is off"
+        );
+        scene.check_no_secrets_in("", &[PASSWORD, &BASIC[6..]])
+    });
+}
+
+#[test]
+fn one_setting_keeps_private_content_on_its_node() {
+    scene::run_healthy("private_kept", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = start(scene, &upstream, &["mirror"; 3], |number, settings| {
+            settings.of_upstream("keep_private_on_node", number != 1)
+        })
+        .await?;
+        let image = &upstream.images.middle;
+        allow(&upstream, image, 0..3);
+        // The first does not send to the second, and the third does not ask it.
+        for client in clients(&cluster)? {
+            client.pull(image).await?;
+        }
+        let ratio = upstream.request_log().ratio(image);
+        ensure!((ratio - 3.0).abs() < 0.01, "{ratio}");
         Ok(())
     });
 }
 
-/// Unpadded base64url, as used in JWTs.
-fn base64url(text: &str) -> String {
-    const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let mut written = String::new();
-    for part in text.as_bytes().chunks(3) {
-        let bits = part
-            .iter()
-            .fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
-        let bits = bits << (8 * (3 - part.len()));
-        for index in 0..=part.len() {
-            let digit = (bits >> (18 - 6 * index)) & 63;
-            written.push(char::from(DIGITS[digit as usize]));
-        }
+/// Waits until upstream has sent 4 MiB of the image.
+async fn until_under_way(upstream: &TestUpstream, image: &TestImage) -> Result<()> {
+    wait::until_true("the download to be under way", || {
+        upstream.request_log().blob_bytes(image) > 4 << 20
+    })
+    .await
+}
+
+#[test]
+fn a_download_outlives_the_credentials_of_all_its_clients() {
+    scene::run_healthy("private_expired", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        let image = &upstream.images.big;
+        let (layer, clients) = (image.largest()?, clients(&cluster)?);
+        allow(&upstream, image, 0..2);
+        upstream.throttle(Some(2 << 20));
+        let pulls = try_join_all(clients.iter().map(|client| client.blob(image, layer)));
+        let expire = async {
+            until_under_way(&upstream, image).await?;
+            allow(&upstream, image, []);
+            upstream.throttle(None);
+            anyhow::Ok(())
+        };
+        let (pulls, ()) = tokio::try_join!(pulls, expire)?;
+        ensure!(pulls.iter().all(|pull| pull.cuts == 0), "{pulls:?}");
+        let sent = upstream.request_log().blob_bytes(image);
+        ensure!(
+            sent < layer.size + (1 << 20),
+            "{}",
+            upstream.request_log().describe()
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_download_outlives_its_reader_and_the_revocation_of_the_next() {
+    scene::run("private_reader_dies", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(4)).await?;
+        let image = &upstream.images.middle;
+        let (layer, clients) = (image.largest()?, clients(&cluster)?);
+        allow(&upstream, image, 0..4);
+        upstream.throttle(Some(2 << 20));
+        // The download goes on after this request.
+        clients[0].range(&image.blob_path(layer), "0-0").await?;
+        let (reader, others) = cluster.mirrors.split_first_mut().context("no mirror")?;
+        let pulls = try_join_all(clients[1..].iter().map(|client| client.blob(image, layer)));
+        let fail = async {
+            for other in others.iter() {
+                wait::until("a piece from a peer", async || {
+                    (from_peers(std::slice::from_ref(other)).await.ok()? > 0.0).then_some(())
+                })
+                .await?;
+            }
+            allow(&upstream, image, [3]);
+            reader.kill()?;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            upstream.throttle(None);
+            anyhow::Ok(())
+        };
+        let (pulls, ()) = tokio::try_join!(pulls, fail)?;
+        ensure!(pulls.iter().all(|pull| pull.cuts == 0), "{pulls:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn nodes_without_room_get_a_private_layer_from_one_that_has_room() {
+    for helper in ["seed", "mirror"] {
+        scene::run_healthy(&format!("private_no_room_{helper}"), async |scene| {
+            let upstream = TestUpstream::start(scene).await?;
+            upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
+            let password = scene.path("password");
+            std::fs::write(&password, PASSWORD)?;
+            let roles = [helper, "mirror", "mirror"];
+            let cluster = start(scene, &upstream, &roles, |number, settings| match number {
+                0 if helper == "seed" => settings
+                    .of_upstream("username", "alice")
+                    .of_upstream("password_file", password.display().to_string()),
+                0 => settings,
+                _ => settings.set("store.private_capacity", "8 MiB"),
+            })
+            .await?;
+            let image = &upstream.images.middle;
+            let (layer, clients) = (image.largest()?, cluster.clients()?);
+            let pulls = clients.iter().map(async |client| {
+                client
+                    .with_credentials("alice", PASSWORD)
+                    .blob(image, layer)
+                    .await
+            });
+            try_join_all(pulls).await?;
+            let sent = upstream.request_log().blob_bytes(image);
+            ensure!(
+                sent < layer.size + (1 << 20),
+                "{}",
+                upstream.request_log().describe()
+            );
+            Ok(())
+        });
     }
-    written
+}
+
+#[test]
+fn a_layer_that_is_there_already_is_not_read_again() {
+    scene::run_healthy("private_held", async |scene| {
+        const SIZE: usize = 1 << 20;
+        let (upstream, registry) = (TestUpstream::start(scene).await?, MockRegistry::start());
+        let cluster = start(scene, &upstream, &["mirror"; 2], |_, settings| {
+            settings.upstream("other.test", &registry.server.url())
+        })
+        .await?;
+        let base = registry.image("base", SIZE).layer;
+        registry.image("app", SIZE);
+        let shared = registry.image("team/a", SIZE + 1).layer;
+        registry.image("team/b", SIZE + 1);
+        for repository in ["app", "team/a", "team/b"] {
+            registry.make_private(repository);
+        }
+        let client = |number: usize| TestClient::new(&cluster.mirrors[number], "other.test");
+        let (first, second) = (client(0)?, client(1)?.with_token("good"));
+        let source = async |client: &TestClient, path: String| {
+            let response = client.get(&path).await?;
+            ensure!(response.status == 200, "{}", response.describe());
+            let source = response.header(SOURCE)?.to_owned();
+            until_stored(client, &path).await.map(|()| source)
+        };
+        source(&first, format!("base/blobs/{base}")).await?;
+        let refused = first.get(&format!("app/blobs/{base}")).await?;
+        ensure!(refused.status == 401, "{}", refused.describe());
+        let first = first.with_token("good");
+        ensure!(source(&first, format!("app/blobs/{base}")).await? == "store");
+        ensure!(
+            registry.asked("GET /v2/app/blobs/") == 1,
+            "only the refusal"
+        );
+        // The registry must confirm that the repository has the layer.
+        let missing = first.get(&format!("team/a/blobs/{base}")).await?;
+        ensure!(missing.status == 404, "{}", missing.describe());
+
+        ensure!(source(&first, format!("team/a/blobs/{shared}")).await? == "upstream");
+        ensure!(source(&second, format!("team/b/blobs/{shared}")).await? == "peer");
+        Ok(())
+    });
 }

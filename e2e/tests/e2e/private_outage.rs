@@ -311,7 +311,7 @@ fn a_grant_expires_after_an_hour() {
 }
 
 #[test]
-fn in_an_outage_only_a_node_with_a_grant_gets_the_rest_from_its_seed() {
+fn in_an_outage_a_node_gets_no_layer_that_the_registry_has_not_shown_it() {
     scene::run("away_nodes", async |scene| {
         let mut upstream = with_tokens(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
@@ -329,19 +329,15 @@ fn in_an_outage_only_a_node_with_a_grant_gets_the_rest_from_its_seed() {
         check_served(&first, &image)
             .await
             .context("where it was pulled")?;
-        for blob in &image.blobs {
-            let response = second.get(&image.blob_path(blob)).await?;
-            ensure!(response.status == 200, "{}", response.describe());
-            ensure!(response.header(SOURCE)? == "seed" && blob.digest.matches(&response.body));
-        }
+        let response = second.get(&image.blob_path(image.largest()?)).await?;
+        ensure!(response.status == 404, "{}", response.describe());
         check_reveals_nothing(&image, &[third])
             .await
             .context("a node that never asked")?;
         let others = [clients[0].with_token(BOB), clients[1].clone()];
         check_reveals_nothing(&image, &others)
             .await
-            .context("others")?;
-        upstream.check_read_once(&image)
+            .context("others")
     });
 }
 

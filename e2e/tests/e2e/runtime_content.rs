@@ -241,7 +241,7 @@ fn dockers_containerd_store_is_shared() {
 }
 
 #[test]
-fn private_content_is_not_announced() {
+fn private_content_goes_only_to_nodes_with_access() {
     scene::run("runtime_content_private", async |scene| {
         let rig = RuntimeContentCluster::start(scene).await?;
         let (public, private) = (&rig.upstream.images.tiny, &rig.upstream.images.middle);
@@ -262,15 +262,31 @@ fn private_content_is_not_announced() {
         })
         .await?;
 
-        // Once this image is offered, the mirror has scanned the folder after the refusal.
+        until_offered(&warm, size(private)).await?;
+        let (other, sent) = (
+            rig.empty_mirror("other").await?,
+            rig.upstream.request_log().blob_bytes(private),
+        );
+        for node in [&other, &warm] {
+            let client = TestClient::new(node, NAME)?;
+            let refused = client.get(&private.blob_path(private.largest()?)).await?;
+            ensure!(refused.status == 401, "{}", refused.describe());
+            client
+                .with_credentials(user, password)
+                .pull(private)
+                .await?;
+        }
+        let samples = rig.upstream.request_log().blob_bytes(private) - sent;
+        ensure!(
+            samples < 32 << 10,
+            "{}",
+            rig.upstream.request_log().describe()
+        );
+
         rig.upstream.guard(TestUpstreamAuth::Open);
         containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
         containerd.pull(&public.reference(NAME)).await?;
-        until_offered(&warm, size(public)).await?;
-        until_held(&warm, "nothing else is held", |own, shared| {
-            own + shared < 1e5
-        })
-        .await?;
+        until_offered(&warm, size(private) + size(public)).await?;
         let member = TestMember::join(scene, &rig.cluster.manager, Role::Mirror, "member").await?;
         for (image, expected) in [(public, 200), (private, 404)] {
             let path = format!("/v1/tasks/{}/pieces?want=0-0", image.largest()?.digest);

@@ -116,6 +116,7 @@ fn upstream(
         keep_removed_ms: rule.keep_removed_seconds.map(ms),
         max_connections: rule.max_connections.unwrap_or(0),
         login: rule.username.as_ref().map(login).transpose()?,
+        keep_private_on_node: rule.keep_private_on_node,
         seeds_see_passwords: rule.seeds_see_passwords,
     })
 }

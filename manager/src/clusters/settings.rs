@@ -96,8 +96,10 @@ pub struct RegistryRule {
     /// The user that seeds log in as; its password is given beside the document and is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub username: Option<String>,
-    /// Forward clients' passwords for this registry to a seed, so that private images are read from
-    /// it only once for all nodes.
+    /// Private content of this registry stays on the node that read it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_private_on_node: bool,
+    /// Only for nodes of earlier versions: they send clients' passwords for this registry to a seed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub seeds_see_passwords: bool,
 }

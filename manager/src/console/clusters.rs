@@ -180,7 +180,9 @@ fn login(rule: &RegistryRule) -> String {
     let ca = rule.ca.is_some().then(|| "own authorities".to_owned());
     let seen = "seeds see clients' passwords".to_owned();
     let seen = rule.seeds_see_passwords.then_some(seen);
-    or_dash([user, ca, seen].into_iter().flatten().collect())
+    let kept = "private content stays on its node".to_owned();
+    let kept = rule.keep_private_on_node.then_some(kept);
+    or_dash([user, ca, kept, seen].into_iter().flatten().collect())
 }
 
 fn or_dash(parts: Vec<String>) -> String {
@@ -258,8 +260,10 @@ fn registry() -> Vec<FormField> {
         FormField::text("username", "User that seeds log in as"),
         FormField::new_password("password", "Password of that user")
             .hint("may be empty if URL and user stay the same; it is not shown again"),
+        FormField::checkbox("keep_private_on_node", "Keep private content on its node")
+            .hint("every node then reads private images from the registry"),
         FormField::checkbox("seeds_see_passwords", "Seeds see clients' passwords")
-            .hint("so that private images are read from the registry only once for all nodes"),
+            .hint("only for nodes of earlier versions"),
     ]
 }
 
@@ -380,6 +384,7 @@ fn registry_of(submitted: &SubmittedForm) -> Result<RegistryRule, Problem> {
         keep_removed_seconds: submitted.optional("keep_removed")?,
         max_connections: submitted.optional("max_connections")?,
         username: given(submitted, "username"),
+        keep_private_on_node: given(submitted, "keep_private_on_node").is_some(),
         seeds_see_passwords: given(submitted, "seeds_see_passwords").is_some(),
     })
 }

@@ -5,10 +5,9 @@
 //! of registry, repository and credentials, and never contain the credentials themselves.
 //! [`grants`] makes the decisions without I/O; [`checker`] asks upstream.
 //!
-//! Private content has its own store and downloads, which schedulers do not know of. Content in
-//! that store is readable only with a grant for a repository to which upstream has linked it
-//! ([`links`]). Only seeds send it to other nodes, and only after they have checked the client's
-//! credentials with upstream themselves ([`tickets`]).
+//! Private content has its own store and downloads. Content in that store is readable only with a
+//! grant for a repository to which upstream has linked it ([`links`]). Other nodes need its key
+//! instead ([`super::sharing`]).
 
 pub mod challenges;
 pub mod checker;
@@ -19,7 +18,6 @@ pub mod manifests;
 mod open_heads;
 mod possession_check;
 mod shared_layers;
-pub mod tickets;
 
 use std::time::Duration;
 
@@ -198,15 +196,9 @@ pub fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use super::checker::AccessChecker;
     use super::*;
     use crate::content::store::StoreOptions;
-    use crate::sources::upstream::Upstreams;
     use darner_service::metrics::MetricsRegistry;
-    use darner_service::settings::UpstreamSettings;
-    use darner_service::shutdown::ProcessShutdown;
 
     fn access() -> (PrivateAccess, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
@@ -266,30 +258,6 @@ mod tests {
             access.caller(&repository, None, false),
             GrantCaller::Anonymous
         );
-    }
-
-    #[tokio::test]
-    async fn passwords_go_to_seeds_only_if_enabled_and_seeds_are_authenticated() {
-        let (access, _directory) = access();
-        let (access, repository) = (Arc::new(access), repository("a.test", "b"));
-        let [password, token] = ["Basic YTpi", "Bearer t"].map(HeaderValue::from_static);
-        for (is_set, seeds_authenticated) in [(true, true), (true, false), (false, true)] {
-            let mut settings =
-                UpstreamSettings::new("a.test".parse().unwrap(), "https://a.test", 1);
-            settings.seeds_see_passwords = is_set;
-            let (metrics, shutdown) = (MetricsRegistry::default(), ProcessShutdown::default());
-            let upstreams = Upstreams::new(&[settings], &metrics, &shutdown).unwrap();
-            let checker = AccessChecker::new(
-                access.clone(),
-                upstreams,
-                seeds_authenticated,
-                &metrics,
-                &shutdown,
-            );
-            let may_send_to_seeds = checker.may_send_to_seeds(&repository, &password);
-            assert_eq!(may_send_to_seeds, is_set && seeds_authenticated);
-            assert!(checker.may_send_to_seeds(&repository, &token));
-        }
     }
 
     #[test]

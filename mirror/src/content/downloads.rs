@@ -14,6 +14,7 @@ mod parent;
 pub(crate) mod pass_through;
 mod priority;
 pub(crate) mod read;
+mod scope;
 pub mod shared;
 pub mod state;
 mod throttle;
@@ -51,6 +52,7 @@ pub use follower::DownloadFollower;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
 pub use priority::ClientActivity;
+pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
 use shared::{SharedDownload, SharedDownloadPhase};
 use state::DownloadEvent;
@@ -205,6 +207,23 @@ impl Downloads {
         origins: Vec<ContentOrigin>,
         limit: Option<BandwidthLimit>,
     ) -> Result<OpenedContent, DownloadError> {
+        self.find_or_start_in(DownloadScope::Public, (digest, size), origins, limit)
+            .await
+    }
+
+    /// Like [`Downloads::find_or_start`], for content that not every member may have.
+    pub async fn find_or_start_in(
+        &self,
+        scope: DownloadScope,
+        (digest, size): (&Digest, u64),
+        origins: Vec<ContentOrigin>,
+        limit: Option<BandwidthLimit>,
+    ) -> Result<OpenedContent, DownloadError> {
+        assert_eq!(
+            scope.is_public(),
+            self.inner.parts.credentials.is_none(),
+            "public and private content have separate downloads"
+        );
         if let Some(content) = self.inner.parts.store.get(digest) {
             return Ok(OpenedContent::Stored(content));
         }
@@ -212,6 +231,7 @@ impl Downloads {
             return self.empty(digest).await;
         }
         let start = DownloadStart {
+            scope,
             origins: origins.clone(),
             lease: None,
             clean: false,
@@ -329,10 +349,17 @@ impl Downloads {
             shutdown,
             ..
         } = &self.inner.parts;
+        // Schedulers of earlier versions lease private content to seeds too.
+        if lease.task.is_private_task() {
+            return swarm
+                .send_input(SessionInput::Declined(scheduler, lease))
+                .await;
+        }
         if store.size_of(&lease.task).is_some() {
             return swarm.send_input(SessionInput::Held(vec![lease.task])).await;
         }
         let start = DownloadStart {
+            scope: DownloadScope::Public,
             origins: lease.repositories.iter().cloned().map(Into::into).collect(),
             // A lease without ranges only invites this node to join the download.
             lease: (!lease.ranges.is_empty()).then(|| (scheduler.clone(), lease.clone())),
@@ -406,9 +433,11 @@ impl Downloads {
         size: u64,
         start: DownloadStart,
     ) -> Result<RunningDownload, StoreError> {
+        let scope = start.scope.clone();
         let partial = self.inner.parts.store.begin(digest, size).await?;
         let span = TraceSpan::start("download");
-        let (live, context, events, stops) = self.prepare(digest, partial, span.as_parent());
+        let (live, context, events, stops) =
+            self.prepare(digest, &scope, partial, span.as_parent());
         self.inner.parts.metrics.began();
         let downloads = self.clone();
         let download = async move {
@@ -419,7 +448,7 @@ impl Downloads {
                 return;
             };
             downloads
-                .retry_from_upstream(&context.shared.digest, size, origins)
+                .retry_from_upstream(scope, &context.shared.digest, size, origins)
                 .await;
         };
         let tracked = self.inner.tracker.track_future(download);
@@ -428,12 +457,19 @@ impl Downloads {
     }
 
     /// Retries from upstream only, after a digest mismatch whose cause is unknown.
-    async fn retry_from_upstream(&self, digest: &Digest, size: u64, origins: Vec<ContentOrigin>) {
+    async fn retry_from_upstream(
+        &self,
+        scope: DownloadScope,
+        digest: &Digest,
+        size: u64,
+        origins: Vec<ContentOrigin>,
+    ) {
         let Ok(partial) = self.inner.parts.store.begin(digest, size).await else {
             return;
         };
         let span = TraceSpan::start("download");
-        let (live, context, events, stops) = self.prepare(digest, partial, span.as_parent());
+        let (live, context, events, stops) =
+            self.prepare(digest, &scope, partial, span.as_parent());
         match self.inner.live.lock().entry(*digest) {
             // A client has already started a new download, which is as good.
             Entry::Occupied(_) => return,
@@ -441,6 +477,7 @@ impl Downloads {
         };
         self.inner.parts.metrics.began();
         let start = DownloadStart {
+            scope,
             origins,
             lease: None,
             clean: true,
@@ -453,6 +490,7 @@ impl Downloads {
     fn prepare(
         &self,
         digest: &Digest,
+        scope: &DownloadScope,
         partial: PartialContent,
         trace: TraceParent,
     ) -> PreparedDownload {
@@ -475,7 +513,9 @@ impl Downloads {
             // The upstream reader applies the limits itself, so that it can report when it is throttled.
             upstreams: parts.upstreams.clone().limited(unlimited),
             swarm: parts.swarm.clone(),
-            peers: parts.peers.clone(),
+            peers: scope.client(&parts.peers),
+            task: scope.task(digest),
+            scope: scope.clone(),
             buffers: parts.buffers.clone(),
             bandwidth,
             urgency,

@@ -98,8 +98,9 @@ struct Lookup {
 pub(crate) enum LearnImageOutcome {
     /// No request was needed: it is no image, or its registry is not mirrored.
     Known,
-    /// The registry says whether the image is public.
-    Answered,
+    Public,
+    /// The registry refuses the image to anonymous clients, or does not have it.
+    NotPublic,
     /// The registry cannot be reached now; a retry may succeed.
     Unanswered,
 }
@@ -257,11 +258,11 @@ impl Resolver {
                 records
                     .keep_manifest(repository, digest, &media_type, manifest)
                     .await;
-                LearnImageOutcome::Answered
+                LearnImageOutcome::Public
             }
             LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
             LookupAnswer::NotPublic | LookupAnswer::NotFound | LookupAnswer::Removed(_) => {
-                LearnImageOutcome::Answered
+                LearnImageOutcome::NotPublic
             }
         }
     }

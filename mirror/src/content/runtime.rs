@@ -3,7 +3,8 @@
 //!
 //! containerd hashes a blob before it moves it to a name that is its digest, and changes it no more. So names are
 //! trusted: receivers verify everything. A file is hashed only before it replaces a store's verified copy. Content that
-//! the stores do not hold is offered only if it is known to be public: see [`origins`].
+//! the stores do not hold is offered to all only if it is known to be public: see [`origins`]. The layers of
+//! other images go to the private store, and so to the nodes that prove their keys.
 //!
 //! containerd may remove a file at any time. While the disk has room, the store keeps the files open that it has served,
 //! and copies them then. Hard links would need no copy, but the rights to make them would also let the mirror change
@@ -15,7 +16,7 @@ mod origins;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -24,13 +25,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
+use darner_proto::name::{RegistryName, Repository};
 use darner_service::clock::now_ms;
 use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
+use crate::content::access::links::PrivateLinks;
 use crate::content::names::MAX_STALE_AGE;
 use crate::content::store::{ContentStore, RuntimeFileOutcome};
 use folder::{RuntimeFolder, RuntimeFolderError};
@@ -49,10 +53,12 @@ const SHARE_OF_FILES: u64 = 4;
 pub(crate) struct RuntimeContent {
     folder: RuntimeFolder,
     public: ContentStore,
-    private: Option<ContentStore>,
+    private: Option<PrivateLinks>,
     files: HashMap<Digest, RuntimeFile>,
     origins: RuntimeBlobOrigins,
-    /// Starts a scan early, because a registry has confirmed that an image is public.
+    /// The repositories of the runtime's images that their registries refuse to anonymous clients.
+    not_public: Arc<Mutex<HashSet<Repository>>>,
+    /// Starts a scan early, because a registry has said whether an image is public.
     confirmed: Arc<Notify>,
     max_open: usize,
 }
@@ -79,7 +85,7 @@ impl RuntimeContent {
         data_dir: &Path,
         folder: &Path,
         public: ContentStore,
-        private: Option<ContentStore>,
+        private: Option<PrivateLinks>,
     ) -> Self {
         let max_open = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
         Self {
@@ -88,6 +94,7 @@ impl RuntimeContent {
             private,
             files: HashMap::new(),
             origins: RuntimeBlobOrigins::load(data_dir),
+            not_public: Arc::default(),
             confirmed: Arc::default(),
             max_open: usize::try_from(max_open).unwrap_or(usize::MAX),
         }
@@ -152,7 +159,11 @@ impl RuntimeContent {
                 (_, RuntimeFileState::Corrupt) => {}
                 (Some(store), _) if store.is_runtime_backed(digest) => open += 1,
                 (Some(_), _) if is_settled => duplicates.push(*digest),
-                (None, RuntimeFileState::Unused) if public.contains(digest) => new.push(*digest),
+                (None, RuntimeFileState::Unused)
+                    if public.contains(digest) || !self.private_senders(digest).is_empty() =>
+                {
+                    new.push(*digest)
+                }
                 _ => {}
             }
         }
@@ -185,7 +196,7 @@ impl RuntimeContent {
     }
 
     fn stores(&self) -> impl Iterator<Item = &ContentStore> {
-        std::iter::once(&self.public).chain(&self.private)
+        std::iter::once(&self.public).chain(self.private.as_ref().map(PrivateLinks::store))
     }
 
     /// The store that has the content.
@@ -193,15 +204,29 @@ impl RuntimeContent {
         self.stores().find(|store| store.size_of(digest).is_some())
     }
 
+    /// The registries from whose private repositories the runtime has pulled the blob.
+    fn private_senders(&self, digest: &Digest) -> Vec<RegistryName> {
+        match self.private {
+            Some(_) => self
+                .origins
+                .registries_among(&self.not_public.lock(), digest),
+            None => Vec::new(),
+        }
+    }
+
     fn take(&mut self, digest: &Digest, is_public: bool) -> Result<(), RuntimeFolderError> {
-        let store = match self.holder(digest) {
-            Some(store) => store,
-            None if is_public => &self.public,
-            // It has just been evicted.
-            None => return Ok(()),
-        };
         let path = self.folder.blobs().join(digest.hex());
-        let state = match store.take_from_runtime(digest, &path) {
+        let senders = self.private_senders(digest);
+        let taken = match (self.holder(digest), &self.private) {
+            (Some(store), _) => store.take_from_runtime(digest, &path),
+            (None, _) if is_public => self.public.take_from_runtime(digest, &path),
+            (None, Some(private)) if !senders.is_empty() => {
+                private.take_from_runtime(digest, &path, senders)
+            }
+            // It has just been evicted.
+            (None, _) => return Ok(()),
+        };
+        let state = match taken {
             Ok(RuntimeFileOutcome::Taken) => RuntimeFileState::Taken,
             Ok(RuntimeFileOutcome::Corrupt) => RuntimeFileState::Corrupt,
             Ok(RuntimeFileOutcome::Busy) => return Ok(()),

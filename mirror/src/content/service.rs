@@ -248,6 +248,12 @@ impl ContentService {
         if self.is_blocked(&digest) {
             return Err(FetchError::Blocked);
         }
+        if content.is_private
+            && self.has_public_copy(content)
+            && let Some(copy) = self.0.public.parts().store.get(&digest)
+        {
+            return Ok(OpenedContent::Stored(copy));
+        }
         let _permit = match self.private_of(content).zip(content.repository()) {
             Some((private, repository)) => {
                 let permit = private.checker.access().links().open(repository, &digest);
@@ -256,8 +262,12 @@ impl ContentService {
             None => None,
         };
         let origins = content.origin.iter().cloned().collect();
-        let downloads = self.downloads_of(content);
-        let found = downloads.find_or_start(&digest, content.size, origins, limit);
+        let downloads = self.own_downloads(content);
+        if let Some(stored) = downloads.parts().store.get(&digest) {
+            return Ok(OpenedContent::Stored(stored));
+        }
+        let scope = self.scope_of(content).await;
+        let found = downloads.find_or_start_in(scope, (&digest, content.size), origins, limit);
         let found = found.await;
         found.map_err(|error| FetchError::Download {
             digest,
@@ -274,9 +284,24 @@ impl ContentService {
         private.filter(|_| content.is_private)
     }
 
-    fn downloads_of(&self, content: &Descriptor) -> &Downloads {
+    /// Whether the public store has the same blob, as it has the base layers of many private images.
+    fn has_public_copy(&self, content: &Descriptor) -> bool {
+        let size = self.0.public.parts().store.size_of(&content.digest);
+        content.manifest.is_none() && content.digest.is_of_content() && size == Some(content.size)
+    }
+
+    /// The downloads that read the content upstream.
+    fn own_downloads(&self, content: &Descriptor) -> &Downloads {
         let private = self.private_of(content);
         private.map_or(&self.0.public, |private| &private.downloads)
+    }
+
+    /// The downloads of the store that has the content, or would get it.
+    fn downloads_of(&self, content: &Descriptor) -> &Downloads {
+        match content.is_private && self.has_public_copy(content) {
+            true => &self.0.public,
+            false => self.own_downloads(content),
+        }
     }
 
     fn store_of(&self, content: &Descriptor) -> &ContentStore {

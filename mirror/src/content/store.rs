@@ -206,6 +206,17 @@ impl ContentStore {
         self.inner.open_content(digest)
     }
 
+    /// Like [`ContentStore::get`], without counting as a use.
+    pub(crate) fn get_without_use(&self, digest: &Digest) -> Option<StoredContent> {
+        let (size, file) = (self.size_of(digest)?, self.inner.blob_file(digest).ok()?);
+        Some(StoredContent::new(
+            *digest,
+            size,
+            file,
+            Arc::downgrade(&self.inner),
+        ))
+    }
+
     pub fn size_of(&self, digest: &Digest) -> Option<u64> {
         self.inner.ledger.lock().size_of(digest)
     }

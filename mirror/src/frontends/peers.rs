@@ -3,7 +3,7 @@
 //!
 //! [`uploads`] decides which child gets which piece and when, and [`upload_queue`] makes the requests wait.
 //! Public content goes to any member: whether it is public was decided when it entered the store.
-//! Private content is in another store, and [`private`] demands a ticket for it.
+//! Private content is in another store, and [`private`] demands a proof of its key.
 
 mod availability;
 mod complete_content;
@@ -33,7 +33,8 @@ use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
 use darner_proto::peer::{
-    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, ResolveRequest, Wait,
+    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, PRIVATE_PREFIX,
+    ResolveRequest, Wait,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -112,6 +113,7 @@ pub struct PiecesMetrics {
     uploads: Counter,
     busy: Counter,
     uploading: Gauge,
+    /// Always zero.
     tickets: Counter,
     forbidden: Counter,
 }
@@ -148,12 +150,12 @@ impl PiecesMetrics {
             );
             registry.register(
                 "private_tickets",
-                "Tickets issued to nodes for private content",
+                "Always 0: nodes prove the key of a private blob, and need no ticket",
                 new.tickets.clone(),
             );
             registry.register(
                 "private_refused",
-                "Requests of nodes for private content refused because they had no valid credential or ticket",
+                "Requests of nodes for private content refused because their proof of its key was wrong",
                 new.forbidden.clone(),
             );
         });
@@ -165,7 +167,7 @@ impl PiecesMetrics {
 }
 
 impl PeerListener {
-    /// Serves private content too if `private` is given, as on seeds.
+    /// Serves private content too if `private` is given.
     pub fn new(
         listener: TcpListener,
         identity: ProcessIdentity,
@@ -183,41 +185,47 @@ impl PeerListener {
     /// Serves until the process drains and running uploads have ended.
     pub async fn serve(self, metrics: ListenMetrics) {
         let shutdown = self.serving.shutdown.clone();
-        let routes = Router::new()
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/availability"),
-                get(availability::follow),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/pieces"),
-                get(send_run),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/doubt"),
-                post(verify_reported),
-            )
-            .route(
-                &format!("{PATH_PREFIX}/tasks/{{task}}/awaited"),
-                post(fetch_first),
-            )
+        let routes = piece_routes()
             .route(
                 &format!("{PATH_PREFIX}/tasks/{{task}}/hold"),
                 post(hold_requests::hold),
             )
             .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
             .route(PATH, get(gossip::list).post(gossip::receive))
-            .with_state(self.serving)
-            .merge(self.private.map(private::routes).unwrap_or_default());
+            .with_state(self.serving);
         let front = PeersFront {
             routes,
+            private: self.private,
             identity: self.identity,
         };
         http_server::accept(self.listener, Arc::new(front), metrics, shutdown).await;
     }
 }
 
+/// The routes that public and private content both have.
+fn piece_routes() -> Router<PeerServerState> {
+    Router::new()
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/availability"),
+            get(availability::follow),
+        )
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/pieces"),
+            get(send_run),
+        )
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/doubt"),
+            post(verify_reported),
+        )
+        .route(
+            &format!("{PATH_PREFIX}/tasks/{{task}}/awaited"),
+            post(fetch_first),
+        )
+}
+
 struct PeersFront {
     routes: Router,
+    private: Option<private::PrivatePieces>,
     identity: ProcessIdentity,
 }
 
@@ -252,6 +260,14 @@ impl http_server::Front for PeersFront {
             }
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(outlet);
+            let uri = request.uri().clone();
+            if let Some((private, path)) = self
+                .private
+                .as_ref()
+                .zip(uri.path().strip_prefix(PRIVATE_PREFIX))
+            {
+                return private.answer(path, request).await;
+            }
             let Ok(response) = self.routes.clone().oneshot(request).await;
             response
         })
@@ -265,8 +281,6 @@ enum PieceRefusal {
     /// Retry after this time.
     Busy(Duration),
     Unreadable,
-    /// The ticket or certificate is missing or invalid.
-    Forbidden,
     /// The content cannot be held here.
     NoRoom,
 }
@@ -293,7 +307,6 @@ impl axum::response::IntoResponse for PieceRefusal {
                 (StatusCode::BAD_REQUEST, invalid.to_string()).into_response()
             }
             Self::NotHeld => StatusCode::NOT_FOUND.into_response(),
-            Self::Forbidden => StatusCode::FORBIDDEN.into_response(),
             Self::NoRoom => StatusCode::INSUFFICIENT_STORAGE.into_response(),
             Self::Busy(again) => {
                 let again = [(BUSY_FOR, again.as_millis().to_string())];

@@ -9,7 +9,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
-use super::{BodyOutlet, ClientConnection, Front, MAX_HEAD_BYTES, respond};
+use super::{BodyOutlet, ClientConnection, ConnectedCaller, Front, MAX_HEAD_BYTES, respond};
 
 /// A child has one stream open for each content that it downloads, and may cancel them all at once.
 const MAX_STREAMS: u32 = 1024;
@@ -24,7 +24,11 @@ pub(super) async fn serve(
     shutdown: ProcessShutdown,
 ) {
     let options = front.options();
-    let (activity, address, caller) = (client.activity(), client.address, stream.caller());
+    let (activity, address, caller) = (
+        client.activity(),
+        client.address,
+        ConnectedCaller::of(&stream),
+    );
     let service = service_fn(|request| {
         let caller = caller.clone();
         respond(front.clone(), request, &outlet, caller, address, &activity)

@@ -17,6 +17,7 @@ use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::MirrorStartError;
+use crate::content::sharing::offers::PrivateOffers;
 use crate::content::store::{ContentStore, StoreEvent};
 use crate::control::figures;
 use crate::frontends::peers::PiecesMetrics;
@@ -127,17 +128,24 @@ pub(super) fn report_state(
     health.add_check("schedulers", move || handle.current_problem());
 }
 
-pub(super) fn inventory(store: &ContentStore, pieces: PiecesMetrics) -> InventoryCallbacks {
+pub(super) fn inventory(
+    store: &ContentStore,
+    offers: &PrivateOffers,
+    pieces: PiecesMetrics,
+) -> InventoryCallbacks {
     let (listed, handle) = (store.clone(), store.clone());
+    let (listed_offers, offers) = (offers.clone(), offers.clone());
     InventoryCallbacks {
         sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
             let mut keys = listed.keys();
             keys.extend(listed.repository_names().iter().map(repository_key));
+            keys.extend(listed_offers.stored_tasks());
             keys
         }),
         holds: Arc::new(move |key| {
             handle.size_of(key).is_some()
+                || offers.is_stored(key)
                 || handle
                     .repository_names()
                     .iter()

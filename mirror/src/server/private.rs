@@ -1,29 +1,29 @@
-//! Assembles what private content needs: a separate store, with separate downloads and a separate
-//! swarm, so that private content cannot leak into the public ones.
+//! Assembles what private content needs: a separate store with separate downloads, so that it cannot leak into the
+//! public ones, also after a rollback to an earlier version.
 
 use std::sync::Arc;
 
-use darner_proto::id::Role;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 
 use crate::content::access::PrivateAccess;
 use crate::content::access::checker::AccessChecker;
-use crate::content::access::tickets::Tickets;
+use crate::content::access::links::PrivateLinks;
 use crate::content::downloads::{DownloadDependencies, Downloads};
 use crate::content::service::PrivateContent;
+use crate::content::sharing::PrivateSharing;
+use crate::content::sharing::offers::PrivateOffers;
 use crate::content::store::ContentStore;
-use crate::frontends::peers::{self, PeerServerState};
+use crate::frontends::peers::PeerServerState;
+use crate::frontends::peers::private::PrivatePieces;
 use crate::server::{MirrorStartError, open_at, options};
-use crate::sources::swarm::{Credential, Peers, Seeds};
 
 #[derive(Debug)]
 pub(crate) struct PrivateServing {
     checker: AccessChecker,
     downloads: Downloads,
-    seeds: Seeds,
-    peers: Peers,
+    sharing: PrivateSharing,
 }
 
 impl PrivateServing {
@@ -33,6 +33,7 @@ impl PrivateServing {
         settings: &Settings,
         identity: &ProcessIdentity,
         public: &DownloadDependencies,
+        offers: PrivateOffers,
         metrics: &MetricsRegistry,
     ) -> Result<Option<Self>, MirrorStartError> {
         if settings.store.private_capacity == Some(0) {
@@ -46,21 +47,14 @@ impl PrivateServing {
         let checker = AccessChecker::new(
             Arc::new(access),
             public.upstreams.clone(),
-            // With a shared key, any holder of the key could claim to be a seed.
-            identity.is_secure() && settings.identity.cluster_key.is_none(),
             metrics,
             &public.shutdown,
         );
-        let credential = for_seeds(identity, checker.clone());
-        let seeds = Seeds::of(&public.swarm, credential.clone());
-        let peers = Peers::private(&settings.node.id, identity, credential, &public.shutdown)?;
         let downloads = Downloads::new(DownloadDependencies {
             store,
             upstreams: public.upstreams.clone(),
-            swarm: public
-                .swarm
-                .without_schedulers(seeds.clone(), &public.shutdown),
-            peers: peers.clone(),
+            swarm: public.swarm.clone(),
+            peers: public.peers.clone(),
             buffers: public.buffers.clone(),
             bandwidth: public.bandwidth.clone(),
             activity: public.activity.clone(),
@@ -69,11 +63,12 @@ impl PrivateServing {
             metrics: public.metrics.clone(),
             shutdown: public.shutdown.clone(),
         });
+        let links = checker.access().links().clone();
+        let sharing = PrivateSharing::new(downloads.clone(), links, offers, identity.is_secure());
         Ok(Some(Self {
             checker,
             downloads,
-            seeds,
-            peers,
+            sharing,
         }))
     }
 
@@ -81,51 +76,27 @@ impl PrivateServing {
         PrivateContent {
             checker: self.checker.clone(),
             downloads: self.downloads.clone(),
-            seeds: self.seeds.clone(),
-            peers: self.peers.clone(),
+            sharing: self.sharing.clone(),
         }
     }
 
-    /// The parts with which a seed serves other nodes; the rest is the same as in `public`.
-    pub(crate) fn for_nodes(
-        private: Option<&Self>,
-        public: &PeerServerState,
-    ) -> Result<Option<peers::private::PrivatePieces>, MirrorStartError> {
-        let Some(Self {
-            checker, downloads, ..
-        }) = private.filter(|_| public.role == Role::Seed)
-        else {
-            return Ok(None);
-        };
-        let serving = PeerServerState {
-            store: checker.access().store().clone(),
-            downloads: downloads.clone(),
-            ..public.clone()
-        };
-        let tickets = Tickets::new().map_err(MirrorStartError::Access)?;
-        let checker = checker.clone();
-        Ok(Some(peers::private::PrivatePieces::new(
-            serving, checker, tickets,
-        )))
+    /// The parts that serve other nodes; the rest is the same as in `public`.
+    pub(crate) fn for_nodes(&self, public: &PeerServerState) -> PrivatePieces {
+        PrivatePieces::new(public, &self.downloads, self.sharing.clone())
+    }
+
+    pub(crate) fn links(&self) -> &PrivateLinks {
+        self.checker.access().links()
     }
 
     pub(crate) fn store(&self) -> &ContentStore {
         self.checker.access().store()
     }
 
-    /// Waits for running downloads, then flushes the store.
-    pub(crate) async fn close(self) {
+    /// Announces what is stored until the process drains. Then it waits for running downloads, and flushes the store.
+    pub(crate) async fn run(self) {
+        self.sharing.announce().await;
         self.downloads.idle().await;
-        self.downloads.parts().swarm.stop();
         self.checker.access().store().flush().await;
     }
-}
-
-/// The credentials for a repository that may be sent to a seed; none on unencrypted connections.
-fn for_seeds(identity: &ProcessIdentity, checker: AccessChecker) -> Credential {
-    let secure = identity.is_secure();
-    Arc::new(move |source| {
-        let credential = checker.access().credentials().get(source)?;
-        (secure && checker.may_send_to_seeds(source, &credential)).then_some(credential)
-    })
 }

@@ -1,16 +1,16 @@
 //! Connects this node to the cluster: sessions with the schedulers, and requests to peers.
 //!
 //! [`sessions`] decides what to send to each scheduler and [`keepers`] which hosts act as schedulers (both pure).
-//! [`link`] maintains one connection, [`peers`] fetches from other nodes, and [`private`] replaces the schedulers for
-//! private content. This file is the driver that connects them. Tasks decide what to do with pieces, parents and
+//! [`link`] maintains one connection, [`peers`] fetches from other nodes, and [`key`] has the proofs for private blobs.
+//! This file is the driver that connects them. Tasks decide what to do with pieces, parents and
 //! leases; this module does not use the store. [`failures`] and [`port_check`] notice a broken cluster.
 
 mod failures;
 pub mod keepers;
+mod key;
 mod link;
 pub mod peers;
 mod port_check;
-mod private;
 pub mod sessions;
 
 use std::collections::HashMap;
@@ -34,10 +34,10 @@ use tokio_util::sync::CancellationToken;
 
 pub use failures::{COSTLY_WAIT, ClusterCondition, ClusterFailures, ClusterService};
 use keepers::SchedulerSelector;
+pub use key::{Prover, SwarmKey};
 use link::{SchedulerLinkEvent, SchedulerSession};
-pub use peers::{Credential, PeerError, Peers};
+pub use peers::{PeerError, Peers};
 pub use port_check::PortCheck;
-pub use private::Seeds;
 use sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 
 /// The length of the driver's input queue. It only routes, so a longer queue would only hide a stall.

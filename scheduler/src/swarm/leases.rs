@@ -348,6 +348,14 @@ impl Sourcing {
         }
     }
 
+    /// Tries this host no more, without using up a try of the others.
+    fn rule_out(&mut self, host: &HostId, reason: ReturnReason) {
+        if let Some(search) = self.search_mut() {
+            search.tried.insert(host.clone(), MAX_TRIES_PER_HOST);
+            search.last_reason = Some(reason);
+        }
+    }
+
     /// A reader has gained a piece, which resets the failure counts.
     fn gained(&mut self, host: &HostId) {
         if let Some(search) = self.search_mut() {
@@ -412,13 +420,14 @@ impl SchedulerState {
     }
 
     /// Possible readers, best first: seeds in the task's weighted rendezvous order, then participants in join order.
-    /// Hosts that have failed come last.
+    /// Hosts that have failed come last. Only participants can read private content.
     fn candidates(&self, id: &TaskId) -> Vec<SessionId> {
         let Some(task) = self.tasks.get(id) else {
             return Vec::new();
         };
         let seeds = self.hosts.seeds_for(id);
         let seeds = seeds.into_iter().map(ConnectedNode::session);
+        let seeds = seeds.filter(|seed| !id.is_private_task() || self.is_participant(*seed, id));
         let mirrors = task.order.iter().copied();
         let is_failing = |host| {
             let source = task.repositories.first();
@@ -605,7 +614,7 @@ impl SchedulerState {
 
     /// Invites more seeds to replicate popular content, in weighted rendezvous order.
     pub(super) fn invite_seeds(&mut self, id: &TaskId) {
-        let Some(task) = self.tasks.get_mut(id) else {
+        let Some(task) = self.tasks.get_mut(id).filter(|_| !id.is_private_task()) else {
             return;
         };
         let wanted = (task.participants.len() / CHILDREN_PER_SEED).min(MAX_INVITED);
@@ -787,6 +796,8 @@ impl SchedulerState {
         let has_new_sources = task.repositories.len() > lease.sources;
         let sourcing = &mut task.sourcing;
         match reason {
+            // Each reader has its own client's credentials, so a refusal says nothing about the others.
+            ReturnReason::Refused if id.is_private_task() => sourcing.rule_out(&lease.host, reason),
             // Upstream may have it in a repository that this reader had not heard of.
             ReturnReason::Refused if has_new_sources => sourcing.failed(&lease.host, 1, reason),
             ReturnReason::Refused if sourcing.was_refused() && task.leases.is_empty() => {

@@ -160,14 +160,18 @@ impl SchedulerState {
     }
 
     /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
-    /// all holders.
+    /// all holders. No seed fetches private content on demand, so there the nodes that download it count too.
     fn found(&self, key: &Digest, session: SessionId) -> Vec<Host> {
         let Some(asker) = self.hosts.get(session).map(|node| node.overlay_node) else {
             return Vec::new();
         };
         let holders = self.inventory.holders(key);
+        let task = self.tasks.get(key).filter(|_| key.is_private_task());
+        let downloading = task.iter().flat_map(|task| &task.order).copied();
+        let downloading = downloading.filter(|one| !holders.contains(*one));
         let mut holders: Vec<_> = holders
             .sample(mix(session.0, 0), MAX_CONSIDERED)
+            .chain(downloading.take(MAX_FOUND))
             .filter(|holder| *holder != session && !self.is_banned(*holder))
             .filter_map(|holder| Some((holder, self.hosts.get(holder)?)))
             .collect();

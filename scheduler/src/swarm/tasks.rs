@@ -176,7 +176,8 @@ impl SchedulerState {
         }
         self.claim(&id, session, join.lease);
         self.searches.answered(session, &id);
-        if let Some(reason) = self.retry_exhausted(&id, new_repositories) {
+        let has_new_credentials = id.is_private_task() && !known;
+        if let Some(reason) = self.retry_exhausted(&id, new_repositories || has_new_credentials) {
             return self.no_source(session, &id, reason);
         }
         self.maintain_task(&id);

@@ -20,6 +20,7 @@ mod leasing;
 mod lookups;
 mod parent_assignment;
 mod pings;
+mod private;
 mod pull;
 mod simulation;
 mod view;

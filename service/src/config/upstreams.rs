@@ -200,6 +200,7 @@ fn upstream(
         Some(_) if is_pattern => Err(NAME_IN_FULL.to_owned()),
         name => repository_patterns(item, name.as_ref().map_or("", RegistryPattern::as_str)),
     });
+    let keep_private_on_node = section.read("keep_private_on_node", parse::boolean);
     let seeds_see_passwords = section.read("seeds_see_passwords", parse::boolean);
     let tag_ttl = section.read("tag_ttl", parse::duration);
     let tag_stale = section.read("tag_stale", tag_stale);
@@ -224,6 +225,7 @@ fn upstream(
         credential_helper,
         cloud_identity: cloud_identity.flatten(),
         open_repositories: open_repositories.unwrap_or_default(),
+        keep_private_on_node: keep_private_on_node.unwrap_or(defaults.keep_private_on_node),
         seeds_see_passwords: seeds_see_passwords.unwrap_or(defaults.seeds_see_passwords),
         tag_ttl: tag_ttl.unwrap_or(defaults.tag_ttl),
         tag_stale: tag_stale.unwrap_or(defaults.tag_stale),

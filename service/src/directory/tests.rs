@@ -61,6 +61,7 @@ fn rules() -> Rules {
             password: "canary".to_owned(),
         }),
         seeds_see_passwords: true,
+        keep_private_on_node: false,
     };
     Rules {
         upstreams: vec![rule.try_into().expect("valid")],

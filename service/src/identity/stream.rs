@@ -49,9 +49,14 @@ pub enum PeerStream {
 pub struct TlsConnection {
     tls: TlsStream<ReadAhead>,
     peer: Option<Peer>,
+    session: Option<TlsSessionId>,
     entry: Option<ConnectionEntry>,
     closing: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
+
+/// A value that both ends of one TLS session share, and no other session has: its channel binding (RFC 9266).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TlsSessionId(pub [u8; 32]);
 
 /// The peer that a request or connection comes from.
 #[derive(Debug, Clone)]
@@ -74,9 +79,15 @@ impl PeerStream {
             TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(WRITE)),
             TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(WRITE)),
         }
+        let label = b"EXPORTER-Channel-Binding";
+        let session = match &tls {
+            TlsStream::Client(tls) => tls.get_ref().1.export_keying_material([0; 32], label, None),
+            TlsStream::Server(tls) => tls.get_ref().1.export_keying_material([0; 32], label, None),
+        };
         let closing = entry.as_ref().map(|entry| Box::pin(entry.closed()));
         Self::Secured(Box::new(TlsConnection {
             tls,
+            session: peer.as_ref().and(session.ok()).map(TlsSessionId),
             peer,
             entry,
             closing,
@@ -118,6 +129,14 @@ impl PeerStream {
     /// Whether the TLS handshake chose HTTP/2.
     pub fn is_http2(&self) -> bool {
         matches!(self, Self::Secured(secured) if secured.tls.get_ref().1.alpn_protocol() == Some(b"h2"))
+    }
+
+    /// `None` unless the peer is authenticated.
+    pub fn session(&self) -> Option<TlsSessionId> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Secured(secured) => secured.session,
+        }
     }
 
     /// The peer, as far as it is authenticated.
@@ -245,7 +264,8 @@ impl Connected for PeerStream {
 
 impl connect::Connection for PeerStream {
     fn connected(&self) -> connect::Connected {
-        connect::Connected::new().extra(self.caller())
+        let connected = connect::Connected::new().extra(self.caller());
+        connected.extra(self.session())
     }
 }
 

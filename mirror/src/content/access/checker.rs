@@ -1,14 +1,11 @@
 //! Checks whether a client may read content of a private repository, and what it is: asks upstream
 //! what [`super::grants`] needs to know, and stores the answers.
-//!
-//! Front ends use it for their clients, and seeds for nodes that send their clients' credentials.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
@@ -23,8 +20,7 @@ use super::links::LinkEvidence;
 use super::open_heads::OpenHeads;
 use super::possession_check::PossessionCheck;
 use super::shared_layers::SharedLayers;
-use super::tickets::TICKET_LIFETIME;
-use super::{PrivateAccess, grant_lifetime, is_basic, log_store_failure};
+use super::{PrivateAccess, grant_lifetime, log_store_failure};
 use crate::content::names::MAX_STALE_AGE;
 use crate::content::store::{LinkRecord, TagRecord};
 use crate::sources::upstream::gzip::unpacked;
@@ -44,8 +40,7 @@ pub struct AccessRequest<'a> {
     pub target: &'a ResolveTarget,
     /// The client's `Accept` and `Authorization`; other headers are ignored.
     pub headers: &'a HeaderMap,
-    /// Whether the client may send a password: its connection stays on this machine, or seeds may
-    /// see passwords.
+    /// Whether the client may send a password: its connection stays on this machine.
     pub passwords: bool,
     /// The time by which there must be a decision.
     pub deadline: Instant,
@@ -76,8 +71,6 @@ pub struct AccessDecision {
     pub step: AccessStep,
     /// `None` if upstream has never described the content.
     pub known: Option<KnownContent>,
-    /// The remaining lifetime of the grant.
-    pub left: Duration,
     /// Set if upstream was asked and gave no verdict.
     pub failure: Option<FailureCause>,
 }
@@ -87,18 +80,15 @@ pub struct AccessDecision {
 pub struct AccessChecker {
     access: Arc<PrivateAccess>,
     upstreams: Upstreams,
-    seeds_authenticated: bool,
     possession: PossessionCheck,
     shared: SharedLayers,
     open_heads: OpenHeads,
 }
 
 impl AccessChecker {
-    /// `seeds_authenticated` says that certificates prove which nodes are seeds.
     pub fn new(
         access: Arc<PrivateAccess>,
         upstreams: Upstreams,
-        seeds_authenticated: bool,
         metrics: &MetricsRegistry,
         shutdown: &ProcessShutdown,
     ) -> Self {
@@ -110,7 +100,6 @@ impl AccessChecker {
             open_heads: OpenHeads::default(),
             access,
             upstreams,
-            seeds_authenticated,
         };
         shutdown.spawn(asking.run(checker.clone(), shutdown.clone()));
         checker
@@ -118,18 +107,6 @@ impl AccessChecker {
 
     pub fn access(&self) -> &Arc<PrivateAccess> {
         &self.access
-    }
-
-    /// Whether nodes may send clients' passwords for this registry to seeds. Both sides check this,
-    /// each by its own settings.
-    pub fn seeds_see_passwords(&self, registry: &RegistryName) -> bool {
-        let upstream = self.upstreams.get(registry);
-        self.seeds_authenticated && upstream.is_some_and(|upstream| upstream.seeds_see_passwords())
-    }
-
-    /// Whether nodes may send these credentials to seeds.
-    pub fn may_send_to_seeds(&self, repository: &Repository, credential: &HeaderValue) -> bool {
-        !is_basic(credential) || self.seeds_see_passwords(&repository.registry)
     }
 
     pub(super) fn shared(&self) -> &SharedLayers {
@@ -176,12 +153,10 @@ impl AccessChecker {
             };
             known = described.or(known);
         }
-        let left =
-            self.update_credentials(access_request.repository, credential, attempt.caller, step);
+        self.update_credentials(access_request.repository, credential, attempt.caller, step);
         AccessDecision {
             step,
             known,
-            left,
             failure,
         }
     }
@@ -206,22 +181,6 @@ impl AccessChecker {
         })
     }
 
-    /// Whether the client has a grant that is extended while upstream is unreachable.
-    pub fn has_outage_grant(&self, access_request: &AccessRequest<'_>) -> bool {
-        let credential = access_request.headers.get(header::AUTHORIZATION);
-        let attempt = AccessAttempt {
-            caller: self.access.caller(
-                access_request.repository,
-                credential,
-                access_request.passwords,
-            ),
-            target: grants::AccessTarget::Linked,
-        };
-        let step = self.access.without_upstream(&attempt);
-        self.update_credentials(access_request.repository, credential, attempt.caller, step);
-        matches!(step, AccessStep::Serve { .. })
-    }
-
     pub(super) fn is_upstream_unreachable(&self, repository: &Repository) -> bool {
         let upstream = self.upstreams.get(&repository.registry);
         upstream.is_some_and(|upstream| upstream.is_unreachable())
@@ -235,25 +194,23 @@ impl AccessChecker {
         credential: Option<&HeaderValue>,
         caller: GrantCaller,
         step: AccessStep,
-    ) -> Duration {
+    ) {
         let Some(credential) = credential else {
-            return Duration::ZERO;
+            return;
         };
         let credentials = self.access.credentials();
         let left = match step {
-            AccessStep::Serve { stale: false } => self.access.left(caller),
-            AccessStep::Serve { stale: true } => TICKET_LIFETIME,
+            AccessStep::Serve { .. } => self.access.left(caller),
             AccessStep::Relay | AccessStep::FallBackToRegistry | AccessStep::Prove => {
                 // Credentials that were refused only for this content are still used for other
                 // reads.
                 if !self.access.holds(caller) {
                     credentials.drop_refused(repository, credential);
                 }
-                return Duration::ZERO;
+                return;
             }
         };
         credentials.put(repository, credential, left);
-        left
     }
 
     /// What upstream's earlier responses say about the content.
@@ -330,8 +287,8 @@ impl AccessChecker {
         Ok((UpstreamVerdict::Granted { life }, known))
     }
 
-    /// Links the content after upstream confirmed it, to this node or to a seed.
-    pub fn link(&self, access_request: &AccessRequest<'_>, known: &KnownContent) {
+    /// Links the content after upstream confirmed it.
+    fn link(&self, access_request: &AccessRequest<'_>, known: &KnownContent) {
         let KnownContent { digest, link } = known;
         let links = self.access.links();
         let linked = links.add(access_request.repository, digest, link, LinkEvidence::Word);

@@ -2,6 +2,7 @@
 //! Private repositories and files that need credentials are read with them on behalf of the clients
 //! that sent them.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
@@ -20,11 +21,13 @@ const IN_USE_FOR: Duration = Duration::from_secs(5 * 60);
 /// Limit on repositories and on files with credentials; beyond it, the entry that expires first is
 /// dropped.
 const MAX_ENTRIES: usize = 10_000;
+/// Credentials of different clients for one repository. A download goes on with the next when one is refused.
+const MAX_PER_REPOSITORY: usize = 4;
 
-/// One entry for each repository and file. Clones share the entries. `Debug` omits them.
+/// A few entries for each repository, each with the end of its grant, and one for each file. Clones share the entries. `Debug` omits them.
 #[derive(Clone, Default)]
 pub struct CredentialCache {
-    repositories: ExpiringMap<Repository, HeaderValue>,
+    repositories: ExpiringMap<Repository, Vec<(HeaderValue, Instant)>>,
     files: ExpiringMap<Digest, HeaderMap>,
 }
 
@@ -35,35 +38,36 @@ impl std::fmt::Debug for CredentialCache {
 }
 
 impl CredentialCache {
-    /// Stores credentials for `repository` that are valid for `life`, unless there are others that are
-    /// valid for longer.
+    /// Stores credentials for `repository` that are valid for `life`.
     pub fn put(&self, repository: &Repository, credential: &HeaderValue, life: Duration) {
         let mut credential = credential.clone();
         credential.set_sensitive(true);
         let retention = IN_USE_FOR.max(life);
         self.repositories
-            .put(repository.clone(), credential, life, retention);
+            .update(repository.clone(), retention, |held| {
+                held.retain(|(other, _)| *other != credential);
+                held.insert(0, (credential, Instant::now() + life));
+                held.sort_by_key(|(_, valid_until)| Reverse(*valid_until));
+                held.truncate(MAX_PER_REPOSITORY);
+            });
     }
 
-    /// The credentials with which to read `repository`.
+    /// The credentials with which to read `repository`: those that are valid for longest.
     pub fn get(&self, repository: &Repository) -> Option<HeaderValue> {
-        self.repositories.get(repository, IN_USE_FOR)
+        let held = self.repositories.get(repository, IN_USE_FOR)?;
+        Some(held.into_iter().next()?.0)
     }
 
     /// Drops credentials that upstream refused.
     pub fn drop_refused(&self, repository: &Repository, credential: &HeaderValue) {
-        let mut all = self.repositories.0.lock();
-        if all
-            .get(repository)
-            .is_some_and(|held| held.value == credential)
-        {
-            all.remove(repository);
+        if let Some(held) = self.repositories.0.lock().get_mut(repository) {
+            held.value.retain(|(other, _)| other != credential);
         }
     }
 
     /// Stores the headers with which one version of a file can be read.
     pub fn put_file(&self, key: Digest, credential: HeaderMap, life: Duration) {
-        self.files.put(key, credential, life, life);
+        self.files.update(key, life, |held| *held = credential);
     }
 
     /// The headers with which to read a version of a file.
@@ -76,7 +80,6 @@ struct ExpiringMap<K, V>(Arc<Mutex<HashMap<K, ExpiringEntry<V>>>>);
 
 struct ExpiringEntry<V> {
     value: V,
-    valid_until: Instant,
     evict_at: Instant,
 }
 
@@ -92,14 +95,10 @@ impl<K, V> Default for ExpiringMap<K, V> {
     }
 }
 
-impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
-    fn put(&self, key: K, value: V, life: Duration, retention: Duration) {
+impl<K: Clone + Eq + Hash, V: Clone + Default> ExpiringMap<K, V> {
+    /// Changes the entry, or a new one, and keeps it for `retention`.
+    fn update(&self, key: K, retention: Duration, change: impl FnOnce(&mut V)) {
         let now = Instant::now();
-        let new = ExpiringEntry {
-            value,
-            valid_until: now + life,
-            evict_at: now + retention,
-        };
         let mut all = self.0.lock();
         if all.len() >= MAX_ENTRIES && !all.contains_key(&key) {
             all.retain(|_, held| held.evict_at > now);
@@ -109,12 +108,11 @@ impl<K: Clone + Eq + Hash, V: Clone> ExpiringMap<K, V> {
                 all.remove(&first);
             }
         }
-        match all.get(&key) {
-            Some(known) if known.valid_until > new.valid_until => {}
-            _ => {
-                all.insert(key, new);
-            }
-        }
+        let held = all.remove(&key).filter(|held| held.evict_at > now);
+        let mut value = held.map(|held| held.value).unwrap_or_default();
+        change(&mut value);
+        let evict_at = now + retention;
+        all.insert(key, ExpiringEntry { value, evict_at });
     }
 
     /// Extends the entry to `extension` from now.
@@ -149,10 +147,6 @@ mod tests {
         credentials.put(&repository("b"), &short, Duration::from_secs(5));
         assert_eq!(credentials.get(&repository("b")), Some(long.clone()));
         assert_eq!(credentials.get(&repository("c")), None);
-        credentials.drop_refused(&repository("b"), &short);
-        assert_eq!(credentials.get(&repository("b")), Some(long.clone()));
-        tokio::time::advance(Duration::from_secs(60)).await;
-        credentials.put(&repository("b"), &short, Duration::from_secs(5));
         credentials.drop_refused(&repository("b"), &long);
         assert_eq!(credentials.get(&repository("b")), Some(short.clone()));
         credentials.drop_refused(&repository("b"), &short);

@@ -9,6 +9,8 @@
 //! private store need a [`PrivateReadPermit`].
 
 use std::collections::HashMap;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
@@ -16,7 +18,7 @@ use darner_proto::name::{RegistryName, Repository};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::log_store_failure;
-use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove};
+use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, RuntimeFileOutcome};
 
 /// Clones share the links.
 #[derive(Debug, Clone)]
@@ -24,6 +26,9 @@ pub struct PrivateLinks {
     store: ContentStore,
     /// Contents with a [`PrivateReadPermit`], and their number.
     opened: Arc<Mutex<HashMap<Digest, usize>>>,
+    /// The registries from which the container runtime has pulled the blobs that the store has taken from it. They count
+    /// as having sent these. Changed only while `opened` is locked.
+    from_runtime: Arc<Mutex<HashMap<Digest, Vec<RegistryName>>>>,
 }
 
 /// How a registry has shown that it has a content.
@@ -44,11 +49,16 @@ pub struct PrivateReadPermit {
 }
 
 impl PrivateLinks {
-    pub(super) fn new(store: ContentStore) -> Self {
+    pub(crate) fn new(store: ContentStore) -> Self {
         Self {
             store,
             opened: Arc::default(),
+            from_runtime: Arc::default(),
         }
+    }
+
+    pub(crate) fn store(&self) -> &ContentStore {
+        &self.store
     }
 
     /// What upstream said about a content of the repository.
@@ -62,6 +72,50 @@ impl PrivateLinks {
         linked
             .iter()
             .any(|(repository, _)| repository.registry == *registry)
+    }
+
+    /// The registries that have sent this stored blob; none for a manifest or a file.
+    pub(crate) fn senders_of_blob(&self, digest: &Digest) -> Vec<RegistryName> {
+        let mut senders = self.runtime_senders(digest);
+        for (repository, link) in self.store.links_to(digest) {
+            if !link.manifest && !senders.contains(&repository.registry) {
+                senders.push(repository.registry);
+            }
+        }
+        senders
+    }
+
+    fn runtime_senders(&self, digest: &Digest) -> Vec<RegistryName> {
+        let from_runtime = self.from_runtime.lock();
+        from_runtime.get(digest).cloned().unwrap_or_default()
+    }
+
+    /// Takes a blob that the store lacks from the container runtime, which has pulled it from `registries`. That links
+    /// it to no repository. Blocks.
+    pub(crate) fn take_from_runtime(
+        &self,
+        digest: &Digest,
+        path: &Path,
+        registries: Vec<RegistryName>,
+    ) -> io::Result<RuntimeFileOutcome> {
+        let opened = self.opened();
+        if opened.contains_key(digest) || !self.store.clear(digest) {
+            return Ok(RuntimeFileOutcome::Busy);
+        }
+        let linked = self.store.links_to(digest).into_iter();
+        let others = linked.filter(|(other, _)| !registries.contains(&other.registry));
+        self.forget_claims(others.map(|(other, _)| (other, *digest)).collect());
+        self.from_runtime.lock().insert(*digest, registries);
+        self.store.take_from_runtime(digest, path)
+    }
+
+    /// Drops the links of registries that may have only confirmed a content, and must not get access to what the store
+    /// takes now.
+    fn forget_claims(&self, links: Vec<(Repository, Digest)>) {
+        log_store_failure(self.store.forget(&RecordsToRemove {
+            links,
+            ..RecordsToRemove::default()
+        }));
     }
 
     /// Links a content to a repository whose registry has just shown that it has it. Returns false
@@ -78,18 +132,15 @@ impl PrivateLinks {
         let (own, others): (Vec<_>, Vec<_>) = linked
             .map(|(other, _)| (other, *digest))
             .partition(|(other, _)| other.registry == repository.registry);
-        let has_sent = evidence == LinkEvidence::Bytes && self.store.size_of(digest).is_some();
+        let has_sent = evidence == LinkEvidence::Bytes
+            || self.runtime_senders(digest).contains(&repository.registry);
+        let has_sent = has_sent && self.store.size_of(digest).is_some();
         if own.is_empty() && !has_sent {
             if opened.contains_key(digest) || !self.store.clear(digest) {
                 return false;
             }
-            // These registries may have only confirmed it too, and must not get access to what is
-            // downloaded now.
-            let links = others;
-            log_store_failure(self.store.forget(&RecordsToRemove {
-                links,
-                ..RecordsToRemove::default()
-            }));
+            self.from_runtime.lock().remove(digest);
+            self.forget_claims(others);
         }
         log_store_failure(self.store.add_links(repository, &[(*digest, link.clone())]));
         true

@@ -78,7 +78,7 @@ impl AccessChecker {
 
     /// Stores a manifest after its digest was checked. The contents that it lists are not linked,
     /// since a manifest can list anything.
-    pub async fn keep_manifest(
+    async fn keep_manifest(
         &self,
         access_request: &AccessRequest<'_>,
         digest: &Digest,

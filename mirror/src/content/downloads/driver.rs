@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::file::ContentOrigin;
-use darner_proto::id::{Host, HostId};
+use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::peer::{Wait, Waiting};
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
@@ -26,7 +26,7 @@ use super::state::{
     ClientNeed, ClusterFinding, DownloadAction, DownloadEvent, DownloadState, Leeway,
 };
 use super::upstream_totals::UpstreamIntake;
-use super::{ServedFrom, fetch, read};
+use super::{DownloadScope, ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::store::StoreError;
 use crate::sources::bandwidth::{Bandwidth, Urgency};
@@ -48,6 +48,9 @@ pub(super) const EVENTS: usize = 512;
 #[derive(Debug)]
 pub(super) struct DownloadContext {
     pub(super) shared: Arc<SharedDownload>,
+    pub(super) scope: DownloadScope,
+    /// The id under which schedulers and peers know the content.
+    pub(super) task: TaskId,
     pub(super) events: mpsc::Sender<DownloadEvent>,
     pub(super) stops: mpsc::Sender<DownloadFailure>,
     pub(super) upstreams: Upstreams,
@@ -71,6 +74,13 @@ impl DownloadContext {
     pub(super) async fn send(&self, event: DownloadEvent) {
         // The driver ends before its transfers only when the download does.
         let _ = self.events.send(event).await;
+    }
+
+    /// Passes a report on to the scheduler, if the download has one.
+    async fn report(&self, input: SessionInput) {
+        if !matches!(self.scope, DownloadScope::Node) {
+            self.swarm.send_input(input).await;
+        }
     }
 
     /// Ends the download with an error that no other source could fix.
@@ -173,6 +183,7 @@ impl DownloadContext {
 /// The start parameters of a download.
 #[derive(Debug)]
 pub(super) struct DownloadStart {
+    pub(super) scope: DownloadScope,
     pub(super) origins: Vec<ContentOrigin>,
     /// The lease that started the download, if any, and the scheduler that granted it.
     pub(super) lease: Option<(HostId, Lease)>,
@@ -226,8 +237,7 @@ pub(super) async fn run(
     };
     context.metrics.ended(reported);
     context
-        .swarm
-        .send_input(SessionInput::Leave(shared.digest, reported))
+        .report(SessionInput::Leave(context.task, reported))
         .await;
     origins
 }
@@ -287,9 +297,12 @@ async fn download(
         return (Ok(()), start_params.origins);
     }
     let join = Join {
-        task: shared.digest,
+        task: context.task,
         size: shared.geometry.size(),
-        repositories: repositories(&start_params.origins),
+        repositories: match context.scope.is_public() {
+            true => repositories(&start_params.origins),
+            false => Vec::new(),
+        },
         held: held.clone(),
         lease: start_params.lease.as_ref().map(|(_, lease)| LeaseClaim {
             lease: lease.lease,
@@ -298,7 +311,10 @@ async fn download(
     };
     let started = Instant::now();
     let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
-    let mut scheduler_events = context.swarm.join(join).await;
+    let (mut scheduler_events, reads_alone) = match context.scope {
+        DownloadScope::Node => (mpsc::channel(1).1, true),
+        _ => (context.swarm.join(join).await, start_params.clean),
+    };
     if let Some((scheduler, lease)) = start_params.lease {
         // Only after the join is it known whether this scheduler is responsible for the task.
         let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
@@ -306,7 +322,7 @@ async fn download(
     }
     let mut tick = tokio::time::interval(TICK);
     let mut actions = driver.update_priority(Duration::ZERO);
-    actions.extend(driver.state.start(Duration::ZERO, start_params.clean));
+    actions.extend(driver.state.start(Duration::ZERO, reads_alone));
     let ended = loop {
         let now = started.elapsed();
         actions.extend(driver.update_priority(now));
@@ -320,7 +336,11 @@ async fn download(
         let wake = driver.state.wake_at().into_iter().chain(delayed).min();
         let pause = wake.unwrap_or_default().saturating_sub(started.elapsed());
         let event = tokio::select! {
-            Some(event) = scheduler_events.recv() => {
+            Some(mut event) = scheduler_events.recv() => {
+                // Any member can name a repository, to which the digest and a credential would go.
+                if let TaskEvent::Lease(lease) = &mut event {
+                    lease.repositories.retain(|_| context.scope.is_public());
+                }
                 driver.update_signers(&event);
                 DownloadEvent::Scheduler(event)
             }
@@ -347,9 +367,13 @@ async fn download(
 impl DownloadDriver {
     fn new(context: Arc<DownloadContext>, held: PieceSet, origins: Vec<ContentOrigin>) -> Self {
         let me = context.swarm.me().id.clone();
-        let (digest, geometry) = (context.shared.digest, context.shared.geometry);
+        let (task, geometry) = (context.task, context.shared.geometry);
+        let mut state = DownloadState::new(Duration::ZERO, task, me, held, geometry, origins);
+        if context.credentials.is_some() {
+            state.keep_requests_open();
+        }
         Self {
-            state: DownloadState::new(Duration::ZERO, digest, me, held, geometry, origins),
+            state,
             leeway: Leeway::Full,
             context,
             links: HashMap::new(),
@@ -478,9 +502,11 @@ impl DownloadDriver {
             }
             DownloadAction::CancelFetch(request) => cancel(&mut self.fetches, &request),
             DownloadAction::TellAwaited { parent, pieces } => {
-                let digest = context.shared.digest;
                 self.spawn(context.shutdown.cancellation(), async move {
-                    context.peers.tell_awaited(&parent, &digest, &pieces).await;
+                    context
+                        .peers
+                        .tell_awaited(&parent, &context.task, &pieces)
+                        .await;
                 });
             }
             DownloadAction::Read {
@@ -500,12 +526,11 @@ impl DownloadDriver {
                 self.spawn(stop, read::probe(context, read, origins));
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
-            DownloadAction::Report(input) => context.swarm.send_input(input).await,
+            DownloadAction::Report(input) => context.report(input).await,
             DownloadAction::ReportCorrupt(parent) => {
-                let digest = context.shared.digest;
                 let stop = context.shutdown.cancellation();
                 self.spawn(stop, async move {
-                    context.peers.report_corrupt(&parent, &digest).await
+                    context.peers.report_corrupt(&parent, &context.task).await
                 });
             }
             DownloadAction::MarkUntrusted => {
@@ -603,7 +628,12 @@ mod tests {
         let downloads = downloads(directory.path());
         let (digest, size) = (darner_proto::digest::Digest::sha256(b"x"), 64 << 20);
         let partial = downloads.parts().store.begin(&digest, size).await.unwrap();
-        let (_, context, ..) = downloads.prepare(&digest, partial, TraceParent::default());
+        let (_, context, ..) = downloads.prepare(
+            &digest,
+            &DownloadScope::Public,
+            partial,
+            TraceParent::default(),
+        );
         let held = context.shared.partial.held();
         let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {

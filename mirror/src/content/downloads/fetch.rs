@@ -106,7 +106,7 @@ fn client<'a>(context: &'a DownloadContext, parent: &'a Host) -> ParentClient<'a
     ParentClient {
         peers: &context.peers,
         parent,
-        digest: &context.shared.digest,
+        task: &context.task,
         geometry: context.shared.geometry,
     }
 }
@@ -117,7 +117,8 @@ fn check_trust(context: &DownloadContext, run: PieceRun) -> (Arc<PieceRun>, bool
         return (known, true);
     }
     let size = context.shared.geometry.size();
-    let trusted = context.signers().verify(&context.shared.digest, size, &run);
+    let trusted = context.scope.trusts_parents()
+        || context.signers().verify(&context.shared.digest, size, &run);
     let run = Arc::new(run);
     if trusted {
         context.remember(&run);

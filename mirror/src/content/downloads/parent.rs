@@ -4,10 +4,9 @@
 use std::ops::Range;
 
 use bytes::BufMut;
-use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
-use darner_proto::id::Host;
+use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{Availability, Wait};
 use darner_proto::scheduler::FailureKind;
@@ -31,7 +30,7 @@ pub(super) type AvailabilityStream = BoxStream<'static, Result<Availability, Pee
 pub(super) struct ParentClient<'a> {
     pub(super) peers: &'a Peers,
     pub(super) parent: &'a Host,
-    pub(super) digest: &'a Digest,
+    pub(super) task: &'a TaskId,
     pub(super) geometry: Geometry,
 }
 
@@ -45,7 +44,7 @@ impl ParentClient<'_> {
         let size = self.geometry.size();
         let frames = self
             .peers
-            .availability(self.parent, self.digest, size, origins, wait)
+            .availability(self.parent, self.task, size, origins, wait)
             .await?;
         let checked = frames.map(move |frame| match frame {
             Ok(frame) if frame.size != size => {
@@ -64,7 +63,7 @@ impl ParentClient<'_> {
     ) -> Result<PieceBody, FetchError> {
         let body = self
             .peers
-            .pieces(self.parent, self.digest, wanted, wait)
+            .pieces(self.parent, self.task, wanted, wait)
             .await?;
         let Range { start, end } = body.pieces;
         let bytes = self.geometry.bytes_of_run(start, end - start);

@@ -2,7 +2,8 @@
 //! verified before any byte is sent.
 //!
 //! Complete holders are asked first, seeds before mirrors. If there are none, the content's owners among the seeds
-//! download it, so that upstream sends it once however many nodes have no room.
+//! download it, so that upstream sends it once however many nodes have no room. A private blob also comes from the nodes that
+//! are downloading it, and a seed downloads it only with credentials of its own.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
-use darner_proto::id::{Host, Role};
+use darner_proto::id::{Host, Role, TaskId};
 use darner_proto::name::Repository;
 use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
@@ -25,9 +26,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 
 use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentClient};
-use super::{Downloads, ServedFrom};
-use crate::sources::swarm::PeerError;
+use super::{DownloadScope, Downloads, ServedFrom};
 use crate::sources::swarm::peers::PieceBody;
+use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
 
 /// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
 /// them.
@@ -41,9 +42,15 @@ const MAX_WAIT_FOR_READER: Duration = Duration::from_secs(30);
 /// The minimum delay before retrying a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
+/// How often, and at what interval, the schedulers are asked for a private blob: a node with room may be about to start.
+const PRIVATE_FINDS: (u32, Duration) = (5, Duration::from_millis(200));
+
 /// One pass-through transfer.
 pub(crate) struct PeerPassThrough {
     downloads: Downloads,
+    scope: DownloadScope,
+    peers: Peers,
+    task: TaskId,
     digest: Digest,
     repository: Repository,
     geometry: Geometry,
@@ -69,21 +76,31 @@ impl Downloads {
     /// Finds other nodes that can serve the range `bytes` of content of `size` bytes.
     pub(crate) async fn passing(
         &self,
-        digest: &Digest,
+        scope: DownloadScope,
+        (digest, size): (&Digest, u64),
         repository: &Repository,
-        size: u64,
         bytes: Range<u64>,
     ) -> PeerPassThrough {
         // Never closed.
         let permit = self.inner.passing.clone().acquire_owned().await.ok();
         let swarm = &self.parts().swarm;
-        let (holders, owners) = (swarm.find(digest).await, swarm.owners());
+        let task = scope.task(digest);
+        let (holders, owners) = match scope {
+            DownloadScope::Public => (swarm.find(&task).await, swarm.owners()),
+            DownloadScope::Private(_) => (find_private(swarm, &task).await, swarm.owners()),
+            DownloadScope::Node => (Vec::new(), Vec::new()),
+        };
         let signers = signers(&owners, &holders);
-        let mut hosts = candidates(digest, &owners, holders);
+        let mut hosts = candidates(&task, &owners, holders);
         hosts.retain(|host| host.id != swarm.me().id);
         let geometry = Geometry::of(size);
         PeerPassThrough {
             downloads: self.clone(),
+            peers: scope
+                .client(&self.parts().peers)
+                .naming_to_seeds(repository, digest),
+            scope,
+            task,
             digest: *digest,
             repository: repository.clone(),
             geometry,
@@ -95,6 +112,17 @@ impl Downloads {
             _permit: permit,
         }
     }
+}
+
+async fn find_private(swarm: &SwarmHandle, task: &TaskId) -> Vec<Host> {
+    for _ in 1..PRIVATE_FINDS.0 {
+        let holders = swarm.find(task).await;
+        if !holders.is_empty() {
+            return holders;
+        }
+        sleep(PRIVATE_FINDS.1).await;
+    }
+    swarm.find(task).await
 }
 
 fn signers(owners: &[Host], holders: &[Host]) -> TrustedSigners {
@@ -140,11 +168,7 @@ impl PeerPassThrough {
             self.downloads.parts().metrics.piece_failed(kind);
             tracing::debug!(task = %self.digest, host = %host.id, index, ?error, "a node failed to serve a pass-through piece");
             if kind == FailureKind::WrongBytes {
-                self.downloads
-                    .parts()
-                    .peers
-                    .report_corrupt(&host, &self.digest)
-                    .await;
+                self.peers.report_corrupt(&host, &self.task).await;
             }
             self.hosts.pop_front();
             self.offer = None;
@@ -158,9 +182,9 @@ impl PeerPassThrough {
 
     fn client<'a>(&'a self, parent: &'a Host) -> ParentClient<'a> {
         ParentClient {
-            peers: &self.downloads.parts().peers,
+            peers: &self.peers,
             parent,
-            digest: &self.digest,
+            task: &self.task,
             geometry: self.geometry,
         }
     }
@@ -240,7 +264,7 @@ impl PeerPassThrough {
             }
             // Verifying many signatures is slow, so let other tasks run.
             tokio::task::consume_budget().await;
-            if self.signers.verify(&self.digest, size, &run) {
+            if self.scope.trusts_parents() || self.signers.verify(&self.digest, size, &run) {
                 let skipped = covered.start - run.first as usize;
                 for (slot, hash) in trusted_hashes
                     .iter_mut()

@@ -122,15 +122,20 @@ pub(crate) async fn open_blob(
         .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&repository.registry)))?;
     let opened = match credentials {
         None => upstream.blob(&repository.name, digest, range, size).await,
-        Some(credentials) => {
+        Some(credentials) => loop {
             let credential = credentials.get(repository).ok_or(ReadError::NoCredential)?;
             let caller = upstream.as_caller(credential.clone());
-            let opened = caller.blob(&repository.name, digest, range, size).await;
-            if matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied) {
-                credentials.drop_refused(repository, &credential);
+            let opened = caller
+                .blob(&repository.name, digest, range.clone(), size)
+                .await;
+            if !matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied) {
+                break opened;
             }
-            opened
-        }
+            credentials.drop_refused(repository, &credential);
+            if credentials.get(repository).is_none() {
+                break opened;
+            }
+        },
     };
     opened.map_err(ReadError::Upstream)
 }

@@ -169,6 +169,12 @@ impl DownloadState {
         self.upstream.has_lease() && self.core.demand.is_paused()
     }
 
+    /// Reads upstream with requests that last to the end of the content. A client's credentials cannot be renewed, and
+    /// may be refused for a later request.
+    pub fn keep_requests_open(&mut self) {
+        self.upstream.keeps_requests_open = true;
+    }
+
     /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
     pub fn start(&mut self, now: Duration, clean: bool) -> Vec<DownloadAction> {
         self.core.now = now;

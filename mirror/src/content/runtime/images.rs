@@ -1,6 +1,7 @@
 //! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
 //! repositories. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
 
+use std::collections::HashSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_service::shutdown::ProcessShutdown;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::Notify;
 
@@ -32,6 +34,7 @@ pub(crate) struct RuntimeImageList {
     labels: Vec<(Digest, Repository)>,
     folder: PathBuf,
     confirmed: Arc<Notify>,
+    not_public: Arc<Mutex<HashSet<Repository>>>,
     resolver: Resolver,
 }
 
@@ -52,6 +55,7 @@ impl RuntimeImageList {
             labels: content.origins.labels(),
             folder: content.folder.blobs(),
             confirmed: content.confirmed.clone(),
+            not_public: content.not_public.clone(),
             resolver,
         }
     }
@@ -68,7 +72,7 @@ impl RuntimeImageList {
         let mut pending = self.labels;
         let mut pause = RETRY_BACKOFF.0;
         loop {
-            let mut unanswered = Vec::new();
+            let (mut unanswered, mut not_public) = (Vec::new(), Vec::new());
             for (digest, repository) in pending {
                 let Some(manifest) = manifest(&self.folder, digest).await else {
                     continue;
@@ -79,13 +83,20 @@ impl RuntimeImageList {
                     .await
                 {
                     LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
-                    LearnImageOutcome::Answered => {
+                    LearnImageOutcome::NotPublic => {
+                        not_public.push(repository);
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                    LearnImageOutcome::Public => {
                         self.confirmed.notify_one();
                         tokio::time::sleep(PAUSE).await;
                     }
                     LearnImageOutcome::Known => {}
                 }
             }
+            // Only now, so that a layer that a public image has too is offered as public.
+            self.not_public.lock().extend(not_public);
+            self.confirmed.notify_one();
             if unanswered.is_empty() {
                 return;
             }

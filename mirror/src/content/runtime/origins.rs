@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
-use darner_proto::name::Repository;
+use darner_proto::name::{RegistryName, Repository};
 
 use crate::content::store::ContentStore;
 
@@ -55,6 +55,19 @@ impl RuntimeBlobOrigins {
                     .iter()
                     .map(|repository| (*digest, repository.clone()))
             })
+            .collect()
+    }
+
+    /// The registries of those repositories among `repositories` that the runtime has pulled the blob from.
+    pub(super) fn registries_among(
+        &self,
+        repositories: &HashSet<Repository>,
+        digest: &Digest,
+    ) -> Vec<RegistryName> {
+        let labels = self.labels.get(digest).into_iter().flatten();
+        let among = labels.filter(|repository| repositories.contains(repository));
+        among
+            .map(|repository| repository.registry.clone())
             .collect()
     }
 

@@ -31,7 +31,12 @@ fn start(directory: &Path) -> RuntimeContent {
         ContentStore::open(options, &MetricsRegistry::default()).unwrap()
     };
     let folder = directory.join("content");
-    RuntimeContent::new(directory, &folder, store("public"), Some(store("private")))
+    RuntimeContent::new(
+        directory,
+        &folder,
+        store("public"),
+        Some(PrivateLinks::new(store("private"))),
+    )
 }
 
 impl RuntimeContentFixture {
@@ -144,7 +149,7 @@ async fn content_in_store_and_runtime_is_deduplicated() {
     let mut fixture = fixture(&[]);
     let digest = fixture.put(b"one");
     for store in [
-        fixture.content.private.clone().unwrap(),
+        fixture.content.private.as_ref().unwrap().store().clone(),
         fixture.content.public.clone(),
     ] {
         download(&store, b"one").await;

@@ -187,19 +187,20 @@ impl ContentService {
             content.digest,
         );
         let is_whole = ranges == [0..content.size];
-        let downloads = self.downloads_of(content);
+        let downloads = self.own_downloads(content);
         let mut stream =
             PassThroughStream::new(downloads, repository, digest, content.size, ranges);
-        let (service, content) = (self.clone(), content.clone());
+        let (service, sent) = (self.clone(), content.clone());
         let sent_wrong_bytes = move || {
             if client == ClientKind::Trusting {
-                service.forbid_resuming(&content);
+                service.forbid_resuming(&sent);
             }
         };
         let first = async {
+            let scope = self.scope_of(content).await;
             // Leaves half of the time for upstream.
             let left = deadline.saturating_duration_since(Instant::now());
-            let (first, from) = stream.first(left / 2).await?;
+            let (first, from) = stream.first(scope, left / 2).await?;
             let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
             let mut bytes = match is_whole {
                 true => pass_through::checked(bytes, digest, sent_wrong_bytes).boxed(),

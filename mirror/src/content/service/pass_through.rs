@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::content::downloads::follower::HELD_BACK;
 use crate::content::downloads::pass_through::PeerPassThrough;
-use crate::content::downloads::{Downloads, ServedFrom, read};
+use crate::content::downloads::{DownloadScope, Downloads, ServedFrom, read};
 use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition, ClusterService};
 
 /// Streams ranges one after another.
@@ -59,6 +59,7 @@ impl PassThroughStream {
     /// upstream. A cluster that has just failed gets only a moment.
     pub(super) async fn first(
         &mut self,
+        scope: DownloadScope,
         peer_timeout: Duration,
     ) -> io::Result<(Bytes, ServedFrom)> {
         let ends = self.ranges.as_slice().iter().map(|range| range.end);
@@ -73,12 +74,8 @@ impl PassThroughStream {
         };
         let (failures, started_at) = (swarm.failures().clone(), Instant::now());
         let peers = async {
-            // Schedulers do not know the holders of private content.
-            if downloads.parts().credentials.is_some() {
-                return None;
-            }
             let mut peers = downloads
-                .passing(&self.digest, &self.repository, self.size, all)
+                .passing(scope, (&self.digest, self.size), &self.repository, all)
                 .await;
             let first = peers.next(left).await?;
             Some((first, peers))

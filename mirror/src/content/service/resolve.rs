@@ -339,8 +339,7 @@ impl ContentService {
             step,
             known,
             failure,
-            ..
-        } = private.decide(&request).await;
+        } = private.checker.decide(&request).await;
         let is_operator = caller.kind == CallerKind::Operator;
         if !is_operator {
             self.0.decisions.count(step);
@@ -358,7 +357,7 @@ impl ContentService {
         self.refuse_resolved(repository, target, &known.digest)?;
         let manifest = match target {
             ResolveTarget::Manifest(_) => {
-                let manifest = private.manifest(&request, &known).await;
+                let manifest = private.checker.manifest(&request, &known).await;
                 Some(manifest.map_err(ResolveError::Manifest)?)
             }
             ResolveTarget::Blob(_) => None,

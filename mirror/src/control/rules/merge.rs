@@ -42,7 +42,7 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
         settings: UpstreamSettings {
             mirrors: rule.mirrors.clone(),
             token_service: given(&rule.token_service),
-            seeds_see_passwords: rule.seeds_see_passwords,
+            keep_private_on_node: rule.keep_private_on_node,
             tag_ttl: time(rule.tag_ttl_ms, defaults.tag_ttl),
             tag_stale: time(rule.tag_stale_ms, defaults.tag_stale),
             keep_removed: time(rule.keep_removed_ms, defaults.keep_removed),
@@ -113,7 +113,7 @@ mod tests {
                     keep_removed_ms: Some(7000),
                     max_connections: 3,
                     login: login.clone(),
-                    seeds_see_passwords: true,
+                    keep_private_on_node: true,
                     ..rule("docker.io", None)
                 },
                 rule("new.example", Some("https://new.example/prefix")),
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(hub.settings.keep_removed, Duration::from_secs(7));
         assert!(hub.settings.public_registry);
         assert_eq!((hub.settings.max_connections, hub.login), (3, login));
-        assert!(hub.settings.seeds_see_passwords);
+        assert!(hub.settings.keep_private_on_node);
         assert_eq!(
             one("new.example").settings.url,
             "https://new.example/prefix"

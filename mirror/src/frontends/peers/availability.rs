@@ -117,7 +117,7 @@ fn vetted(
 
 /// Streams what there is of `digest`. A seed that has nothing starts a download with the size and
 /// source from `found`.
-pub(super) async fn follow_or_start(
+async fn follow_or_start(
     serving: &PeerServerState,
     digest: &Digest,
     child: Subscriber,
@@ -205,7 +205,7 @@ pub(super) fn parse_size(query: &str) -> Result<u64, Invalid> {
         .ok_or_else(|| Invalid::new("size", "is not a valid size"))
 }
 
-fn parse_query(query: &str) -> Result<(u64, Repository), Invalid> {
+pub(super) fn parse_query(query: &str) -> Result<(u64, Repository), Invalid> {
     let repository = Repository {
         registry: value(query, "registry")?.parse()?,
         name: value(query, "repository")?.parse()?,

@@ -5,12 +5,11 @@ mod client;
 mod connection_pool;
 mod head;
 mod holds;
+mod proofs;
 mod reachability;
 mod runs;
-mod tickets;
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -34,10 +33,9 @@ use prost::Message as _;
 
 use client::PeerHttpClient;
 use connection_pool::PieceConnectionPool;
+use proofs::{PeerSessions, PrivateBlob};
 pub use reachability::{Reachability, Unreachable};
 pub use runs::{MAX_RUN, PieceBody};
-pub use tickets::Credential;
-use tickets::SeedTicketCache;
 
 /// Kept-alive connections to one peer.
 const IDLE_PER_PEER: usize = 8;
@@ -55,10 +53,12 @@ pub struct Peers {
     scheme: &'static str,
     /// This node's id, for the header.
     me: HeaderValue,
-    /// The ticket cache, if this client fetches private content; it then talks only to seeds.
-    tickets: Option<Arc<SeedTicketCache>>,
+    /// Set if this client is for one private blob.
+    private: Option<PrivateBlob>,
+    sessions: PeerSessions,
 }
 
+#[derive(Clone)]
 struct PeerRequest {
     method: Method,
     path: String,
@@ -118,32 +118,7 @@ impl Peers {
         identity: &ProcessIdentity,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, PeerError> {
-        Self::of(me, identity, PeerRole::NODES, shutdown)
-    }
-
-    /// A client that fetches private content from seeds, with the credentials that `credential` returns.
-    ///
-    /// # Errors
-    /// The id is not a valid header value.
-    pub fn private(
-        me: &HostId,
-        identity: &ProcessIdentity,
-        credential: Credential,
-        shutdown: &ProcessShutdown,
-    ) -> Result<Self, PeerError> {
-        const SEEDS: &[PeerRole] = &[PeerRole::Member(Role::Seed)];
-        let peers = Self::of(me, identity, SEEDS, shutdown)?;
-        let tickets = Some(Arc::new(SeedTicketCache::new(credential)));
-        Ok(Self { tickets, ..peers })
-    }
-
-    fn of(
-        me: &HostId,
-        identity: &ProcessIdentity,
-        roles: &'static [PeerRole],
-        shutdown: &ProcessShutdown,
-    ) -> Result<Self, PeerError> {
-        let connector = identity.connector(Protocol::Http1, roles);
+        let connector = identity.connector(Protocol::Http1, PeerRole::NODES);
         let connections = PieceConnectionPool::new(connector.clone(), shutdown.clone());
         let me = HeaderValue::from_str(me.as_str());
         Ok(Self {
@@ -152,7 +127,8 @@ impl Peers {
             connections,
             scheme: identity.scheme(),
             me: me.map_err(|_| Invalid::new("host id", "is not a valid header value"))?,
-            tickets: None,
+            private: None,
+            sessions: PeerSessions::default(),
         })
     }
 
@@ -187,6 +163,13 @@ impl Peers {
         wait: Wait,
     ) -> Result<impl Stream<Item = Result<Availability, PeerError>> + Send + use<>, PeerError> {
         let mut query = vec![("size", size.to_string())];
+        let origins = match &self.private {
+            Some(private) => {
+                query.extend(private.query_for(host));
+                &[]
+            }
+            None => origins,
+        };
         for origin in origins.iter().filter_map(ContentOrigin::repository) {
             query.push(("registry", origin.registry.to_string()));
             query.push(("repository", origin.name.to_string()));
@@ -198,8 +181,7 @@ impl Peers {
             PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
         locate(&mut peer_request.headers, origins)?;
         runs::add_wait(&mut peer_request.headers, wait);
-        let origin = origins.iter().find_map(ContentOrigin::repository);
-        let response = self.send_for_task(host, task, origin, peer_request).await?;
+        let response = self.send_with_timeout(host, peer_request).await?;
         Ok(futures_util::stream::try_unfold(
             (response, BytesMut::new()),
             |(mut response, mut buffer)| async move {
@@ -218,7 +200,7 @@ impl Peers {
         let path = format!("/tasks/{task}/availability?size=0");
         let mut peer_request = PeerRequest::new(Method::GET, path);
         runs::add_wait(&mut peer_request.headers, Wait::Background);
-        let mut response = self.send_for_task(host, task, None, peer_request).await?;
+        let mut response = self.send_with_timeout(host, peer_request).await?;
         let ends_in = header(&response, ENDS_IN).ok();
         let frame = next_frame(&mut response, &mut BytesMut::new()).await?;
         let size = frame.ok_or(PeerError::NotHeld)?.size;
@@ -229,7 +211,7 @@ impl Peers {
     pub async fn report_corrupt(&self, host: &Host, task: &TaskId) {
         let peer_request = PeerRequest::new(Method::POST, format!("/tasks/{task}/doubt"));
         // Best effort: the peer is free to ignore the report anyway.
-        let _ = self.send_for_task(host, task, None, peer_request).await;
+        let _ = self.send_with_timeout(host, peer_request).await;
     }
 
     async fn send_with_timeout(
@@ -244,7 +226,7 @@ impl Peers {
 
     /// Adds the prefix for public or private requests.
     fn path(&self, path: &str) -> String {
-        let prefix = match self.tickets {
+        let prefix = match self.private {
             Some(_) => PRIVATE_PREFIX,
             None => PATH_PREFIX,
         };
@@ -252,6 +234,21 @@ impl Peers {
     }
 
     async fn send(
+        &self,
+        host: &Host,
+        peer_request: PeerRequest,
+    ) -> Result<Response<Incoming>, PeerError> {
+        accepted(match &self.private {
+            Some(private) => {
+                self.exchange_with_proof(private, host, peer_request)
+                    .await?
+            }
+            None => self.exchange(host, peer_request).await?,
+        })
+    }
+
+    /// Returns the response whatever its status.
+    async fn exchange(
         &self,
         host: &Host,
         peer_request: PeerRequest,
@@ -281,7 +278,7 @@ impl Peers {
         let sent = self.reachability.guard(host, sending).await;
         let response = sent.inspect_err(|_| span.fail("Unreachable"))?;
         span.status(response.status());
-        accepted(response)
+        Ok(response)
     }
 }
 
@@ -292,9 +289,11 @@ pub(crate) fn operation(path: &str) -> &'static str {
     known.find(|name| path.ends_with(name)).unwrap_or("peer")
 }
 
-/// Whether requests for this path may use HTTP/2.
+/// Whether requests for this path may use HTTP/2. A proof needs a session that lasts.
 pub(crate) fn is_multiplexed(path: &str) -> bool {
     path.ends_with("/availability")
+        || (path.starts_with(PRIVATE_PREFIX)
+            && (path.ends_with("/doubt") || path.ends_with("/awaited")))
 }
 
 /// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are trusted more, so a

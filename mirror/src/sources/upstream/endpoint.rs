@@ -350,7 +350,7 @@ fn range_header(range: &Range<u64>, size: u64) -> Result<HeaderValue, UpstreamFa
 }
 
 /// A blob's size from an answer to a request for it, or for its first byte.
-fn total(answer: &UpstreamResponse) -> Option<u64> {
+pub(super) fn total(answer: &UpstreamResponse) -> Option<u64> {
     if answer.status != StatusCode::PARTIAL_CONTENT {
         return content_length(&answer.headers);
     }

@@ -74,7 +74,9 @@ impl OutgoingRegistryRequest {
 
     /// `None` unless the response has the body of a blob.
     fn as_download(&self) -> Option<DownloadRequest> {
-        let is_bulk = self.kind == UpstreamRequestKind::Blob && self.method == Method::GET;
+        let is_bulk = self.kind == UpstreamRequestKind::Blob
+            && self.method == Method::GET
+            && !has_short_range(&self.headers);
         is_bulk.then(|| DownloadRequest {
             urgency: self.download.clone().unwrap_or_default(),
             account: match &self.identity {
@@ -193,7 +195,8 @@ impl RegistryRequester {
         let hop = timeout_at(deadline, tries).await;
         let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(outgoing.retry_policy.headers)))?;
         let is_head = outgoing.method == Method::HEAD;
-        if outgoing.kind == UpstreamRequestKind::Blob && is_head && is_web_page(&hop) {
+        let is_web_page = validate::is_web_page(hop.response.status(), hop.response.headers());
+        if outgoing.kind == UpstreamRequestKind::Blob && is_head && is_web_page {
             return Err(UpstreamFault::InvalidResponse("a web page for a blob"));
         }
         permit.answered();
@@ -442,13 +445,15 @@ fn passable(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
     }
 }
 
-/// Whether a success is only a page, such as a gateway's login form. It proves no access: a `HEAD` has no bytes that
-/// could be checked against the digest.
-fn is_web_page(hop: &FinalResponse) -> bool {
-    let headers = hop.response.headers();
-    hop.response.status().is_success()
-        && validate::media_type(headers).is_some_and(|declared| declared == "text/html")
-        && validate::content_digest(headers).is_none()
+/// Whether a request is for a probe or a sample of a blob, which must not queue behind downloads.
+fn has_short_range(headers: &HeaderMap) -> bool {
+    const SHORT: u64 = 4 << 10;
+    let length = || {
+        let range = headers.get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?;
+        let (first, last) = range.split_once('-')?;
+        last.parse::<u64>().ok()?.checked_sub(first.parse().ok()?)
+    };
+    length().is_some_and(|length| length < SHORT)
 }
 
 fn is_denied(hop: &FinalResponse) -> bool {

@@ -103,9 +103,9 @@ impl Upstream {
         self.inner.setup.settings.public_registry
     }
 
-    /// Whether clients' passwords for this registry are sent to seeds, and accepted by them.
-    pub fn seeds_see_passwords(&self) -> bool {
-        self.inner.setup.settings.seeds_see_passwords
+    /// Whether its private content stays on the node that read it.
+    pub fn keep_private_on_node(&self) -> bool {
+        self.inner.setup.settings.keep_private_on_node
     }
 }
 

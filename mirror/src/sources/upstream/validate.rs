@@ -170,6 +170,14 @@ pub(super) fn blob_range(
     }
 }
 
+/// Whether a success is only a page, such as a gateway's login form. It proves no access: a probe has no bytes that
+/// could be checked against the digest.
+pub(super) fn is_web_page(status: StatusCode, headers: &HeaderMap) -> bool {
+    status.is_success()
+        && media_type(headers).is_some_and(|declared| declared == "text/html")
+        && content_digest(headers).is_none()
+}
+
 fn check_content_range(
     headers: &HeaderMap,
     requested: &Range<u64>,

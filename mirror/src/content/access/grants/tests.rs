@@ -5,8 +5,6 @@
 
 use super::*;
 
-mod tickets;
-
 const MINUTE: Duration = Duration::from_secs(60);
 const TENANTS: usize = 2;
 
@@ -365,16 +363,14 @@ fn turn(world: &mut World, random: &mut Random) {
     }
 }
 
-/// Runs this many decisions in sequences of five hundred. Returns how many had each outcome, and
-/// how many tickets were accepted and refused.
-fn run(decisions: u64, seed: u64) -> ([u64; 4], [u64; 2]) {
+/// Runs this many decisions in sequences of five hundred. Returns how many had each outcome.
+fn run(decisions: u64, seed: u64) -> [u64; 4] {
     let mut random = Random(seed);
-    let (mut counts, mut tickets) = ([0; 4], [0; 2]);
+    let mut counts = [0; 4];
     for _ in 0..decisions / 500 {
         let (mut grants, mut model, mut world) =
             (Grants::default(), Model::default(), World::new());
         let mut now = Duration::ZERO;
-        let mut seed_node = tickets::Seed::new();
         for _ in 0..500 {
             now += Duration::from_secs(random.of(&[0, 1, 20, 299, 300, 301, 3000, 3600]));
             turn(&mut world, &mut random);
@@ -390,26 +386,13 @@ fn run(decisions: u64, seed: u64) -> ([u64; 4], [u64; 2]) {
             let found = decide(&mut grants, &world, now, &request);
             assert_eq!(found, expected, "seed {seed}, at {now:?}: {request:?}");
             if let Some(credential) = request.credential {
-                // The maximum lifetime of a ticket.
                 let left = grants.left(&key(&request, credential), now);
                 assert_eq!(left, model.left(now, &request), "seed {seed}, at {now:?}");
-                let proved = model.last_yes(request.repository, credential);
-                let lasts = match found {
-                    Outcome::Content => Some(left),
-                    Outcome::StaleContent => Some(super::super::tickets::TICKET_LIFETIME),
-                    Outcome::Upstreams | Outcome::Aside => None,
-                };
-                if let (Some(left), Some(proved)) = (lasts, proved) {
-                    seed_node.give(&mut random, request.repository, now, proved, left);
-                }
             }
-            seed_node.show(&mut random, now);
             counts[found as usize] += 1;
         }
-        tickets[0] += seed_node.honoured;
-        tickets[1] += seed_node.refused;
     }
-    (counts, tickets)
+    counts
 }
 
 /// A hundred thousand decisions, or the number in `DARNER_ACCESS_DECISIONS`.
@@ -421,15 +404,11 @@ fn run(decisions: u64, seed: u64) -> ([u64; 4], [u64; 2]) {
 fn random_histories_are_decided_as_the_model_says() {
     let configured = std::env::var("DARNER_ACCESS_DECISIONS").ok();
     let decisions = configured.map_or(100_000, |text| text.parse().expect("a number"));
-    let (counts, tickets) = run(decisions, 0x9e37_79b9_7f4a_7c15);
+    let counts = run(decisions, 0x9e37_79b9_7f4a_7c15);
     println!("content, stale content, upstream's, aside: {counts:?}");
-    println!("tickets honoured, refused: {tickets:?}");
     // Every outcome must be frequent for a meaningful comparison.
-    let mut all = counts.iter().chain(&tickets);
-    assert!(
-        all.all(|count| *count > decisions / 1000),
-        "{counts:?} {tickets:?}"
-    );
+    let mut all = counts.iter();
+    assert!(all.all(|count| *count > decisions / 1000), "{counts:?}");
 }
 
 #[test]

@@ -95,6 +95,7 @@ pub(super) struct UpstreamReader {
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     bandwidth_delay_bytes: u64,
     no_extra_read_until: Duration,
+    pub(super) keeps_requests_open: bool,
     pub(super) lead: UnreplicatedPieces,
 }
 
@@ -143,6 +144,7 @@ impl UpstreamReader {
             parallelism: ReadParallelism::new(),
             bandwidth_delay_bytes: 0,
             no_extra_read_until: Duration::ZERO,
+            keeps_requests_open: false,
             lead: UnreplicatedPieces::new(core.geometry.pieces()),
         }
     }
@@ -436,6 +438,9 @@ impl UpstreamReader {
         }
         if core.demand.is_cautious(core.now) {
             return run_end.min(start.saturating_add(self.short_read(core)));
+        }
+        if self.keeps_requests_open {
+            return run_end;
         }
         let shares = match self.parallelism.allowed() {
             1 => 1,

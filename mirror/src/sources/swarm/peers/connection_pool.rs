@@ -2,6 +2,7 @@
 //! library would add a buffer and a task for each connection. [`super::Peers`] builds the requests and interprets the
 //! responses.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tokio::time::Instant;
 
 use super::head::{self, Head, MAX_HEAD};
 use super::{IDLE_PER_PEER, POOL_IDLE_TIMEOUT, PeerError};
+use crate::sources::swarm::key::{Prover, SwarmKey};
 
 /// The limit on idle connections to all peers together.
 const MAX_IDLE: usize = 512;
@@ -54,17 +56,24 @@ impl PieceConnectionPool {
         }))
     }
 
-    /// Sends a request to `host`, and returns once the response head has arrived.
+    /// Sends a request to `host`, and returns once the response head has arrived. With a `key`, the request proves it.
     pub(super) async fn ask(
         &self,
         host: &Host,
-        path: &str,
-        headers: &HeaderMap,
+        (path, headers): (&str, &HeaderMap),
+        key: Option<&SwarmKey>,
     ) -> Result<(Response<()>, PeerResponseBody), PeerError> {
-        let request = head::request(&host.address, path, headers);
+        let request_on = |stream: &PeerStream| {
+            let mut headers = Cow::Borrowed(headers);
+            if let Some((key, session)) = key.zip(stream.session()) {
+                key.add_proof(Prover::Child, &session, headers.to_mut());
+            }
+            head::request(&host.address, path, &headers)
+        };
         // The peer may close a connection just as it is reused. Piece requests are idempotent, so retrying is safe.
         while let Some(mut stream) = self.idle_to(&host.address) {
             check_peer(&stream, host)?;
+            let request = request_on(&stream);
             if let Ok((head, buffered)) = exchange(&mut stream, &request).await {
                 return self.answer(host, stream, head?, buffered);
             }
@@ -72,6 +81,7 @@ impl PieceConnectionPool {
         let connector = self.0.connector.clone();
         let mut stream = connector.open(&host.address).await?;
         check_peer(&stream, host)?;
+        let request = request_on(&stream);
         let exchanged = exchange(&mut stream, &request).await;
         let (head, buffered) = exchanged.map_err(PeerError::Broken)?;
         self.answer(host, stream, head?, buffered)
@@ -81,9 +91,10 @@ impl PieceConnectionPool {
         &self,
         host: &Host,
         stream: PeerStream,
-        head: Head,
+        mut head: Head,
         buffered: BytesMut,
     ) -> Result<(Response<()>, PeerResponseBody), PeerError> {
+        head.response.extensions_mut().insert(stream.session());
         let mut body = PeerResponseBody {
             left: head.length,
             buffered: buffered.freeze(),

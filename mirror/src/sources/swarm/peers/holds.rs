@@ -23,7 +23,7 @@ impl Peers {
             path.push_str(&format!("&seconds={}", term.as_secs().max(1)));
         }
         let peer_request = PeerRequest::new(Method::POST, path);
-        let answer = self.send_for_task(host, task, None, peer_request).await?;
+        let answer = self.send_with_timeout(host, peer_request).await?;
         header(&answer, HELD_BYTES)
     }
 }

@@ -5,9 +5,7 @@ use std::ops::Range;
 use bytes::BufMut;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
-use darner_proto::peer::{
-    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, TICKET, Wait,
-};
+use darner_proto::peer::{AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, Wait};
 use darner_proto::timeouts;
 use http::{HeaderMap, HeaderValue, Method, Response};
 use tokio::time::timeout;
@@ -57,22 +55,15 @@ impl Peers {
         let mut headers = HeaderMap::new();
         headers.insert(CHILD, self.me.clone());
         add_wait(&mut headers, wait);
-        if let Some(ticket) = self.ticket(host, task, None).await? {
-            headers.insert(TICKET, ticket);
+        let key = self.private.as_ref().map(|private| &private.key);
+        let pending = self.connections.ask(host, (&path, &headers), key);
+        let answer = timeout(timeouts::PEER_RESPONSE.get(), pending).await;
+        let (response, body) = answer.map_err(|_| PeerError::Silent)??;
+        self.reachability.responded(host);
+        if let Some(private) = &self.private {
+            private.check_parent(&response)?;
         }
-        let pending = timeout(
-            timeouts::PEER_RESPONSE.get(),
-            self.connections.ask(host, &path, &headers),
-        );
-        let answer = match pending.await {
-            Ok(Ok((response, body))) => {
-                self.reachability.responded(host);
-                accepted(response).map(|response| (response, body))
-            }
-            Ok(Err(error)) => Err(error),
-            Err(_) => Err(PeerError::Silent),
-        };
-        let (response, body) = self.forget_rejected_ticket(host, task, answer)?;
+        let response = accepted(response)?;
         run(want, &response, body)
     }
 }
@@ -83,7 +74,7 @@ impl Peers {
         let (all, urgent) = (piece_list(&pieces.all), piece_list(&pieces.urgent));
         let path = format!("/tasks/{task}/awaited?want={all}&urgent={urgent}");
         let peer_request = PeerRequest::new(Method::POST, path);
-        let _ = self.send_for_task(host, task, None, peer_request).await;
+        let _ = self.send_with_timeout(host, peer_request).await;
     }
 }
 

@@ -44,7 +44,9 @@ impl PiecePoolFixture {
 
     async fn ask(&self) -> Result<(Response<()>, PeerResponseBody), PeerError> {
         let headers = HeaderMap::new();
-        self.connections.ask(&self.host, "/pieces", &headers).await
+        self.connections
+            .ask(&self.host, ("/pieces", &headers), None)
+            .await
     }
 
     /// Sends a request and reads the whole body.

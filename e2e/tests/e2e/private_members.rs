@@ -1,0 +1,236 @@
+//! A hostile member that knows the names, digests and tasks of a private image, but has no access at the registry.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use bytes::Bytes;
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::test_member::{Port, TestMember};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::{machine, wait};
+use darner_proto::digest::Digest;
+use darner_proto::geometry::Geometry;
+use darner_proto::id::Role;
+use darner_proto::peer::{Availability, KEY_PROOF, PATH_PREFIX, PRIVATE_PREFIX};
+use darner_proto::piece_map::PieceSigner;
+use darner_proto::piece_set::PieceSet;
+use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
+use darner_proto::wire;
+use darner_service::identity::TlsSessionId;
+use http::{HeaderMap, Request, Response};
+use parking_lot::Mutex;
+use prost::Message as _;
+
+const TOKEN: &str = "token-of-alice";
+const SAMPLE: u64 = 2048;
+
+/// The key of a private blob, derived here once more: nodes of different versions must agree on it.
+struct BlobKey([u8; 32]);
+
+impl BlobKey {
+    fn derive(digest: &Digest, size: u64, sample: &[u8]) -> Self {
+        let (offset, size) = ((size - SAMPLE).to_be_bytes(), size.to_be_bytes());
+        let parts = [NAME.as_bytes(), &digest.to_wire(), &size, &offset, sample];
+        Self(mac(b"darner private blob v1", &parts))
+    }
+
+    fn task(&self) -> Digest {
+        Digest::private_task(&mac(&self.0, &[b"task"]))
+    }
+
+    fn child_proof(&self, session: &TlsSessionId) -> String {
+        STANDARD_NO_PAD.encode(mac(&self.0, &[b"child", &session.0]))
+    }
+}
+
+fn mac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
+    let with_length = |part: &&[u8]| [&(part.len() as u64).to_be_bytes()[..], part].concat();
+    let message: Vec<_> = parts.iter().flat_map(with_length).collect();
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &message);
+    std::array::from_fn(|at| tag.as_ref()[at])
+}
+
+struct PrivateLayerScene {
+    upstream: TestUpstream,
+    cluster: TestCluster,
+    hostile: TestMember,
+    /// The key of the largest layer of `middle`.
+    key: BlobKey,
+    /// The same, from a guessed sample.
+    guessed: BlobKey,
+}
+
+impl PrivateLayerScene {
+    async fn start(scene: &Scene) -> Result<Self> {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
+        let image = &upstream.images.middle;
+        let layer = image.largest()?;
+        let (path, offset) = (image.blob_path(layer), layer.size - SAMPLE);
+        let registry = TestClient::at(&upstream.url(), NAME)?;
+        let sample = registry.range(&path, &format!("{offset}-")).await?.body;
+        let derive = |sample| BlobKey::derive(&layer.digest, layer.size, sample);
+        let (key, guessed) = (derive(&sample), derive(&[0; SAMPLE as usize]));
+        upstream.guard(TestUpstreamAuth::Tokens(vec![(
+            image.repository.clone(),
+            TOKEN.to_owned(),
+        )]));
+        Ok(Self {
+            hostile: TestMember::join(scene, &cluster.manager, Role::Mirror, "hostile").await?,
+            upstream,
+            cluster,
+            key,
+            guessed,
+        })
+    }
+
+    async fn pull(&self) -> Result<()> {
+        let image = &self.upstream.images.middle;
+        let client = self.cluster.clients()?[0].with_token(TOKEN);
+        let pulled = client.blob(image, image.largest()?).await?;
+        ensure!(pulled.cuts == 0, "{pulled:?}");
+        Ok(())
+    }
+}
+
+#[test]
+fn a_member_gets_no_piece_without_proving_the_key_in_its_own_session() {
+    scene::run("private_member_child", async |scene| {
+        let rig = PrivateLayerScene::start(scene).await?;
+        rig.pull().await?;
+        let image = &rig.upstream.images.middle;
+        let (layer, task) = (image.largest()?, rig.key.task());
+        let ask = async |port: &Port, path: &str, key: Option<&BlobKey>, mut headers: HeaderMap| {
+            let response = rig.hostile.send_in_session(port, |session| {
+                if let Some(key) = key {
+                    headers.insert(KEY_PROOF, key.child_proof(session).try_into()?);
+                }
+                let mut request = Request::get(path)
+                    .header("host", "node")
+                    .body(Bytes::new())?;
+                request.headers_mut().extend(headers.clone());
+                Ok(request)
+            });
+            response.await.map(|response| (response, headers))
+        };
+        let holder = Port::of(&rig.cluster.mirrors[0], "pieces")?;
+        let first_piece = format!("{PRIVATE_PREFIX}/tasks/{task}/pieces?want=0-0");
+        let (sent, recorded) = ask(&holder, &first_piece, Some(&rig.key), HeaderMap::new()).await?;
+        ensure!(
+            sent.status() == 200 && !sent.body().is_empty(),
+            "{}",
+            sent.status()
+        );
+        ensure!(sent.headers().contains_key(KEY_PROOF));
+
+        let (digest, size, name) = (layer.digest, layer.size, &image.repository);
+        let named =
+            format!("availability?size={size}&registry={NAME}&repository={name}&digest={digest}");
+        for port in [holder, Port::of(&rig.cluster.seeds[0], "pieces")?] {
+            for prefix in [PATH_PREFIX, PRIVATE_PREFIX] {
+                for id in [digest, task, rig.guessed.task()] {
+                    for what in ["pieces?want=0-0", &named] {
+                        let path = format!("{prefix}/tasks/{id}/{what}");
+                        let none = HeaderMap::new;
+                        for (key, headers) in [
+                            (None, none()),
+                            (Some(&rig.guessed), none()),
+                            (None, recorded.clone()),
+                        ] {
+                            let (refused, _) = ask(&port, &path, key, headers).await?;
+                            let says_nothing = refused.body().is_empty()
+                                && !refused.headers().contains_key(KEY_PROOF);
+                            ensure!(
+                                refused.status() == 404 && says_nothing,
+                                "{path}: {refused:?}"
+                            );
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
+    scene::run("private_member_parent", async |scene| {
+        let rig = PrivateLayerScene::start(scene).await?;
+        let image = &rig.upstream.images.middle;
+        let (layer, task) = (image.largest()?, rig.key.task());
+        let pieces = Geometry::of(layer.size).pieces();
+        let signer = PieceSigner::from_pkcs8("hostile".parse()?, &PieceSigner::generate()?)?;
+        let frame = wire::Availability::from(&Availability {
+            size: layer.size,
+            available: vec![0..pieces],
+            runs: vec![signer.sign(&layer.digest, layer.size, 0, vec![[7; 32]; pieces as usize])],
+            complete: true,
+            received_bytes: layer.size,
+            waiting: None,
+            waiting_age: std::time::Duration::ZERO,
+        });
+        let length = u32::try_from(frame.encoded_len())?.to_be_bytes();
+        let frame = Bytes::from([&length[..], &frame.encode_to_vec()].concat());
+        let listener = machine::listener().await?;
+        let address = listener.local_addr()?;
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let requests = seen.clone();
+        rig.hostile.serve(listener, move |request| {
+            requests
+                .lock()
+                .push(format!("{} {:?}", request.uri, request.headers));
+            // It sends the child's own proof back.
+            let mut response = Response::new(frame.clone());
+            if let Some(proof) = request.headers.get(KEY_PROOF) {
+                response.headers_mut().insert(KEY_PROOF, proof.clone());
+            }
+            response
+        });
+        let scheduler = Port::of(&rig.cluster.scheduler, "scheduler")?;
+        let mut session = rig.hostile.open_session_at(&scheduler, address).await?;
+        let (keys, listed) = (Vec::new(), true);
+        session
+            .send(NodeMessage::Inventory { keys, listed })
+            .await?;
+        let join = Join {
+            task,
+            size: layer.size,
+            repositories: Vec::new(),
+            held: PieceSet::empty(pieces),
+            lease: None,
+        };
+        session.send(NodeMessage::Join(join)).await?;
+        while !matches!(session.receive().await?, SchedulerMessage::Lease(_)) {}
+
+        rig.pull().await?;
+        let seen = seen.lock().join("\n");
+        ensure!(seen.contains(KEY_PROOF), "it was no parent: {seen}");
+        for secret in ["/pieces", &layer.digest.hex(), &image.repository, TOKEN] {
+            ensure!(!seen.contains(secret), "{secret} is in {seen}");
+        }
+        // The scheduler knows the holder by the task, and not by the digest.
+        let mut holders = async |key| {
+            session
+                .send(NodeMessage::Find { request: 1, key })
+                .await
+                .ok()?;
+            loop {
+                if let SchedulerMessage::Found { holders, .. } = session.receive().await.ok()? {
+                    return Some(holders.len());
+                }
+            }
+        };
+        wait::until("the holder", async || {
+            holders(task).await.filter(|count| *count == 1)
+        })
+        .await?;
+        ensure!(holders(layer.digest).await.context("no answer")? == 0);
+        Ok(())
+    });
+}

@@ -1,0 +1,263 @@
+//! Shares private blobs with the members to which the registry has given them too.
+//!
+//! A node that lacks a blob reads a [`sample`] of it from the registry, with its own client's credentials, and derives the
+//! blob's [`SwarmKey`]. A node that holds the blob derives the same key from its bytes. No key and no credential is ever
+//! sent. [`offers`] has the keys under which this node serves.
+
+pub(crate) mod offers;
+mod sample;
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use darner_proto::digest::Digest;
+use darner_proto::id::TaskId;
+use darner_proto::name::{RegistryName, Repository};
+use darner_service::telemetry::with_causes;
+use futures_util::StreamExt as _;
+use tokio::sync::broadcast::error::RecvError;
+
+use crate::cache::LazyCache;
+use crate::content::access::links::{PrivateLinks, PrivateReadPermit};
+use crate::content::downloads::read::{self, ReadError};
+use crate::content::downloads::{DownloadScope, Downloads};
+use crate::content::store::{StoreEvent, StoredContent};
+use crate::sources::swarm::SwarmKey;
+use crate::sources::swarm::sessions::SessionInput;
+use offers::{PrivateOffer, PrivateOffers, SampleSource};
+use sample::{MIN_SHARED_SIZE, SEARCHED_START};
+
+/// How many keys of blobs are remembered, and for how long. With its key a node gets a blob during an outage.
+const KEYS: (u64, Duration) = (10_000, Duration::from_secs(24 * 3600));
+
+/// Clones share the state.
+#[derive(Debug, Clone)]
+pub(crate) struct PrivateSharing {
+    downloads: Downloads,
+    links: PrivateLinks,
+    offers: PrivateOffers,
+    /// By registry, digest and size; `None` for a blob that has no usable sample.
+    keys: Arc<LazyCache<(RegistryName, Digest, u64), Option<SwarmKey>>>,
+    /// Proofs need TLS.
+    is_secure: bool,
+}
+
+/// A blob that a peer may read if it proves the key.
+#[derive(Debug)]
+pub(crate) struct SharedBlob {
+    pub(crate) digest: Digest,
+    pub(crate) key: SwarmKey,
+    _permit: Option<PrivateReadPermit>,
+}
+
+impl PrivateSharing {
+    /// `downloads` are those of the private store.
+    pub(crate) fn new(
+        downloads: Downloads,
+        links: PrivateLinks,
+        offers: PrivateOffers,
+        is_secure: bool,
+    ) -> Self {
+        Self {
+            downloads,
+            links,
+            offers,
+            keys: Arc::new(LazyCache::expiring(KEYS.0, KEYS.1)),
+            is_secure,
+        }
+    }
+
+    /// With whom a download of the blob exchanges pieces. Upstream must have linked it to the repository.
+    pub(crate) async fn scope(
+        &self,
+        repository: &Repository,
+        digest: Digest,
+        size: u64,
+    ) -> DownloadScope {
+        if size < MIN_SHARED_SIZE || !self.is_shared(&repository.registry) {
+            return DownloadScope::Node;
+        }
+        let (sharing, from) = (self.clone(), repository.clone());
+        // A slow registry is asked once: the request goes on when the client has left.
+        let sampled = self.downloads.parts().shutdown.spawn(async move {
+            let blob = (from.registry.clone(), digest, size);
+            let key = sharing.key_from_upstream(&from, &digest, size);
+            sharing.keys.try_get_with(blob, key).await
+        });
+        match sampled.await {
+            Ok(Ok(Some(key))) => {
+                self.offer(digest, &key, SampleSource::Upstream(repository.clone()));
+                DownloadScope::Private(key)
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(source = %repository, %digest, error = %with_causes(&*error), "cannot read a sample of a private blob, so other nodes cannot send it");
+                DownloadScope::Node
+            }
+            Ok(Ok(None)) | Err(_) => DownloadScope::Node,
+        }
+    }
+
+    /// The blob of this task, if this node shares it.
+    pub(crate) fn shared(&self, task: &TaskId) -> Option<SharedBlob> {
+        let offer = self.offers.get(task);
+        let offer = offer.filter(|offer| self.is_shared(offer.sampled.registry()))?;
+        let permit = match &offer.sampled {
+            SampleSource::Store(_) => None,
+            // An invented sample must not open what another registry has sent.
+            SampleSource::Upstream(repository) => Some(self.links.open(repository, &offer.digest)?),
+        };
+        Some(SharedBlob {
+            digest: offer.digest,
+            key: offer.key,
+            _permit: permit,
+        })
+    }
+
+    /// Announces the stored blobs to the schedulers, and their changes, until the process drains.
+    pub(crate) async fn announce(self) {
+        let parts = self.downloads.parts();
+        tokio::select! {
+            () = self.follow_store() => {}
+            () = parts.shutdown.draining() => {}
+        }
+        self.withdraw(self.offers.retain_stored(|_| false)).await;
+    }
+
+    async fn follow_store(&self) {
+        let store = &self.downloads.parts().store;
+        let mut events = store.events();
+        self.announce_all().await;
+        loop {
+            match events.recv().await {
+                Ok(StoreEvent::Held(digest)) => self.announce_stored(digest).await,
+                Ok(StoreEvent::Withdrawn(digest)) => {
+                    self.withdraw(self.offers.withdraw(&digest)).await;
+                }
+                // A separate event withdraws the content.
+                Ok(StoreEvent::Damaged(..)) => {}
+                Err(RecvError::Lagged(_)) => self.announce_all().await,
+                Err(RecvError::Closed) => return,
+            }
+        }
+    }
+
+    async fn announce_all(&self) {
+        let store = &self.downloads.parts().store;
+        let stored = store.keys();
+        let is_stored = stored.iter().collect::<HashSet<_>>();
+        let gone = self
+            .offers
+            .retain_stored(|digest| is_stored.contains(digest));
+        self.withdraw(gone).await;
+        for digest in stored {
+            self.announce_stored(digest).await;
+        }
+    }
+
+    async fn announce_stored(&self, digest: Digest) {
+        let parts = self.downloads.parts();
+        let blob = parts.store.get_without_use(&digest);
+        let Some(blob) = blob.filter(|blob| self.is_secure && blob.size() >= MIN_SHARED_SIZE)
+        else {
+            return;
+        };
+        let registries = self.links.senders_of_blob(&digest);
+        if !registries.is_empty()
+            && let Some((offset, bytes)) = stored_sample(&blob).await
+        {
+            for registry in registries {
+                let key = SwarmKey::derive(&registry, (&digest, blob.size()), (offset, &bytes));
+                self.offer(digest, &key, SampleSource::Store(registry));
+            }
+        }
+        let tasks = self.offers.set_stored(&digest);
+        if !tasks.is_empty() {
+            parts.swarm.send_input(SessionInput::Held(tasks)).await;
+        }
+    }
+
+    async fn withdraw(&self, tasks: Vec<TaskId>) {
+        if !tasks.is_empty() {
+            let swarm = &self.downloads.parts().swarm;
+            swarm.send_input(SessionInput::Withdrawn(tasks)).await;
+        }
+    }
+
+    fn offer(&self, digest: Digest, key: &SwarmKey, sampled: SampleSource) {
+        let offer = PrivateOffer {
+            digest,
+            key: key.clone(),
+            sampled,
+        };
+        let is_running = |digest: &Digest| self.downloads.running(digest).is_some();
+        self.offers.add(offer, is_running);
+    }
+
+    fn is_shared(&self, registry: &RegistryName) -> bool {
+        let upstream = self.downloads.parts().upstreams.get(registry);
+        self.is_secure && upstream.is_some_and(|upstream| !upstream.keep_private_on_node())
+    }
+
+    async fn key_from_upstream(
+        &self,
+        repository: &Repository,
+        digest: &Digest,
+        size: u64,
+    ) -> Result<Option<SwarmKey>, ReadError> {
+        let derive =
+            |sample: (u64, &[u8])| SwarmKey::derive(&repository.registry, (digest, size), sample);
+        for window in sample::windows(size) {
+            let (is_ranged, bytes) = self
+                .read_window(repository, digest, (window.clone(), size))
+                .await?;
+            if !is_ranged {
+                return Ok(sample::in_start(&bytes).map(derive));
+            }
+            if sample::is_usable(&bytes) {
+                return Ok(Some(derive((window.start, &bytes))));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether upstream honours the range, and then its bytes; otherwise the start of the blob.
+    async fn read_window(
+        &self,
+        repository: &Repository,
+        digest: &Digest,
+        (window, size): (Range<u64>, u64),
+    ) -> Result<(bool, Vec<u8>), ReadError> {
+        let parts = self.downloads.parts();
+        let (credentials, part) = (parts.credentials.as_ref(), (window.clone(), size));
+        let mut body =
+            read::open_blob(&parts.upstreams, credentials, repository, digest, part).await?;
+        let length = match body.ranged {
+            true => window.end - window.start,
+            false => SEARCHED_START,
+        } as usize;
+        let mut bytes = Vec::new();
+        while bytes.len() < length {
+            let chunk = body.stream.next().await.ok_or(ReadError::NoProgress)?;
+            bytes.extend_from_slice(&chunk.map_err(ReadError::Upstream)?);
+        }
+        // A body that is read to its end leaves its connection for the next request.
+        if body.ranged {
+            body.stream.next().await;
+        }
+        bytes.truncate(length);
+        Ok((body.ranged, bytes))
+    }
+}
+
+async fn stored_sample(blob: &StoredContent) -> Option<(u64, Bytes)> {
+    for window in sample::windows(blob.size()) {
+        let bytes = blob.read(window.clone()).await.ok()?;
+        if sample::is_usable(&bytes) {
+            return Some((window.start, bytes));
+        }
+    }
+    None
+}
