@@ -1,0 +1,182 @@
+//! The registries of the clouds at private endpoints, without an `[[upstream]]`. The mirror runs in a network namespace
+//! of its own, in which the mocks have the clouds' host names, a private address and port 443.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::authority::{Pair, TestAuthority};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::up_settings_at;
+use darner_e2e::containerd::Containerd;
+use darner_e2e::darner::Darner;
+use darner_e2e::image::TestImage;
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::{machine, netns};
+use darner_mock::{MockRegistry, MockResponse, MockServer};
+use darner_service::pem;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+const PRIVATE_ADDRESS: &str = "10.47.0.1";
+/// Each registry with the host of its blobs, and its label in metrics.
+const REGISTRIES: [(&str, &str, &str); 5] = [
+    (
+        "123456789012.dkr.ecr.eu-west-1.amazonaws.com",
+        "prod-eu-west-1-starport-layer-bucket.s3.eu-west-1.amazonaws.com",
+        "*.dkr.ecr.*.amazonaws.com",
+    ),
+    (
+        "210987654321.dkr-ecr.us-east-1.on.aws",
+        "prod-us-east-1-starport-layer-bucket.s3.dualstack.us-east-1.amazonaws.com",
+        "*.dkr-ecr.*.on.aws",
+    ),
+    (
+        "europe-west3-docker.pkg.dev",
+        "europe-west3-docker.pkg.dev",
+        "*.pkg.dev",
+    ),
+    ("eu.gcr.io", "storage.googleapis.com", "*.gcr.io"),
+    (
+        "acme.azurecr.io",
+        "acme.westeurope.data.azurecr.io",
+        "*.azurecr.io",
+    ),
+];
+/// A registry whose name leads to the mirror's own machine.
+const LOCAL: &str = "local.azurecr.io";
+/// A registry that redirects to such a name.
+const REDIRECTING: (&str, &str) = ("redirecting.azurecr.io", "local.blob.core.windows.net");
+/// A registry of no cloud.
+const OTHER: &str = "registry.intranet.example";
+const LOGIN: (&str, &str) = ("AWS", "canary");
+const BASIC: &str = "Basic QVdTOmNhbmFyeQ==";
+
+/// One server for all hosts. The registries want a password, and redirect requests for blobs to signed URLs.
+fn clouds(scene: &Scene, image: &TestImage) -> Result<MockServer> {
+    let content = MockRegistry::start();
+    for blob in image.manifests.iter().chain(&image.blobs) {
+        let hex = blob.digest.hex();
+        let path = format!("docker/registry/v2/blobs/sha256/{}/{hex}/data", &hex[..2]);
+        let bytes = fs::read(scene.images().storage.join(path))?;
+        content.put(&image.repository, &blob.media_type, &bytes);
+    }
+    content.tag(&image.repository, &image.tag, image.digest);
+    Ok(MockServer::start(move |request| {
+        let mut hosts = REGISTRIES
+            .iter()
+            .map(|(registry, storage, _)| (*registry, *storage))
+            .chain([REDIRECTING]);
+        let storage = hosts.find(|(registry, _)| *registry == request.header("host"));
+        match storage {
+            _ if request.query == "signed" => content.respond(request),
+            _ if request.header("authorization") != BASIC => {
+                MockResponse::refusal(401).with("www-authenticate", "Basic realm=\"cloud\"")
+            }
+            Some((_, storage)) if request.is_blob() && !request.is_head() => {
+                MockResponse::new(307, "").with(
+                    "location",
+                    format!("https://{storage}{}?signed", request.path),
+                )
+            }
+            _ => content.respond(request),
+        }
+    }))
+}
+
+/// Ends TLS at port 443 of all addresses of the namespace, for the server at `target`.
+async fn serve_tls(pair: &Pair, target: SocketAddr) -> Result<JoinSet<()>> {
+    let chain = pem::certificates(&fs::read_to_string(&pair.certificate)?)?;
+    let key = pem::private_key(&fs::read_to_string(&pair.key)?)?;
+    let config = rustls::ServerConfig::builder().with_no_client_auth();
+    let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key)?));
+    let listener = TcpListener::bind("0.0.0.0:443").await?;
+    let forward = move |acceptor: TlsAcceptor, client: TcpStream| async move {
+        let (mut client, mut server) = (
+            acceptor.accept(client).await?,
+            TcpStream::connect(target).await?,
+        );
+        tokio::io::copy_bidirectional(&mut client, &mut server).await
+    };
+    let mut serving = JoinSet::new();
+    serving.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((client, _)) = listener.accept().await {
+            connections.spawn(forward(acceptor.clone(), client));
+        }
+    });
+    Ok(serving)
+}
+
+/// Starts `darner up` in a new namespace, with these lines as its `/etc/hosts`.
+async fn start_mirror(scene: &Scene, authority: &TestAuthority, hosts: &str) -> Result<Darner> {
+    fs::write(scene.path("hosts"), hosts)?;
+    let mut command = Command::new(machine::required_tool("unshare")?);
+    command.args(["--net", "--mount", "sh", "-ec"]);
+    command.arg(format!(
+        "ip link set lo up\nip address add {PRIVATE_ADDRESS}/32 dev lo\nmount --bind \"$0\" /etc/hosts\nexec \"$@\""
+    ));
+    command.arg(scene.path("hosts")).arg(machine::darner()?);
+    command
+        .env("SSL_CERT_FILE", authority.file())
+        .env("NO_PROXY", "*");
+    let settings = up_settings_at(scene, "http://127.0.0.1:1")?;
+    Darner::start_by(scene, "up", "up", &settings, command).await
+}
+
+#[test]
+fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback() {
+    scene::run("clouds_private_endpoints", async |scene| {
+        let private = REGISTRIES
+            .iter()
+            .flat_map(|(registry, storage, _)| [*registry, *storage]);
+        let private: Vec<_> = private.chain([REDIRECTING.0, OTHER]).collect();
+        let local = [LOCAL, REDIRECTING.1];
+        let hosts = format!(
+            "{PRIVATE_ADDRESS} {}\n127.0.0.1 localhost {}\n",
+            private.join(" "),
+            local.join(" ")
+        );
+        let authority = TestAuthority::new(scene, "clouds")?;
+        let pair = authority.certify("hosts", &[&private[..], &local].concat())?;
+        let (up, image) = (
+            start_mirror(scene, &authority, &hosts).await?,
+            &scene.images().tiny,
+        );
+        netns::within(up.id(), async || {
+            let clouds = clouds(scene, image)?;
+            let _serving = serve_tls(&pair, clouds.address()).await?;
+            let was_asked = |host: &str| clouds.seen().iter().any(|it| it.header("host") == host);
+            let layer = image.blob_path(image.blobs.last().context("no layer")?);
+            for registry in [LOCAL, REDIRECTING.0, OTHER] {
+                let client = TestClient::new(&up, registry)?.with_credentials(LOGIN.0, LOGIN.1);
+                let response = client.get(&layer).await;
+                ensure!(!response.is_ok_and(|it| it.status == 200), "{registry}");
+            }
+            ensure!(was_asked(REDIRECTING.0) && !was_asked(REDIRECTING.1));
+            ensure!(!was_asked(LOCAL) && !was_asked(OTHER));
+            // It cannot resolve these names, so it pulls through its `_default` mirror or not at all.
+            let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
+            for (registry, storage, _) in REGISTRIES {
+                let reference = image.reference(registry);
+                ensure!(containerd.pull(&reference).await.is_err(), "{registry}");
+                containerd.pull_as(&reference, Some(LOGIN)).await?;
+                let client = TestClient::new(&up, registry)?.with_credentials(LOGIN.0, LOGIN.1);
+                client.pull(image).await.context(registry)?;
+                ensure!(was_asked(storage), "{storage}");
+            }
+            let metrics = up.metrics().await?;
+            for (registry, _, label) in REGISTRIES {
+                ensure!(
+                    metrics.text.contains(&format!("registry=\"{label}\"")),
+                    "{label}"
+                );
+                ensure!(!metrics.text.contains(registry), "{registry}");
+            }
+            Ok(())
+        })
+    });
+}
