@@ -6,6 +6,7 @@ It runs in the namespaces that `run` creates, and stops when they are removed.
 import concurrent.futures
 import json
 import os
+import re
 import secrets
 import shutil
 import socket
@@ -30,7 +31,11 @@ CONTROL_PLANE = "10.77.0.1"
 # Looks like a public address to the programs under test.
 REGISTRIES = "203.0.113.10"
 PUBLIC = ["registry-1.docker.io", "docker.io", "registry.k8s.io", "ghcr.io"]
-COMPANY = {"registry.example.com": "10.77.0.2"}
+COMPANY = {"registry.example.com": "10.77.0.2", "private.example.com": "10.77.0.2"}
+# A registry that asks for a password, as ECR does; its one account, and the bcrypt hash of that password.
+PRIVATE = "private.example.com:5443"
+USER, PASSWORD = "robot", "secret"
+PASSWORD_HASH = "$2b$04$qtudNsjq6mo1S7YcNArenOOecTVH93exLHc.F0IpLhVBj3Kg5uamG"
 CONSOLE = "darner.example.com"
 HOSTS = dict.fromkeys(PUBLIC, REGISTRIES) | COMPANY | {CONSOLE: CONTROL_PLANE}
 
@@ -336,6 +341,12 @@ def write_settings(token):
             },
         },
     }
+    (settings / "passwords").write_text(f"{USER}:{PASSWORD_HASH}\n")
+    documents["private.yaml"] = documents["registry.yaml"] | {
+        "storage": {"filesystem": {"rootdirectory": str(PLACE / "private")}},
+        "http": documents["registry.yaml"]["http"] | {"addr": ":5443"},
+        "auth": {"htpasswd": {"realm": "private", "path": str(settings / "passwords")}},
+    }
     for name, document in documents.items():
         (settings / name).write_text(json.dumps(document, indent=2))
     (settings / "containerd.toml").write_text(
@@ -406,7 +417,8 @@ def push(name, layers, config):
     # skopeo resolves names with /etc/hosts. A bind mount in a namespace leaves the machine's file unchanged.
     hosts = PLACE / "settings/hosts"
     certificates = {"SSL_CERT_FILE": str(PLACE / "settings/registry.pem")}
-    copy = f"mount --bind {hosts} /etc/hosts && skopeo --insecure-policy copy -q oci:{layout} docker://{name}"
+    login = f"--dest-creds={USER}:{PASSWORD}" if name.startswith(PRIVATE) else ""
+    copy = f"mount --bind {hosts} /etc/hosts && skopeo --insecure-policy copy -q {login} oci:{layout} docker://{name}"
     run("unshare", "--mount", "sh", "-c", copy, env=os.environ | certificates)
 
 
@@ -440,6 +452,7 @@ class Cluster:
         start_network()
         write_settings(token)
         self.start_registry()
+        start("private", "docker-registry", "serve", PLACE / "settings/private.yaml")
         start_control_plane(self.api)
         self.dns = Dns(self.api)
         self.pause = push_pause()
@@ -449,6 +462,11 @@ class Cluster:
             for other in self.nodes:
                 if node is not other:
                     run("ip", "-netns", node.name, "route", "add", other.pods, "via", other.address)
+
+    def sent(self, digest):
+        """The bytes of a blob that the registries have sent, by their access logs."""
+        logs = "".join((PLACE / f"logs/{name}.log").read_text() for name in ("registry", "private"))
+        return sum(map(int, re.findall(rf'"GET /v2/\S+/blobs/{digest}\S* HTTP/[0-9.]+" 20[06] (\d+)', logs)))
 
     def start_registry(self):
         self.registry = start("registry", "docker-registry", "serve", PLACE / "settings/registry.yaml")

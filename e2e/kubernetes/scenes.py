@@ -15,10 +15,13 @@ from pathlib import Path
 from cluster import (
     CONSOLE,
     CONTROL_PLANE,
+    PASSWORD,
     PLACE,
+    PRIVATE,
     REPOSITORY,
     TARGET,
     TOOLS,
+    USER,
     Cluster,
     push_darner,
     run,
@@ -447,13 +450,52 @@ def uninstall(cluster):
         wait_for("nodes without content", 60, lambda: not any(map(content, cluster.nodes)))
 
 
+def start_pod(name, namespace, image, node, secrets):
+    # With IfNotPresent the kubelet would ask neither the mirror nor the registry for an image that it has.
+    spec = {
+        "containers": [{"name": "app", "image": image, "imagePullPolicy": "Always"}],
+        "imagePullSecrets": [{"name": secret} for secret in secrets],
+        "nodeName": node.name,
+        "automountServiceAccountToken": False,
+        "terminationGracePeriodSeconds": 0,
+    }
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": namespace}, "spec": spec}
+    run("kubectl", "apply", "--filename=-", input=json.dumps(pod))
+
+
+def private_pulls(cluster):
+    """A private image leaves its registry once. A pod without the secret is refused on a node that has the layers."""
+    image = f"{PRIVATE}/team/app:1"
+    layer = cluster.push(image, 20)
+    login = [f"--docker-server={PRIVATE}", f"--docker-username={USER}", f"--docker-password={PASSWORD}"]
+    run("kubectl", "create", "secret", "docker-registry", "login", *login)
+    names = [f"private-{node.name}" for node in cluster.nodes]
+    for name, node in zip(names, cluster.nodes, strict=True):
+        start_pod(name, "default", image, node, ["login"])
+    run("kubectl", "wait", "pods", *names, "--for=condition=Ready", "--timeout=60s")
+    copies = cluster.sent(layer) / 20_000_000
+    assert 0.99 < copies < 1.01, f"the registry sent {copies:.2f} copies"
+
+    node = cluster.nodes[0]
+    start_pod("stranger", "darner", image, node, [])
+    failures = ["get", "events", "--field-selector=involvedObject.name=stranger,reason=Failed", "--output=json"]
+    events = wait_for("the refusal", 30, lambda: json.loads(kubectl(*failures))["items"])
+    refusal = " ".join(event["message"] for event in events)
+    assert "no basic auth credentials" in refusal or "401" in refusal, refusal
+    url = f"http://127.0.0.1:7420/v2/team/app/blobs/{layer}?ns={PRIVATE}"
+    assert node.run("curl", "--silent", "--output", "/dev/null", "--write-out", "%{http_code}", url) == "401"
+    kubectl("delete", "pod", "stranger")
+    run("kubectl", "delete", "pods", *names)
+
+
 @scene
 def install(cluster):
-    """A new install reuses the remaining volumes. A wildcard upstream mirrors a registry in a private network."""
+    """A new install reuses the remaining volumes. A wildcard upstream mirrors registries in a private network."""
     with Pulls("helm install", cluster.nodes):
         own_registry = ("--set=upstreams[0].name=*", "--set=upstreams[0].private=true")
         helm("install", "--create-namespace", "--set=models.enabled=true", *own_registry)
     pulls(cluster, "registry.example.com", "registry.example.com")
+    private_pulls(cluster)
     models = kubectl("get", "service", "darner-models", "--output=jsonpath={.spec.clusterIP}")
     for node in cluster.nodes:
         assert "serves only models" in node.run("curl", "--silent", "--max-time", "10", f"http://{models}/v2/")
