@@ -235,7 +235,7 @@ impl DownloadState {
                 self.no_source = None;
                 self.stalls
                     .parent_delivered(!self.exchange.accepts_untrusted_hashes());
-                self.upstream.parent_delivered();
+                self.upstream.parent_delivered(core);
                 self.gain(index);
             }
             DownloadEvent::RequestEnded { request, end } => {
@@ -453,14 +453,15 @@ impl DownloadState {
             self.upstream.start_reads(core);
             if !core.demand.urgent().is_empty() {
                 self.exchange
-                    .request_urgent(core, &self.upstream.reserved());
+                    .request_urgent(core, &self.upstream.reserved(core));
             }
             self.exchange
-                .tell_parents(core, || self.upstream.reserved());
+                .tell_parents(core, |core| self.upstream.reserved(core));
             // Pieces from parents would compete for the downlink with a read that the whole swarm waits for.
             let reads_for_others = self.upstream.is_reading() && !core.demand.has_readers();
             if !reads_for_others && !self.exchange.is_saturated(core) {
-                self.exchange.request_pieces(core, self.upstream.reserved());
+                self.exchange
+                    .request_pieces(core, self.upstream.reserved(core));
             }
             if self.reporter.is_urgent(self.upstream.ranged()) {
                 self.reporter.send(core, self.upstream.ranged());

@@ -181,9 +181,19 @@ impl UpstreamReader {
     }
 
     /// The pieces that parents are not asked for.
-    pub(super) fn reserved(&self) -> Vec<Range<u32>> {
+    pub(super) fn reserved(&self, core: &DownloadCore) -> Vec<Range<u32>> {
         match &self.lease {
             None => Vec::new(),
+            // Its read covers all that is missing, so no parent could ever deliver.
+            Some(lease)
+                if lease.kind == LeaseKind::UntilParentDelivers && self.keeps_requests_open =>
+            {
+                let next = |read: Range<u32>| {
+                    let first = read.clone().find(|index| !core.held.contains(*index))?;
+                    Some(first..read.end.min(first + READ_PIECES))
+                };
+                self.being_read().into_iter().filter_map(next).collect()
+            }
             Some(lease) if lease.kind == LeaseKind::UntilParentDelivers => self.being_read(),
             Some(lease) => lease.ranges.clone(),
         }
@@ -259,11 +269,14 @@ impl UpstreamReader {
         }
     }
 
-    /// A stall is over: its running reads finish, and no more start.
-    pub(super) fn parent_delivered(&mut self) {
+    /// A stall is over: its running reads finish, and no more start. One that lasts to the end is cancelled.
+    pub(super) fn parent_delivered(&mut self, core: &mut DownloadCore) {
         self.has_fallen_back = false;
         let kind = LeaseKind::UntilParentDelivers;
         if self.lease_kind() == Some(kind) {
+            if self.keeps_requests_open {
+                self.cancel_reads(core, |_, _| true);
+            }
             let ranges = self.being_read();
             self.lease = self.is_reading().then_some(HeldLease { kind, ranges });
         }

@@ -79,7 +79,7 @@ impl PeerExchange {
     pub(in super::super) fn tell_parents(
         &mut self,
         core: &mut DownloadCore,
-        leased: impl FnOnce() -> Vec<Range<u32>>,
+        leased: impl FnOnce(&DownloadCore) -> Vec<Range<u32>>,
     ) {
         let (demand, now) = (&core.demand, core.now);
         let is_due = |link: &ParentLink| {
@@ -92,7 +92,7 @@ impl PeerExchange {
         if demand.awaited().is_empty() || !self.links.values().any(is_due) {
             return;
         }
-        let mut lacking = without(demand.awaited(), &leased());
+        let mut lacking = without(demand.awaited(), &leased(core));
         for link in self.links.values() {
             lacking.subtract(&link.has);
         }

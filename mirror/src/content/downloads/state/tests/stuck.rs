@@ -41,6 +41,25 @@ fn a_stuck_task_stops_reading_once_a_parent_delivers() {
 }
 
 #[test]
+fn a_request_that_lasts_to_the_end_is_cancelled_once_a_parent_delivers() {
+    let mut download = download(256);
+    download.keep_requests_open();
+    download.apply(at(0), parents(&[("a", Role::Mirror)]));
+    let (reader, piece) = (1, Some(0));
+    download.apply(at(0), DownloadEvent::Cursor { reader, piece });
+    let actions = download.apply(at(5000), DownloadEvent::Tick);
+    assert_eq!(reads(&actions), [(1, 0..256)]);
+    assert!(!fetches(&download.apply(at(5100), offer("a", 0..256, true))).is_empty());
+    let actions = download.apply(at(5200), DownloadEvent::Arrived { index: 80 });
+    assert!(
+        actions
+            .iter()
+            .any(|one| matches!(one, DownloadAction::CancelRead(1)))
+    );
+    assert_eq!(reads(&actions), []);
+}
+
+#[test]
 fn a_stuck_task_keeps_reading_while_no_parent_delivers() {
     let mut download = stuck();
     for index in 0..64 {
