@@ -91,7 +91,11 @@ fn skopeo_reads_an_open_repository_only_at_nodes_that_open_it() {
         };
         wait::until("status to show the open repository", is_shown).await?;
         first.stop().await?;
-        check_is_closed(&join("first", &[]).await?, open).await?;
+        let mut settings: toml::Table = fs::read_to_string(scene.path("first.toml"))?.parse()?;
+        settings["upstream"][0]["open_repositories"] = toml::Value::Array(Vec::new());
+        fs::write(scene.path("first.toml"), settings.to_string())?;
+        first.restart().await?;
+        check_is_closed(&first, open).await?;
         fs::remove_file(scene.path("password"))?;
         scene.check_no_secrets_in("", &[PASSWORD, &BASIC[6..]])
     });

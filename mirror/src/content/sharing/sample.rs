@@ -13,7 +13,7 @@ const WINDOW: u64 = 2 << 10;
 /// GNU tar fills its last record of 10 KiB with zeros, after 1 KiB of zeros that ends the archive.
 const TAR_PADDING: u64 = 11 << 10;
 /// A sample has this many different runs of eight bytes: more than a tar header, or a repeated pattern of padding.
-const MIN_DIFFERENT_RUNS: usize = 256;
+const MIN_DIFFERENT_RUNS: usize = 192;
 /// Of a registry that ignores ranges, this much of the start is searched instead.
 pub(super) const SEARCHED_START: u64 = 32 << 10;
 
@@ -67,7 +67,7 @@ mod tests {
             for pattern in [&[0][..], &[0xff], b"pad", b"0123456789abcdefg"] {
                 let padding = pattern.iter().cycle().take(length).copied().collect();
                 let offset = padded(padding).unwrap();
-                assert!(offset + 200 <= DATA as u64, "{length} of {pattern:?}");
+                assert!(offset + 160 <= DATA as u64, "{length} of {pattern:?}");
             }
         }
         assert_eq!(sample_offset(&vec![0; 1 << 20]), None);
