@@ -107,6 +107,7 @@ fn scan_stores(
     known: &mut ParsedManifests,
 ) -> HoldingsSnapshot {
     let mut scan = HeldImagesScan {
+        public: store.clone(),
         before: std::mem::take(known),
         known: ParsedManifests::new(),
         snapshot: HoldingsSnapshot::default(),
@@ -124,6 +125,8 @@ fn scan_stores(
 }
 
 struct HeldImagesScan {
+    /// Its blobs serve private images too.
+    public: ContentStore,
     before: ParsedManifests,
     known: ParsedManifests,
     snapshot: HoldingsSnapshot,
@@ -231,10 +234,15 @@ impl HeldImagesScan {
             return;
         }
         let blobs = facts.blobs.iter();
+        let size_of = |digest| {
+            store
+                .size_of(digest)
+                .or_else(|| self.public.size_of(digest))
+        };
         let held = HeldImage {
             key,
             names: vec![name],
-            blobs: HeldBlobMask::of(blobs.map(|blob| store.size_of(&blob.digest).is_some())),
+            blobs: HeldBlobMask::of(blobs.map(|blob| size_of(&blob.digest).is_some())),
         };
         snapshot.images.insert(key, Arc::new(held));
         snapshot.facts.insert(facts.digest, facts);

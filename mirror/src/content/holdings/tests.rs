@@ -131,3 +131,18 @@ async fn the_report_is_bounded() {
     assert_eq!((snapshot.images.len(), snapshot.left_off), (MAX_IMAGES, 3));
     assert_eq!(snapshot.facts.len(), MAX_IMAGES);
 }
+
+#[tokio::test]
+async fn a_private_image_counts_the_layers_of_the_public_store() {
+    let (public, private) = (fixture(), fixture());
+    let (app, layers) = (repository_named("team/app"), image(&["base", "own"]));
+    let digest = private.manifest(&app, &layers).await;
+    public.put("base").await;
+    let stores = (public.store.clone(), Some(private.store.clone()));
+    let snapshot = scan_stores(&stores, &mut ParsedManifests::new());
+    let held = &snapshot.images[&ImageKey {
+        digest,
+        private: true,
+    }];
+    assert_eq!([0, 1, 2].map(|at| held.blobs.has(at)), [false, true, false]);
+}
