@@ -51,7 +51,7 @@ impl<'a> RepositorySpellings<'a> {
         let host = registry.strip_suffix(HTTPS_PORT).unwrap_or(registry);
         let mut registries = vec![host.to_owned()];
         let mut repositories = vec![name.to_owned()];
-        if !host.contains(':') {
+        if host != registry || !repository.registry.has_port() {
             registries.push(format!("{host}{HTTPS_PORT}"));
         }
         if host == DOCKER_HUB {

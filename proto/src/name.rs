@@ -4,7 +4,10 @@
 //! elsewhere.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::str::FromStr;
+
+use url::Host;
 
 use crate::digest::Digest;
 use crate::invalid::Invalid;
@@ -21,7 +24,11 @@ pub const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker
 /// What precedes a repository of Docker Hub whose name has no slash.
 pub const DOCKER_HUB_LIBRARY: &str = "library/";
 
-/// A registry as clients name it: `host` or `host:port`, always in lower case.
+/// Follows an IPv6 address in the first element of a path.
+const IPV6_IN_PATH: &str = ".ipv6";
+
+/// A registry as clients name it: `host` or `host:port`, always in lower case. An IPv6 address is in brackets, and in
+/// the short form that URLs have.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RegistryName(String);
 
@@ -50,10 +57,34 @@ impl RegistryName {
         &self.0
     }
 
-    /// Parses the registry in the first element of a repository's path. `_` may stand for the colon
-    /// before a port, since many clients allow no colon there and no host name contains `_`.
+    pub fn has_port(&self) -> bool {
+        split_port(&self.0).1.is_some()
+    }
+
+    /// Parses the registry in the first element of a repository's path: its name, or [`RegistryName::to_path`].
     pub fn of_path(element: &str) -> Result<Self, Invalid> {
-        element.replacen('_', ":", 1).parse()
+        let name = element.replacen('_', ":", 1);
+        match name.split_once(IPV6_IN_PATH) {
+            Some((groups, port)) if port.is_empty() || port.starts_with(':') => {
+                let address = format!("[{}]{port}", groups.replace('-', ":"));
+                address.parse().or_else(|_| name.parse())
+            }
+            _ => name.parse(),
+        }
+    }
+
+    /// The name as an element of a repository's path, where many clients allow neither colons nor brackets:
+    /// `r.example_5000`, or `fd00-0-0-0-0-0-0-5.ipv6_5000`. No host name contains `_`.
+    pub fn to_path(&self) -> String {
+        let (host, port) = split_port(&self.0);
+        let host = match ipv6_address(host) {
+            Some(address) => {
+                let groups = address.segments().map(|group| format!("{group:x}"));
+                groups.join("-") + IPV6_IN_PATH
+            }
+            None => host.to_owned(),
+        };
+        port.map_or(host.clone(), |port| format!("{host}_{port}"))
     }
 
     /// The name under which nodes know this registry: `docker.io` for all names of Docker Hub.
@@ -91,10 +122,7 @@ impl FromStr for RegistryName {
                 "has a / in it: it is a host, or host:port, without https:// and without a path",
             );
         }
-        let (host, port) = match text.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
-        };
+        let (host, port) = split_port(text);
         if let Some(port) = port
             && (!port.bytes().all(|byte| byte.is_ascii_digit())
                 || port.starts_with('0')
@@ -102,11 +130,26 @@ impl FromStr for RegistryName {
         {
             return bad("has a port that is not a number from 1 to 65535");
         }
+        if let Some(address) = ipv6_address(host) {
+            let short = Host::<&str>::Ipv6(address);
+            return Ok(Self(format!("{short}{}", &text[host.len()..])));
+        }
         if !host.split('.').all(is_host_label) {
-            return bad("is not a host name");
+            return bad("is neither a host name nor an IP address, which for IPv6 is in brackets");
         }
         Ok(Self(text.to_ascii_lowercase()))
     }
+}
+
+fn split_port(name: &str) -> (&str, Option<&str>) {
+    match name.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
+        _ => (name, None),
+    }
+}
+
+fn ipv6_address(host: &str) -> Option<Ipv6Addr> {
+    host.strip_prefix('[')?.strip_suffix(']')?.parse().ok()
 }
 
 /// A DNS label: letters, digits and inner hyphens.
@@ -291,13 +334,73 @@ mod tests {
                 "a:b",
                 "a@b",
                 "user:pw@host",
-                "[::1]",
+                "::1",
+                "fd00::5:5000",
+                "[::1",
+                "[::1]5000",
+                "[::1]:",
+                "[fe80::1%eth0]",
+                "[10.0.0.1]",
+                "[r.example]:1",
                 "a b",
                 "..",
                 "a%2f",
                 &long,
             ],
         );
+    }
+
+    #[test]
+    fn a_registry_has_one_name_and_a_form_for_paths() {
+        for (text, name, element) in [
+            ("R.example:5000", "r.example:5000", "r.example_5000"),
+            ("r.ipv6", "r.ipv6", "r.ipv6"),
+            ("[::1]", "[::1]", "0-0-0-0-0-0-0-1.ipv6"),
+            (
+                "[FD00:0::05]:5000",
+                "[fd00::5]:5000",
+                "fd00-0-0-0-0-0-0-5.ipv6_5000",
+            ),
+            (
+                "[::ffff:10.0.0.1]",
+                "[::ffff:a00:1]",
+                "0-0-0-0-0-ffff-a00-1.ipv6",
+            ),
+        ] {
+            let parsed: RegistryName = text.parse().unwrap();
+            assert_eq!((parsed.as_str(), &*parsed.to_path()), (name, element));
+            assert_eq!(parsed.has_port(), name.ends_with(":5000"));
+            assert!(element.parse::<RepositoryName>().is_ok());
+            for form in [element, name] {
+                assert_eq!(RegistryName::of_path(form).as_ref(), Ok(&parsed));
+            }
+            let image: crate::oci::ImageName = format!("{text}/team/app:1").parse().unwrap();
+            assert_eq!(image.repository.registry, parsed);
+            assert_eq!(
+                text.parse(),
+                Ok(crate::pattern::RegistryPattern::from(parsed))
+            );
+        }
+    }
+
+    #[test]
+    fn a_block_covers_every_spelling_of_an_ipv6_registry() {
+        use crate::blocked::{Blocked, RepositorySpellings};
+        for block in ["[FD00:0::5]/team/*", "[fd00::5]:443/team/app"] {
+            for (registry, is_covered) in [
+                ("[fd00::5]", true),
+                ("[fd00:0:0::5]:443", true),
+                ("[fd00::5]:5000", false),
+            ] {
+                let repository = Repository {
+                    registry: registry.parse().unwrap(),
+                    name: "team/app".parse().unwrap(),
+                };
+                let spellings = RepositorySpellings::of(&repository);
+                let covers = block.parse::<Blocked>().unwrap().covers(&spellings, None);
+                assert_eq!(covers, is_covered, "{block} and {registry}");
+            }
+        }
     }
 
     #[test]

@@ -81,9 +81,9 @@ impl FromStr for RegistryPattern {
             return bad("has a * that stands for part of a label, not for a whole one");
         }
         let one: Vec<_> = labels().map(|label| label.replace('*', "a")).collect();
-        one.join(".").parse::<RegistryName>()?;
+        let one = one.join(".").parse::<RegistryName>()?;
         if !text.contains('*') {
-            return Ok(Self(text.to_ascii_lowercase()));
+            return Ok(one.into());
         }
         let whole = labels().rev().take_while(|label| *label != "*");
         if whole.count() < MIN_LITERAL_LABELS {

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use crate::hub::{self, HubKind, Revision};
 use crate::invalid::Invalid;
-use crate::name::{DOCKER_HUB, DOCKER_HUB_ALIASES, DOCKER_HUB_LIBRARY, Reference, Repository, Tag};
+use crate::name::{DOCKER_HUB, DOCKER_HUB_LIBRARY, Reference, RegistryName, Repository, Tag};
 
 /// What Skopeo and Helm write before the name of an image in a registry.
 const TRANSPORTS: [&str; 2] = ["docker://", "oci://"];
@@ -74,9 +74,9 @@ impl<'a> NameParts<'a> {
             Some((first, rest)) if is_registry(first) => (first.to_ascii_lowercase(), rest),
             _ => (DOCKER_HUB.to_owned(), name),
         };
-        let registry = match DOCKER_HUB_ALIASES.contains(&&*registry) {
-            true => DOCKER_HUB.to_owned(),
-            false => registry,
+        let registry = match registry.parse::<RegistryName>() {
+            Ok(name) => name.without_alias().to_string(),
+            Err(_) => registry,
         };
         let repository = match registry == DOCKER_HUB && !repository.contains(['/', '*']) {
             true => format!("{DOCKER_HUB_LIBRARY}{repository}"),
@@ -217,7 +217,12 @@ mod tests {
     #[test]
     fn mutated_image_names_round_trip_or_are_refused() {
         let both = format!("docker://r.test:5000/a/b:c@{DIGEST}");
-        let good = ["debian:12", &both, "hf://datasets/Team/data@refs/pr/1"];
+        let good = [
+            "debian:12",
+            "[fd00::5]:5000/a:b",
+            &both,
+            "hf://datasets/Team/data@refs/pr/1",
+        ];
         darner_mutate::each_text("image-names", &good, |text| {
             if let Ok(image) = text.parse::<ImageName>() {
                 assert_eq!(image.to_string().parse(), Ok(image), "{text}");

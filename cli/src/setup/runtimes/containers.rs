@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use ::toml::Table;
+use darner_proto::name::RegistryName;
 use darner_service::config::KNOWN;
 
 use crate::setup::host::HostRoot;
@@ -99,9 +100,11 @@ fn notes(settings: &ContainersSettings, options: &SetupOptions) -> Vec<String> {
                 .to_owned(),
         );
     }
-    let named = options.registries.iter().map(|name| name.as_str());
-    let of_users = named.filter(|name| KNOWN.iter().all(|(known, _)| known != name));
-    let without_port: Vec<_> = of_users.filter(|name| !name.contains(':')).collect();
+    let without_port = options.registries.iter().filter(|name| !name.has_port());
+    let without_port: Vec<_> = without_port
+        .map(RegistryName::as_str)
+        .filter(|name| KNOWN.iter().all(|(known, _)| known != name))
+        .collect();
     if let Some(name) = without_port.first() {
         notes.push(format!(
             "images of another port of {}, such as {name}:5000/image, can be pulled only if that is given \
@@ -150,7 +153,8 @@ impl ContainersSettings {
             text.push('\n');
             text.push_str(&mirror(name, options));
             let port = format!("{name}:{HTTPS}");
-            let is_named = name.contains(':') || new.iter().any(|(other, _)| *other == port);
+            let has_port = name.parse().is_ok_and(|name: RegistryName| name.has_port());
+            let is_named = has_port || new.iter().any(|(other, _)| *other == port);
             if let (false, Ok(insecure)) = (is_named, self.insecure(&port)) {
                 ported.push_str(&table(&port, insecure));
             }
@@ -209,8 +213,10 @@ fn mirror(name: &str, options: &SetupOptions) -> String {
 }
 
 fn location(name: &str, options: &SetupOptions) -> String {
-    // They refuse images of a mirror with a colon in its path. See `RegistryName::of_path`.
-    let element = name.replace(':', "_");
+    // They refuse images of a mirror with a colon in its path.
+    let element = name
+        .parse()
+        .map_or(name.to_owned(), |name: RegistryName| name.to_path());
     format!("{}/{element}", options.address())
 }
 
