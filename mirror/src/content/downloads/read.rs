@@ -289,8 +289,8 @@ impl UpstreamRangeReader {
                 })
                 .await;
         }
-        if !body.ranged && body.range.end > self.end {
-            self.end = body.range.end;
+        if !body.ranged {
+            self.widen_to_all_missing();
         }
         let mut stream = body.stream.peekable();
         let mut skip = self.offset.saturating_sub(body.range.start);
@@ -316,6 +316,17 @@ impl UpstreamRangeReader {
             self.take(chunk).await?;
         }
         Ok("end of the body".to_owned())
+    }
+
+    /// Upstream sends the whole content. This read then replaces all others, also those of earlier pieces.
+    fn widen_to_all_missing(&mut self) {
+        let shared = &self.context.shared;
+        let current = shared.geometry.piece_at(self.offset);
+        if let Some(missing) = (0..current).find(|index| !shared.partial.holds(*index)) {
+            self.offset = shared.geometry.bytes_of(missing).start;
+            (self.piece, self.exposed) = (None, 0);
+        }
+        self.end = shared.geometry.size();
     }
 
     /// The next bytes. Registries may pause in the middle of a blob. Meanwhile the read reports that it waits, so that

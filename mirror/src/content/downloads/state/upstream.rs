@@ -34,6 +34,9 @@ const MAX_LEAD: u32 = 64;
 const NO_SLOT_BACKOFF: Duration = Duration::from_millis(500);
 /// The backoff after the registry refused an additional read, as those that limit connections do.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(30);
+/// How often in a row a range is requested again that upstream has ignored, after it has honoured another. Hosts behind
+/// one name may differ, and a request costs less than reading everything again.
+const MAX_IGNORED_RANGES: u32 = 8;
 /// Reading resumes if no child has taken a piece for this long.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -91,6 +94,8 @@ pub(super) struct UpstreamReader {
     reads: BTreeMap<u64, RunningRangeRead>,
     /// Whether upstream honours ranges, once a response has shown it.
     ranged: Option<bool>,
+    /// Ranges that upstream has ignored since it last honoured one.
+    ignored_ranges: u32,
     parallelism: ReadParallelism,
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     bandwidth_delay_bytes: u64,
@@ -141,6 +146,7 @@ impl UpstreamReader {
             newest_lease: (0, core.now),
             reads: BTreeMap::new(),
             ranged: None,
+            ignored_ranges: 0,
             parallelism: ReadParallelism::new(),
             bandwidth_delay_bytes: 0,
             no_extra_read_until: Duration::ZERO,
@@ -484,8 +490,13 @@ impl UpstreamReader {
         }
         let all = 0..core.geometry.pieces();
         if ranged {
-            self.ranged = Some(true);
-        } else if read.pieces != all {
+            (self.ranged, self.ignored_ranges) = (Some(true), 0);
+        } else if read.pieces == all {
+            // The request had no range, or the read already replaces all others.
+        } else if self.ranged == Some(true) && self.ignored_ranges < MAX_IGNORED_RANGES {
+            self.ignored_ranges += 1;
+            self.cancel_reads(core, |other, _| other == number);
+        } else {
             // Upstream ignores the range and sends everything, so this read replaces all others.
             read.pieces = all;
             self.ranged = Some(false);

@@ -299,6 +299,27 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
 }
 
 #[test]
+fn an_ignored_range_is_requested_again_until_upstream_ignores_all() {
+    let answered = |read, ranged| DownloadEvent::ReadAnswered { read, ranged };
+    let mut download = download(200);
+    download.apply(at(0), lease(1, vec![0..200]));
+    download.apply(at(1), answered(1, true));
+    for index in 0..60 {
+        download.apply(at(2), DownloadEvent::ReadPiece { index });
+    }
+    for read in 2..10 {
+        let actions = download.apply(at(3), answered(read, false));
+        assert!(actions.contains(&DownloadAction::CancelRead(read)));
+        assert!(!actions.contains(&DownloadAction::CancelRead(1)));
+        let again = reads(&actions);
+        assert_eq!((again[0].0, again[0].1.start), (read + 1, 64));
+    }
+    let actions = download.apply(at(4), answered(10, false));
+    assert!(actions.contains(&DownloadAction::CancelRead(1)));
+    assert_eq!(reads(&actions), []);
+}
+
+#[test]
 fn a_lease_that_shrinks_stops_what_is_outside_it() {
     let mut download = download(200);
     download.apply(at(0), lease(1, vec![0..200]));
