@@ -13,6 +13,10 @@ use crate::process;
 use crate::scene::Scene;
 use crate::system::{System, has_overlay};
 
+const STORAGE_CONF: &str = "storage.conf";
+/// That file must have them; flags override them.
+const PATHS: &str = "runroot = \"/run/store\"\ngraphroot = \"/run/unused\"\n";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Program {
     Podman,
@@ -72,6 +76,10 @@ impl Podman {
         command.env("TMPDIR", &self.directory);
         command.env("CONTAINERS_REGISTRIES_CONF", &self.registries);
         command.env("PODMAN_IGNORE_CGROUPSV1_WARNING", "1");
+        let storage_conf = self.directory.join(STORAGE_CONF);
+        if storage_conf.exists() {
+            command.env("CONTAINERS_STORAGE_CONF", storage_conf);
+        }
         command.arg("--root").arg(self.store());
         // The path must be short. It disappears with the mount namespace.
         command.args(["--runroot", "/run/store"]);
@@ -83,7 +91,21 @@ impl Podman {
         Ok(command)
     }
 
-    fn store(&self) -> PathBuf {
+    /// Returns `false` if the file system does not support them.
+    pub fn enable_partial_pulls(&self) -> Result<bool> {
+        let options = "[storage.options.pull_options]\nenable_partial_images = \"true\"\n";
+        let text = format!("[storage]\ndriver = \"{}\"\n{PATHS}{options}", self.driver);
+        fs::write(self.directory.join(STORAGE_CONF), text)?;
+        Ok(self.driver == "overlay")
+    }
+
+    pub async fn run(&self, arguments: &[&str]) -> Result<()> {
+        let mut command = self.command()?;
+        command.args(arguments);
+        process::run(command).await.map(drop)
+    }
+
+    pub fn store(&self) -> PathBuf {
         self.directory.join("store")
     }
 

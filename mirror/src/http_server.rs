@@ -2,6 +2,7 @@
 //! the requests; [`sendfile`] sends the contents of files.
 
 mod buffered_body;
+mod head_limits;
 mod metrics;
 mod multiplexed;
 mod sendfile;
@@ -46,9 +47,6 @@ use timeouts::{ConnectionActivity, HEAD_TIMEOUT, HeldResource, ResponseInProgres
 
 /// A saturated listener refuses connections all the time; the metrics count each.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Requests of clients and peers are far below these limits.
-const MAX_HEADERS: usize = 64;
-const MAX_HEAD_BYTES: usize = 16 << 10;
 /// The first byte of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Clients that try TLS first recognise a plain HTTP port by the bytes `HTTP/`.
@@ -155,7 +153,7 @@ pub(crate) async fn accept(
                 metrics.refused(options.name, refusal);
                 if Instant::now() >= next_warning {
                     next_warning = Instant::now() + WARNING_INTERVAL;
-                    tracing::warn!(listener = options.name, %error, "accepting a connection failed");
+                    tracing::warn!(listener = options.name, limit = options.max_connections, %error, "accepting a connection failed");
                 }
                 continue;
             }
@@ -319,8 +317,7 @@ async fn serve(
         respond(front.clone(), request, &outlet, caller, address, &activity)
     });
     let serving = http1::Builder::new()
-        .max_headers(MAX_HEADERS)
-        .max_header_size(MAX_HEAD_BYTES)
+        .max_header_size(head_limits::PARSED_HEAD_BYTES)
         // `TimedStream` enforces it.
         .header_read_timeout(None)
         .serve_connection(stream, service)
@@ -366,7 +363,10 @@ fn respond(
     let (outlet, activity) = (outlet.for_request(), activity.clone());
     async move {
         let span = server_span(front.as_ref(), &request);
-        let mut response = span.scope(front.answer(request, outlet)).await;
+        let mut response = match head_limits::refusal(&request) {
+            Some(refusal) => refusal,
+            None => span.scope(front.answer(request, outlet)).await,
+        };
         span.status(response.status());
         let until_sent = response.extensions_mut().remove::<UntilSent>();
         Ok(response.map(|body| TrackedBody {

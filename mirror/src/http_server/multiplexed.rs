@@ -9,10 +9,12 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 
-use super::{BodyOutlet, ClientConnection, ConnectedCaller, Front, MAX_HEAD_BYTES, respond};
+use super::{BodyOutlet, ClientConnection, ConnectedCaller, Front, respond};
 
 /// A child has one stream open for each content that it downloads, and may cancel them all at once.
 const MAX_STREAMS: u32 = 1024;
+/// Only peers use HTTP/2, and their requests are short.
+const MAX_HEAD_BYTES: u32 = 16 << 10;
 /// A graceful end waits for the peer to answer a ping, which a stopped peer never does.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -39,7 +41,7 @@ pub(super) async fn serve(
         .keep_alive_timeout(options.stall_timeout / 2)
         .max_concurrent_streams(MAX_STREAMS)
         .max_pending_accept_reset_streams(MAX_STREAMS as usize)
-        .max_header_list_size(MAX_HEAD_BYTES as u32)
+        .max_header_list_size(MAX_HEAD_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     let mut serving = std::pin::pin!(serving);
     let served = tokio::select! {

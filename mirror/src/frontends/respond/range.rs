@@ -4,10 +4,8 @@ use std::ops::Range;
 
 use axum::http::{HeaderMap, header};
 
-/// Ranges in one response; requests for more get the whole content.
-const MAX_PARTS: usize = 64;
-/// Ranges with smaller gaps are joined: the header of another part takes about as many bytes.
-const MAX_GAP: u64 = 256;
+/// Ranges in one response; requests for more get the whole content. Podman asks for up to 1,024.
+const MAX_PARTS: usize = 2048;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WantedRange {
@@ -70,7 +68,8 @@ impl WantedRange {
     }
 }
 
-/// Parses a list of ranges, drops those outside the content and joins those that meet.
+/// Parses a list of ranges, drops those outside the content and joins those that overlap. Adjacent ranges stay apart:
+/// Podman takes one part for each range, and does not read their positions.
 fn parts(ranges: &str, size: u64) -> Option<Vec<Range<u64>>> {
     let ranges = ranges.split(',').map(str::trim);
     let ranges = ranges.filter(|range| !range.is_empty()).enumerate();
@@ -79,12 +78,12 @@ fn parts(ranges: &str, size: u64) -> Option<Vec<Range<u64>>> {
     parts.retain(|(part, _)| !part.is_empty());
     parts.sort_by_key(|(part, _)| part.start);
     parts.dedup_by(|(next, later), (part, index)| {
-        let touching = next.start <= part.end.saturating_add(MAX_GAP);
-        if touching {
+        let overlaps = next.start < part.end;
+        if overlaps {
             part.end = part.end.max(next.end);
             *index = (*index).min(*later);
         }
-        touching
+        overlaps
     });
     parts.sort_by_key(|(_, index)| *index);
     Some(parts.into_iter().map(|(part, _)| part).collect())
@@ -168,10 +167,10 @@ mod tests {
         assert_eq!(parts("bytes=0-9,5000-5009"), [0..10, 5000..5010]);
         assert_eq!(parts("bytes=-10, 0-9,,"), [9990..10_000, 0..10]);
         assert_eq!(parts("bytes=0-9,5000-,20000-"), [0..10, 5000..10_000]);
-        // Overlapping and nearly adjacent ranges are merged, at the position of the first one.
-        let touching = "bytes=5000-5009,0-9,9000-9009,100-109,5-200,4990-6000";
-        assert_eq!(parts(touching), [4990..6001, 0..201, 9000..9010]);
-        assert_eq!(of("bytes=0-1,5-6", 10_000), WantedRange::Part(0..7));
+        // Overlapping ranges are merged, at the position of the first one.
+        let overlapping = "bytes=5000-5009,0-9,9000-9009,100-109,5-200,4990-6000";
+        assert_eq!(parts(overlapping), [4990..6001, 0..201, 9000..9010]);
+        assert_eq!(parts("bytes=0-1,2-3,5-6"), [0..2, 2..4, 5..7]);
         assert_eq!(of("bytes=0-1,10000-", 10_000), WantedRange::Part(0..2));
         for outside in ["bytes=10000-,-0", "bytes=0-1,x", "bytes=,", "bytes=0-1,9-5"] {
             assert_eq!(of(outside, 10_000), WantedRange::Outside, "{outside}");
@@ -184,10 +183,10 @@ mod tests {
             let ranges = (0..count).map(|at| format!("{0}-{0}", at * 1000));
             format!("bytes={}", ranges.collect::<Vec<_>>().join(","))
         };
-        let most = of(&ranges(MAX_PARTS as u64), 1 << 20);
+        let most = of(&ranges(MAX_PARTS as u64), 1 << 30);
         assert!(matches!(most, WantedRange::Parts(parts) if parts.len() == MAX_PARTS));
         assert_eq!(
-            of(&ranges(MAX_PARTS as u64 + 1), 1 << 20),
+            of(&ranges(MAX_PARTS as u64 + 1), 1 << 30),
             WantedRange::Whole
         );
     }

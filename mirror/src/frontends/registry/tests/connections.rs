@@ -31,24 +31,20 @@ async fn malformed_connections_are_answered_and_closed() {
         .await;
     assert!(body.starts_with("HTTP/1.1 400 "), "{body}");
     assert!(body.contains("connection: close"), "{body}");
-    let many: String = (0..70).map(|n| format!("X-{n}: y\r\n")).collect();
-    let many = format!("GET /v2/ HTTP/1.1\r\nHost: x\r\n{many}\r\n");
-    assert!(
-        front
-            .raw(many.as_bytes())
-            .await
-            .starts_with("HTTP/1.1 431 ")
-    );
-    let large = format!(
-        "GET /v2/ HTTP/1.1\r\nHost: x\r\nX: {}\r\n\r\n",
-        "y".repeat(20_000)
-    );
-    assert!(
-        front
-            .raw(large.as_bytes())
-            .await
-            .starts_with("HTTP/1.1 431 ")
-    );
+    let many = |count| (0..count).map(|n| format!("X-{n}: y\r\n")).collect();
+    let large = |length| format!("X: {}\r\n", "y".repeat(length));
+    for (headers, status, text) in [
+        (many(62), 200, ""),
+        (many(63), 431, "more than 64 headers"),
+        (many(200), 431, ""),
+        (large(65_000), 200, ""),
+        (large(66_000), 431, "larger than 64 KiB"),
+    ] {
+        let request = format!("GET /v2/ HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n");
+        let response = front.raw(request.as_bytes()).await;
+        let has_status = response.starts_with(&format!("HTTP/1.1 {status} "));
+        assert!(has_status && response.contains(text), "{response}");
+    }
     let long = format!(
         "GET /v2/{} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n",
         "y".repeat(5000)
