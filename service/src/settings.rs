@@ -172,6 +172,9 @@ pub struct UpstreamSettings {
     pub public_registry: bool,
     /// Connections to this registry at once. Default: `16`; for a seed `64`.
     pub max_connections: usize,
+    /// The registry is unreachable if none of its addresses accepts a TCP connection within this time. The name
+    /// look-up and TLS have time of their own. Default: `"3s"`.
+    pub connect_timeout: Duration,
 }
 
 /// A user name and password for an upstream.
@@ -525,6 +528,7 @@ impl UpstreamSettings {
             tag_stale: MAX_TAG_TIME,
             keep_removed: Duration::ZERO,
             max_connections,
+            connect_timeout: Duration::from_secs(3),
         }
     }
 

@@ -10,10 +10,10 @@
 //! request, but the task verifies blob digests and the resolver decides access.
 //!
 //! ```text
-//! Files ----> files (routes, versions, redirects) --------------------------------> dial
+//! Files ----> files (routes, versions, redirects) ---------------------------------------------> connect --> dial
 //! Upstream --> health: failover between mirrors and the registry
 //!     '--> endpoint: requests and their fallbacks --> validate: response validation
-//!             '--> requester: slot, deadline, retries --> transport: redirects, limits --> clients --> dial
+//!             '--> requester: slot, deadline, retries --> transport: redirects, limits --> clients --> connect
 //!                    |-- auth_steps: credential order            |-- origin: allowed hosts
 //!                    '-- token, challenge: tokens                '-- body: stalls, lengths
 //! ```
@@ -24,6 +24,7 @@ mod auth_steps;
 mod body;
 mod challenge;
 mod clients;
+mod connect;
 mod credentials;
 mod dial;
 mod endpoint;
@@ -34,6 +35,7 @@ mod health;
 pub(crate) mod hub;
 mod limit;
 mod metrics;
+mod name_lookup;
 mod opened;
 mod origin;
 mod peer_limits;
@@ -73,6 +75,7 @@ use url::Url;
 use crate::sources::bandwidth::Bandwidth;
 use account::PublicBlobs;
 pub use body::ByteStream;
+pub(crate) use connect::first_to_accept;
 pub use darner_proto::oci::MAX_MANIFEST;
 use endpoint::Endpoint;
 use error::UpstreamFault;

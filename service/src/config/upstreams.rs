@@ -209,6 +209,7 @@ fn upstream(
     let connections = section.read("max_connections", |item| {
         parse::count(item, 1..=MAX_CONNECTIONS)
     });
+    let connect_timeout = section.read("connect_timeout", parse::nonzero_duration);
     section.close();
     let connections = connections.map_or(default_connections(role), |given| given as usize);
     let defaults = UpstreamSettings::new(name?, url.or(known_url)?, connections);
@@ -230,6 +231,7 @@ fn upstream(
         tag_ttl: tag_ttl.unwrap_or(defaults.tag_ttl),
         tag_stale: tag_stale.unwrap_or(defaults.tag_stale),
         keep_removed: keep_removed.unwrap_or(defaults.keep_removed),
+        connect_timeout: connect_timeout.unwrap_or(defaults.connect_timeout),
         ..defaults
     })
 }

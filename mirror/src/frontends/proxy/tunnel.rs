@@ -10,10 +10,12 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
-/// The timeout for each address of the host.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::sources::upstream::first_to_accept;
+
+/// Leaves time to look up the name before the client's request for the tunnel times out.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Clients keep idle connections for later, which servers close after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// While the process drains, idle connections are closed after this time.
@@ -21,19 +23,10 @@ const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connects to the first address that accepts.
 pub(super) async fn dial(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let mut last = io::Error::from(io::ErrorKind::NotFound);
-    for address in addresses {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => {
-                // Failure only increases latency.
-                let _ = stream.set_nodelay(true);
-                return Ok(stream);
-            }
-            Ok(Err(error)) => last = error,
-            Err(_) => last = io::ErrorKind::TimedOut.into(),
-        }
-    }
-    Err(last)
+    let (_, stream) = first_to_accept(addresses, CONNECT_TIMEOUT).await?;
+    // Failure only increases latency.
+    let _ = stream.set_nodelay(true);
+    Ok(stream)
 }
 
 /// Copies until both sides have closed, one fails, or the connection is idle for too long.

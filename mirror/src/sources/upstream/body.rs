@@ -24,7 +24,6 @@ const WINDOW: Duration = Duration::from_secs(20);
 const MIN_BYTES_PER_WINDOW: u64 = 20 * (16 << 10);
 /// The idle timeout of a body without a minimum rate.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-const BODY_TOO_LARGE: &str = "a body over the size limit";
 /// How long to wait for the end of the body after all expected bytes have arrived.
 const END_OF_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -153,15 +152,14 @@ impl UpstreamBody {
 
     /// The whole of a JSON document, when it is not longer than `limit`.
     pub(super) async fn document(self, limit: usize) -> Result<Bytes, UpstreamFault> {
-        gzip::unpacked(self.collect(limit).await?, limit)
-            .ok_or(UpstreamFault::InvalidResponse(BODY_TOO_LARGE))
+        gzip::unpacked(self.collect(limit).await?, limit).ok_or(UpstreamFault::BodyLimit(limit))
     }
 
     async fn collect(mut self, limit: usize) -> Result<Bytes, UpstreamFault> {
         let mut whole = BytesMut::new();
         while let Some(chunk) = self.next().await? {
             if whole.len() + chunk.len() > limit {
-                return Err(UpstreamFault::InvalidResponse(BODY_TOO_LARGE));
+                return Err(UpstreamFault::BodyLimit(limit));
             }
             whole.extend_from_slice(&chunk);
         }

@@ -8,14 +8,14 @@ use darner_service::telemetry::with_causes;
 use darner_service::{pem, settings};
 use reqwest::{Client, ClientBuilder, Identity, redirect};
 
+use super::connect::{Dialer, DialingClient};
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
 use super::setup::{Authorities, UpstreamSetup};
-use super::timeouts;
 use super::trust::{self, ExtraTrustRoots};
 
 /// Go's clients take ten times as much: registries behind other programs send policies of some kilobytes.
-const MAX_HEADERS: usize = 1000;
+pub(super) const MAX_HEADERS: usize = 1000;
 const MAX_HEADERS_LENGTH: u32 = 1 << 20;
 /// Registries and their storage close idle connections after a minute or more.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
@@ -24,10 +24,10 @@ const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 /// The HTTP clients for a registry and for the hosts that it redirects to.
 #[derive(Debug)]
 pub(super) struct Clients {
-    home: Client,
+    home: DialingClient,
     /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
     /// ones. Same as `home` if neither is configured.
-    other_hosts: Client,
+    other_hosts: DialingClient,
 }
 
 /// An address guard with its HTTP clients. Clones share the connections.
@@ -38,7 +38,7 @@ pub(super) struct GuardedConnectionPool(Arc<ConnectionPoolState>);
 struct ConnectionPoolState {
     setup: UpstreamSetup,
     guard: DialGuard,
-    is_loopback: bool,
+    dialer: Arc<Dialer>,
     clients: OnceLock<Clients>,
 }
 
@@ -50,8 +50,9 @@ impl GuardedConnectionPool {
     ) -> Result<Self, UpstreamFault> {
         let pool = Self(Arc::new(ConnectionPoolState {
             setup: setup.clone(),
+            // Bypass the proxy for loopback addresses, as other container tools do.
+            dialer: Dialer::new(guard.clone(), !is_loopback, setup.settings.connect_timeout),
             guard,
-            is_loopback,
             clients: OnceLock::new(),
         }));
         // Validate configured certificates at startup.
@@ -91,7 +92,7 @@ impl Clients {
     }
 
     /// The client for the registry itself (`home`), or for a redirect target.
-    pub(super) fn at(&self, home: bool) -> &Client {
+    pub(super) fn at(&self, home: bool) -> &DialingClient {
         if home { &self.home } else { &self.other_hosts }
     }
 }
@@ -100,29 +101,21 @@ fn client(
     state: &ConnectionPoolState,
     extra_roots: ExtraTrustRoots,
     identity: Option<&str>,
-) -> Result<Client, UpstreamFault> {
-    let ConnectionPoolState { setup, guard, .. } = state;
+) -> Result<DialingClient, UpstreamFault> {
+    let ConnectionPoolState { setup, dialer, .. } = state;
     let settings = &setup.settings;
     let builder = || {
-        let mut builder = Client::builder()
+        let builder = Client::builder()
             .user_agent(USER_AGENT)
             .redirect(redirect::Policy::none())
             .referer(false)
-            .connect_timeout(timeouts::CONNECT)
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(settings.max_connections)
-            .tcp_nodelay(true)
-            .dns_resolver(guard.clone());
-        builder = tolerant(builder);
-        if state.is_loopback {
-            // Bypass the proxy for loopback addresses, as other container tools do.
-            builder = builder.no_proxy();
-        }
-        builder
+            .pool_max_idle_per_host(settings.max_connections);
+        tolerant(builder)
     };
     if let Some(listed) = setup.authorities().pem()? {
         let trust = trust::config(&listed, extra_roots, identity)?;
-        let client = builder().tls_backend_preconfigured(trust).build();
+        let client = dialer.client(builder().tls_backend_preconfigured(trust));
         return client.map_err(UpstreamFault::Client);
     }
     let identity = identity
@@ -133,12 +126,12 @@ fn client(
         Some(identity) => builder().identity(identity.clone()),
         None => builder(),
     };
-    match builder().build() {
+    match dialer.client(builder()) {
         Ok(client) => Ok(client),
         // A machine without certificates still reads from http:// upstreams and from peers.
         Err(error) => {
             tracing::warn!(registry = %settings.name, error = %with_causes(&error), "no system certificates: https upstreams will be refused; install ca-certificates or set ca_file");
-            let client = builder().tls_certs_only([]).build();
+            let client = dialer.client(builder().tls_certs_only([]));
             client.map_err(UpstreamFault::Client)
         }
     }

@@ -17,17 +17,18 @@ use std::sync::Arc;
 use darner_service::cloud;
 use hyper_util::client::proxy::matcher::Matcher;
 use parking_lot::{Mutex, MutexGuard};
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use tower::BoxError;
 use url::{Host, Url};
 
 use super::error::UpstreamFault;
+use super::name_lookup::NameLookups;
 use super::origin::RegistryOrigin;
 
 /// Classes of addresses, from the most public to the most restricted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Zone {
     Public,
-    /// RFC 1918, RFC 2544, RFC 4193, RFC 6598.
+    /// RFC 1918, RFC 2544, RFC 4193, RFC 6598, site-local addresses, and 240.0.0.0/4, which clusters and meshes use.
     Private,
     Loopback,
     /// Link-local, the clouds' metadata services, multicast, reserved.
@@ -62,6 +63,7 @@ struct DialPolicy {
     proxies: Vec<String>,
     /// The most restricted zone that redirects may lead to; `None` until the upstream's name is resolved.
     reach: Mutex<Option<Zone>>,
+    lookups: NameLookups,
 }
 
 impl DialGuard {
@@ -98,6 +100,7 @@ impl DialGuard {
             is_cloud,
             proxies: proxies(),
             reach: Mutex::new(reach),
+            lookups: NameLookups::default(),
         }))
     }
 
@@ -125,18 +128,24 @@ impl DialGuard {
         self.0.reach.lock()
     }
 
-    /// The addresses of `host` that may be dialled, by look-up where it is a name.
+    /// The addresses of `name` that may be dialled. The error is the look-up's, or [`AddressRefused`].
+    pub(super) async fn look_up(&self, name: &str, port: u16) -> Result<Vec<SocketAddr>, BoxError> {
+        let found = self.0.lookups.addresses(name).await?.into_iter();
+        Ok(self.admitted(name, found.map(|address| (address, port).into()).collect())?)
+    }
+
+    /// As [`DialGuard::look_up`], for a tunnel.
     pub(super) async fn addresses(
         &self,
-        host: &str,
+        name: &str,
         port: u16,
     ) -> Result<Vec<SocketAddr>, UpstreamFault> {
-        let unreachable = |_| UpstreamFault::NotAllowed("its name is not found");
-        let found = tokio::net::lookup_host((host, port)).await;
-        let found = found.map_err(unreachable)?.collect();
         let refused = "none of its addresses is one that may be reached from here: give it a [[route]] with private = true if it is to be";
-        self.admitted(host, found)
-            .map_err(|AddressRefused| UpstreamFault::NotAllowed(refused))
+        let found = self.look_up(name, port).await;
+        found.map_err(|error| match error.is::<AddressRefused>() {
+            true => UpstreamFault::NotAllowed(refused),
+            false => UpstreamFault::NotAllowed("its name is not found"),
+        })
     }
 
     /// Which of the addresses found for `name` may be dialled.
@@ -185,19 +194,6 @@ fn updated_reach(before: Option<Zone>, found: &[SocketAddr]) -> Option<Zone> {
     elsewhere.or(before).or(here)
 }
 
-impl Resolve for DialGuard {
-    fn resolve(&self, name: Name) -> Resolving {
-        let guard = self.clone();
-        Box::pin(async move {
-            let name = name.as_str();
-            // The port is put in by the client.
-            let found = tokio::net::lookup_host((name, 0)).await?.collect();
-            let addresses: Addrs = Box::new(guard.admitted(name, found)?.into_iter());
-            Ok(addresses)
-        })
-    }
-}
-
 /// The hosts of the proxies that the environment names, as the client reads it.
 fn proxies() -> Vec<String> {
     let matcher = Matcher::from_env();
@@ -212,18 +208,23 @@ fn proxies() -> Vec<String> {
 /// The class of an address.
 pub(super) fn zone(address: IpAddr) -> Zone {
     match address.to_canonical() {
-        address if METADATA_SERVICES.contains(&address) => Zone::Special,
         IpAddr::V4(address) => zone_v4(address),
+        address if METADATA_SERVICES.contains(&address) => Zone::Special,
         IpAddr::V6(address) => zone_v6(address),
     }
 }
 
 fn zone_v4(address: Ipv4Addr) -> Zone {
     let [a, b, c, _] = address.octets();
-    // Linux connects to itself at 0.0.0.0.
-    if address.is_loopback() || address.is_unspecified() {
+    if METADATA_SERVICES.contains(&IpAddr::V4(address)) {
+        Zone::Special
+    } else if address.is_loopback() || address.is_unspecified() {
+        // Linux connects to itself at 0.0.0.0.
         Zone::Loopback
-    } else if address.is_private() || (a == 100 && (b & 0xc0) == 64) || (a == 198 && b & 0xfe == 18)
+    } else if address.is_private()
+        || (a == 100 && (b & 0xc0) == 64)
+        || (a == 198 && b & 0xfe == 18)
+        || (a >= 240 && !address.is_broadcast())
     {
         Zone::Private
     } else if a == 0 || a >= 224 || address.is_link_local() || (a, b, c) == (192, 0, 0) {
@@ -244,16 +245,47 @@ fn zone_v6(address: Ipv6Addr) -> Zone {
             let [c, d] = low.to_be_bytes();
             zone_v4(Ipv4Addr::new(a, b, c, d))
         }
+        [0x64, 0xff9b, 1, ..] => zone_behind_local_nat64(address.octets()),
         // Teredo (RFC 4380) can tunnel to any address.
         [0x2001, 0, ..] => Zone::Special,
-        [first, ..] if first & 0xfe00 == 0xfc00 => Zone::Private,
+        [first, ..] if first & 0xfe00 == 0xfc00 || first & 0xffc0 == 0xfec0 => Zone::Private,
         [first, ..] if first & 0xe000 == 0x2000 => Zone::Public,
         _ => Zone::Special,
     }
 }
 
+/// A site chooses the length of its prefix below 64:ff9b:1::/48 (RFC 8215), and with it the place of the IPv4 address
+/// (RFC 6052, section 2.2). The shortest prefix that leaves only zeros after that address is the likely one. A
+/// translator with a shorter prefix would ignore the rest, so the host that it would reach must be allowed too.
+fn zone_behind_local_nat64(octets: [u8; 16]) -> Zone {
+    /// For prefixes of 48, 56, 64 and 96 bits.
+    const PLACES: [[usize; 4]; 4] = [
+        [6, 7, 9, 10],
+        [7, 9, 10, 11],
+        [9, 10, 11, 12],
+        [12, 13, 14, 15],
+    ];
+    let mut zone = Zone::Public;
+    for place in PLACES {
+        let behind = place.map(|at| octets[at]);
+        let is_likely = octets[place[3] + 1..].iter().all(|octet| *octet == 0);
+        // The end of a longer prefix, and the zeros after it, look like no host.
+        let is_host = (1..224).contains(&behind[0]) && behind[2..] != [0, 0];
+        if is_likely || is_host {
+            zone = zone.max(zone_v4(behind.into()));
+        }
+        if is_likely {
+            break;
+        }
+    }
+    zone
+}
+
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use super::super::connect::Dialer;
     use super::*;
 
     fn guard(url: &str) -> DialGuard {
@@ -284,6 +316,25 @@ mod tests {
             ("::ffff:127.0.0.1", Zone::Loopback),
             ("::ffff:169.254.169.254", Zone::Special),
             ("64:ff9b::a00:1", Zone::Private),
+            ("64:ff9b:1::c633:6401", Zone::Public),
+            ("64:ff9b:1:fffe::c633:6401", Zone::Public),
+            ("64:ff9b:1:7f::c633:6401", Zone::Public),
+            ("64:ff9b:1:c633:64:100::", Zone::Public),
+            ("64:ff9b:1:c6:33:6401::", Zone::Public),
+            ("64:ff9b:1:0:c6:3364:100:0", Zone::Public),
+            // 52.127.230.1, of which 127.230.1.0 is a misreading.
+            ("64:ff9b:1:347f:e6:100::", Zone::Public),
+            ("64:ff9b:1::a00:1", Zone::Private),
+            ("64:ff9b:1:a00:0:100::", Zone::Private),
+            ("64:ff9b:1::7f00:1", Zone::Loopback),
+            ("64:ff9b:1::a9fe:a9fe", Zone::Special),
+            ("64:ff9b:1:a9fe:a9:fe00::", Zone::Special),
+            ("64:ff9b:1:a9fe:a9:fe00:101:101", Zone::Special),
+            ("64:ff9b:1:0:a9:fea9:fe01:101", Zone::Special),
+            ("64:ff9b:1::a83f:8110", Zone::Special),
+            ("64:ff9b:2::101:101", Zone::Special),
+            ("240.240.0.1", Zone::Private),
+            ("fec0::2", Zone::Private),
             ("2002:a00:1::1", Zone::Private),
             ("2002:7f00:1::", Zone::Loopback),
             ("2002:101:101::1", Zone::Public),
@@ -420,12 +471,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_host_is_told_from_one_that_is_down() {
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            .dns_resolver(guard("https://r.example"))
-            .build()
-            .unwrap();
-        let error = client.get("http://localhost:1/").send().await.unwrap_err();
+        let dialer = Dialer::new(guard("https://r.example"), false, Duration::from_secs(1));
+        let client = dialer.client(reqwest::Client::builder()).unwrap();
+        let request = client.get("http://localhost:1/".parse().unwrap());
+        let error = client.execute(request.build().unwrap()).await.unwrap_err();
         assert!(matches!(
             UpstreamFault::network(error),
             UpstreamFault::Redirect(_)

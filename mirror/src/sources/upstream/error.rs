@@ -15,6 +15,7 @@ use darner_service::pem::PemError;
 use darner_service::text_file::TextFileError;
 use http::StatusCode;
 
+use super::clients::MAX_HEADERS;
 use super::dial::AddressRefused;
 
 /// The longest `Retry-After` that a client's request can wait for.
@@ -107,6 +108,10 @@ pub(super) enum UpstreamFault {
     InvalidResponse(&'static str),
     #[error("has a manifest larger than 4 MiB, the most that is passed on")]
     Large,
+    #[error("sent a document larger than {} KiB, the most that is read", .0 >> 10)]
+    BodyLimit(usize),
+    #[error("sent more than {MAX_HEADERS} headers, or more than 400 KiB of them")]
+    HeaderLimit,
     #[error("now has a different version of the file")]
     Changed,
     #[error("is not contacted: {0}")]
@@ -120,6 +125,9 @@ impl UpstreamFault {
     pub(super) fn network(error: reqwest::Error) -> Self {
         if was_refused(&error) {
             return Self::Redirect("to a host that has no allowed address");
+        }
+        if caused_by(&error).is_some_and(hyper::Error::is_parse_too_large) {
+            return Self::HeaderLimit;
         }
         Self::Network(error.without_url())
     }
@@ -165,6 +173,8 @@ impl UpstreamFault {
             | Self::NoToken(_)
             | Self::InvalidResponse(_)
             | Self::Large
+            | Self::BodyLimit(_)
+            | Self::HeaderLimit
             | Self::Request(_) => UpstreamErrorKind::Invalid,
         }
     }
@@ -264,6 +274,8 @@ impl UpstreamFault {
             | Self::Redirect(_)
             | Self::NoToken(_)
             | Self::InvalidResponse(_)
+            | Self::BodyLimit(_)
+            | Self::HeaderLimit
             | Self::Changed => FailureCause::InvalidResponse,
             Self::Unknown
             | Self::Setup(_)
@@ -298,14 +310,23 @@ impl UpstreamFault {
 
 /// Whether the server was reached, and closed the connection without an answer.
 pub(super) fn was_hung_up(error: &reqwest::Error) -> bool {
-    error.is_request() && !error.is_connect() && !error.is_timeout() && !was_refused(error)
+    let has_answered = caused_by(error).is_some_and(hyper::Error::is_parse_too_large);
+    let is_connected = error.is_request() && !error.is_connect() && !was_refused(error);
+    is_connected && !error.is_timeout() && !has_answered
 }
 
 /// Whether our own address guard caused the error.
 fn was_refused(error: &reqwest::Error) -> bool {
-    let first: &dyn std::error::Error = error;
+    caused_by::<AddressRefused>(error).is_some()
+}
+
+/// The first cause of this type.
+pub(super) fn caused_by<Cause: std::error::Error + 'static>(
+    error: &reqwest::Error,
+) -> Option<&Cause> {
+    let first: &(dyn std::error::Error + 'static) = error;
     std::iter::successors(Some(first), |error| error.source())
-        .any(|error| error.is::<AddressRefused>())
+        .find_map(|error| error.downcast_ref())
 }
 
 /// Whether the status is a transient server error.

@@ -30,12 +30,13 @@ use http::header::{
     WWW_AUTHENTICATE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use reqwest::{Client, Request, Response};
+use reqwest::{Request, Response};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
+use super::connect::DialingClient;
 use super::origin::redirected;
 use super::sign_in::RegistryAccount;
 use super::validate::CONTENT_DIGEST;
@@ -100,7 +101,7 @@ impl From<Response> for HubFailure {
 
 /// Sends requests with one client's credentials.
 struct HubCaller<'a> {
-    client: &'a Client,
+    client: &'a DialingClient,
     authorization: Option<HeaderValue>,
 }
 
@@ -130,7 +131,7 @@ impl Hub {
     /// it is.
     pub(super) async fn execute(
         &self,
-        client: &Client,
+        client: &DialingClient,
         mut request: Request,
     ) -> Result<Response, reqwest::Error> {
         // The operator's credentials are a name and a password; the hub takes the password for a token.

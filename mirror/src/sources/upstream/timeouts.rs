@@ -30,8 +30,10 @@ impl UpstreamRetryPolicy {
     }
 }
 
-/// TCP and TLS.
-pub(super) const CONNECT: Duration = Duration::from_secs(3);
+/// Enough for the system's resolver to try three name servers twice.
+pub(super) const NAME_LOOKUP: Duration = Duration::from_secs(30);
+/// TLS, and a proxy's tunnel, once the host accepts connections. Go's clients wait as long.
+pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
 /// A manifest with its body.
 pub(super) const MANIFEST: Duration = UpstreamRetryPolicy::LAST.headers;
 /// The longest wait for a connection slot while a client waits for the response.

@@ -16,7 +16,7 @@ use url::Url;
 use super::Access;
 use super::clients::GuardedConnectionPool;
 use super::dial::DialGuard;
-use super::error::UpstreamFault;
+use super::error::{UpstreamFault, was_hung_up};
 use super::hub::Hub;
 use super::limit::{RateLimitClass, UpstreamRateLimits, UpstreamSlots, wait};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
@@ -215,7 +215,6 @@ impl RegistryTransport {
                 });
             };
             url = self.origin.redirect(&url, location, outgoing.kind)?;
-            self.pool.guard().check(&url)?;
             home = home && self.origin.owns(&url);
         }
         Err(UpstreamFault::Redirects(MAX_REDIRECTS))
@@ -230,9 +229,6 @@ impl RegistryTransport {
     ) -> Result<Response, UpstreamFault> {
         for _ in 0..=MAX_REDIRECTS {
             let home = self.origin.owns(request.url());
-            if !home {
-                self.pool.guard().check(request.url())?;
-            }
             let next = request
                 .try_clone()
                 .filter(|_| request.method() == Method::GET);
@@ -257,6 +253,11 @@ impl RegistryTransport {
         home: bool,
         is_background: bool,
     ) -> Result<Response, UpstreamFault> {
+        // Also the registry's own address: below a pattern, a client has chosen it.
+        match self.pool.guard().check(request.url()) {
+            Err(_) if home => return Err(UpstreamFault::ForbiddenAddress),
+            checked => checked?,
+        }
         let method = request.method().clone();
         let class = account.map(|account| RateLimitClass {
             kind,
@@ -297,8 +298,7 @@ impl RegistryTransport {
     /// Classifies a connection error. A registry that rejects the client certificate sends an alert after the handshake
     /// and closes the connection. The request may see the close before the alert.
     fn failed(&self, error: reqwest::Error, home: bool) -> UpstreamFault {
-        let ended = error.is_request() && !error.is_connect() && !error.is_timeout();
-        if !ended || !home || !self.origin.is_secure() {
+        if !was_hung_up(&error) || !home || !self.origin.is_secure() {
             return match UpstreamFault::network(error) {
                 // No redirect was involved: the registry's own name resolved to a forbidden address.
                 UpstreamFault::Redirect(_) if home => UpstreamFault::ForbiddenAddress,

@@ -94,7 +94,7 @@ pub(super) async fn manifest(
     }
     let bytes = body.document(MAX_MANIFEST).await;
     let bytes = bytes.map_err(|fault| match fault {
-        UpstreamFault::InvalidResponse(_) => UpstreamFault::Large,
+        UpstreamFault::BodyLimit(_) => UpstreamFault::Large,
         fault => fault,
     })?;
     validate_manifest(reference, headers, bytes)

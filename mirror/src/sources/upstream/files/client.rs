@@ -7,12 +7,13 @@ use darner_service::settings::RouteSettings;
 
 use super::UpstreamFault;
 use crate::sources::upstream::clients::tolerant;
+use crate::sources::upstream::connect::{Dialer, DialingClient};
 use crate::sources::upstream::dial::{DialGuard, Zone};
 use crate::sources::upstream::routes::reach;
 use crate::sources::upstream::setup::Authorities;
 use crate::sources::upstream::trust::{self, ExtraTrustRoots};
 
-/// TCP and TLS.
+/// TCP. It is longer than for registries, since it has no setting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Servers close idle connections after a minute or so.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
@@ -24,7 +25,7 @@ pub(super) struct RouteClient {
     pub(super) route: Option<RouteSettings>,
     pub(super) authorities: Authorities,
     pub(super) guard: DialGuard,
-    http_client: OnceLock<reqwest::Client>,
+    http_client: OnceLock<DialingClient>,
 }
 
 impl RouteClient {
@@ -38,7 +39,7 @@ impl RouteClient {
         }
     }
 
-    pub(super) fn get(&self) -> Result<&reqwest::Client, UpstreamFault> {
+    pub(super) fn get(&self) -> Result<&DialingClient, UpstreamFault> {
         if let Some(client) = self.http_client.get() {
             return Ok(client);
         }
@@ -46,30 +47,27 @@ impl RouteClient {
         Ok(self.http_client.get_or_init(|| new))
     }
 
-    fn build_client(&self) -> Result<reqwest::Client, UpstreamFault> {
-        let inside = reach(self.route.as_ref()) != Zone::Public;
+    fn build_client(&self) -> Result<DialingClient, UpstreamFault> {
+        // Bypass the proxy for private addresses.
+        let uses_proxy = reach(self.route.as_ref()) == Zone::Public;
+        let dialer = Dialer::new(self.guard.clone(), uses_proxy, CONNECT_TIMEOUT);
         let builder = || {
             let builder = reqwest::Client::builder()
                 .user_agent(USER_AGENT)
                 .redirect(reqwest::redirect::Policy::none())
                 .referer(false)
-                .connect_timeout(CONNECT_TIMEOUT)
-                .pool_idle_timeout(IDLE_TIMEOUT)
-                .tcp_nodelay(true)
-                .dns_resolver(self.guard.clone());
-            let builder = tolerant(builder);
-            // Bypass the proxy for private addresses.
-            if inside { builder.no_proxy() } else { builder }
+                .pool_idle_timeout(IDLE_TIMEOUT);
+            tolerant(builder)
         };
         if let Some(listed) = self.authorities.pem()? {
             let trust = trust::config(&listed, ExtraTrustRoots::ListedOnly, None)?;
-            let client = builder().tls_backend_preconfigured(trust).build();
+            let client = dialer.client(builder().tls_backend_preconfigured(trust));
             return client.map_err(UpstreamFault::Client);
         }
         // A machine without certificates still reads what is at http://.
-        builder()
-            .build()
-            .or_else(|_| builder().tls_certs_only([]).build())
+        dialer
+            .client(builder())
+            .or_else(|_| dialer.client(builder().tls_certs_only([])))
             .map_err(UpstreamFault::Client)
     }
 }
