@@ -28,6 +28,13 @@ pub fn command() -> Result<Command> {
     Ok(command)
 }
 
+/// Runs the command that follows with the network and the mounts of `process`.
+pub fn enter(process: u32) -> Result<Command> {
+    let mut command = Command::new(machine::required_tool("nsenter")?);
+    command.args(["--net", "--mount", "--target", &process.to_string()]);
+    Ok(command)
+}
+
 /// The connections and datagrams that were started in the namespace of `process`.
 pub fn opened_connections(process: u32) -> Result<OpenedConnections> {
     let text = std::fs::read_to_string(format!("/proc/{process}/net/snmp"))?;

@@ -8,10 +8,11 @@ pub mod cluster;
 mod content;
 mod gates;
 mod list;
+pub mod network;
 mod request;
 mod timing;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -66,6 +67,8 @@ struct QuirkState {
     urls: OnceLock<[String; 2]>,
     /// Method, path and user agent of each request.
     seen: Mutex<HashSet<String>>,
+    /// The number of requests for ranges, by path.
+    ranges: Mutex<HashMap<String, usize>>,
     tokens_expired: AtomicBool,
     is_private: AtomicBool,
     is_limiting: AtomicBool,
@@ -84,6 +87,7 @@ impl QuirkyRegistry {
             content,
             urls: OnceLock::new(),
             seen: Mutex::default(),
+            ranges: Mutex::default(),
             tokens_expired: AtomicBool::default(),
             is_private: AtomicBool::default(),
             is_limiting: AtomicBool::default(),
@@ -145,12 +149,21 @@ impl QuirkyRegistry {
 }
 
 impl QuirkState {
+    /// Returns the count before this request.
+    fn count_range(&self, request: &MockRequest) -> usize {
+        let mut ranges = self.ranges.lock();
+        let count = ranges.entry(request.path.clone()).or_default();
+        std::mem::replace(count, *count + usize::from(request.range().is_some()))
+    }
+
     fn respond(&self, received: &MockRequest, is_other: bool) -> MockResponse {
         let user_agent = received.header("user-agent");
         let key = format!("{} {} {user_agent}", received.method, received.path);
         let mut request = QuirkRequest {
             received: received.clone(),
             is_repeated: !self.seen.lock().insert(key),
+            earlier_ranges: self.count_range(received),
+            content: self.content.clone(),
             tokens_expired: self.tokens_expired.load(Ordering::Relaxed),
             is_other,
             hosts: self.urls.get().cloned().unwrap_or_default(),

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::{machine, process};
+use crate::{machine, netns, process};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Release {
@@ -46,6 +46,8 @@ pub struct System {
     release: Release,
     hosts: Option<PathBuf>,
     files: Option<PathBuf>,
+    /// The process whose namespaces are entered instead.
+    process: Option<u32>,
 }
 
 /// Enters this machine's system. Arguments: a hosts file, the directory of [`System::with_files`]
@@ -89,6 +91,15 @@ impl System {
             release: Release::Bookworm,
             hosts: None,
             files: None,
+            process: None,
+        }
+    }
+
+    /// This machine's system, with the network and the mounts of `process`.
+    pub fn of_process(process: u32) -> Self {
+        Self {
+            process: Some(process),
+            ..Self::here()
         }
     }
 
@@ -97,7 +108,7 @@ impl System {
         Self {
             release,
             hosts: Some(hosts.to_owned()),
-            files: None,
+            ..Self::here()
         }
     }
 
@@ -116,6 +127,11 @@ impl System {
 
     /// A command for `program`, which is found by its usual name.
     pub fn command(&self, program: &str) -> Result<Command> {
+        if let Some(process) = self.process {
+            let mut command = netns::enter(process)?;
+            command.arg(machine::required_tool(program)?);
+            return Ok(command);
+        }
         let Some(hosts) = &self.hosts else {
             return Ok(Command::new(machine::required_tool(program)?));
         };

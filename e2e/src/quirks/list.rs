@@ -37,6 +37,15 @@ pub const LIST: &[Quirk] = &[
         no_ranges(request, normal, 501)
     })),
     large(quirk("ranges-some", ranges_some)),
+    large(quirk("ranges-third-ignored", |request, normal| {
+        ranges_ignored(request, normal, |earlier| earlier == 2)
+    })),
+    large(quirk("ranges-half-ignored", |request, normal| {
+        ranges_ignored(request, normal, |earlier| earlier % 2 == 1)
+    })),
+    large(quirk("ranges-then-ignored", |request, normal| {
+        ranges_ignored(request, normal, |earlier| earlier > 0)
+    })),
     quirk("no-length", no_length),
     quirk("many-headers", many_headers),
     quirk("odd-encoding", odd_encoding),
@@ -182,6 +191,21 @@ fn ranges_some(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
         return MockResponse::refusal(416);
     }
     normal
+}
+
+/// Some of the hosts behind one name answer a range with the whole blob (Docker Hub's CDNs, caches before Harbor).
+/// `ignores` gets the number of earlier requests for ranges of this blob. The first response is cut, so that later ones
+/// arrive while earlier pieces are missing.
+fn ranges_ignored(
+    request: &QuirkRequest,
+    normal: MockResponse,
+    ignores: fn(usize) -> bool,
+) -> MockResponse {
+    match (normal.status, request.earlier_ranges) {
+        (206, 0) => normal.cut_after(LARGE / 4),
+        (206, earlier) if ignores(earlier) => request.without_range(),
+        _ => normal,
+    }
 }
 
 fn no_length(request: &QuirkRequest, normal: MockResponse) -> MockResponse {

@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use darner_mock::MockRequest;
+use darner_mock::{MockRequest, MockResponse, RegistryContent};
 use http::header::{AUTHORIZATION, RANGE};
 
 #[derive(Debug, Clone)]
@@ -10,6 +10,9 @@ pub struct QuirkRequest {
     pub(super) received: MockRequest,
     /// Whether the same client has sent the same request before.
     pub is_repeated: bool,
+    /// How many requests for ranges of this path came before.
+    pub earlier_ranges: usize,
+    pub(super) content: RegistryContent,
     /// Whether the first tokens have expired.
     pub tokens_expired: bool,
     /// Whether it came to the other host rather than the registry.
@@ -29,6 +32,13 @@ impl Deref for QuirkRequest {
 impl QuirkRequest {
     pub fn has_range(&self) -> bool {
         self.headers.contains_key(RANGE)
+    }
+
+    /// The normal answer if the request had no range.
+    pub fn without_range(&self) -> MockResponse {
+        let mut request = self.received.clone();
+        request.headers.remove(RANGE);
+        super::content::plain(&self.content, &request)
     }
 
     /// The value of the `Authorization` header.

@@ -1,12 +1,13 @@
 //! Whatever a client can pull from a registry, it can pull through the mirror: each quirk of [`quirks::LIST`] is pulled
 //! directly and through the mirror, and where the first works, so must the second, with the same bytes, digests and
-//! media types.
+//! media types, and not much later.
 //!
 //! `./test e2e:quirks` has skopeo pull, which never changes its source in the middle of an image.
 //! `DARNER_EVERY_QUIRK=1 ./test install e2e:quirks` adds podman, containerd, Docker, crane and oras, a mirror with a seed,
 //! and the slow registries. Docker, which has mirrors for Docker Hub only, crane and oras name the mirror in the image's
 //! reference.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use darner_e2e::docker::Dockerd;
 use darner_e2e::image::TestImage;
 use darner_e2e::machine;
 use darner_e2e::podman::{Podman, Program};
-use darner_e2e::quirks::{self, FIRST, NOWHERE, Quirk, QuirkyRegistry};
+use darner_e2e::quirks::{self, FIRST, NOWHERE, PullTimes, Quirk, QuirkyRegistry, time_of};
 use darner_e2e::runtime::{ContainerdClient, ImagePull, LoginFiles, PullUser, TestRuntime};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
@@ -159,7 +160,8 @@ impl QuirksFixture<'_> {
         Ok(clients)
     }
 
-    async fn pull(&self, client: &Puller, quirk: &Quirk, image: &TestImage) -> Result<()> {
+    /// Returns the time of the attempt that succeeded.
+    async fn pull(&self, client: &Puller, quirk: &Quirk, image: &TestImage) -> Result<Duration> {
         let wanted = ImagePull {
             image,
             registry: &client.registry,
@@ -171,9 +173,9 @@ impl QuirksFixture<'_> {
         } else {
             1
         };
-        let mut pulled = Ok(());
+        let mut pulled = Ok(Duration::ZERO);
         for _ in 0..tries {
-            pulled = client.runtime.pull(&wanted, &self.logins).await;
+            pulled = time_of(client.runtime.pull(&wanted, &self.logins)).await;
             if pulled.is_ok() {
                 client.runtime.check(&wanted).await?;
                 client.runtime.remove(&wanted).await?;
@@ -192,8 +194,9 @@ impl QuirksFixture<'_> {
         );
         let clients = clients.await?;
         let mut failures = Vec::new();
+        let mut late: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for image in &registry.images {
-            let mut works = Vec::new();
+            let mut times = Vec::new();
             for client in &clients[0] {
                 let pulled = self.pull(client, &registry.quirk, image).await;
                 if let Err(error) = &pulled {
@@ -202,12 +205,23 @@ impl QuirksFixture<'_> {
                 }
                 let is_plain = registry.quirk.name == "plain";
                 ensure!(pulled.is_ok() || !is_plain, "{} never pulls", client.name);
-                works.push(pulled.is_ok());
+                times.push(pulled.ok());
             }
             for (route, clients) in self.routes.iter().zip(&clients).skip(1) {
-                let expected_to_work = clients.iter().zip(&works).filter(|(_, works)| **works);
-                for (client, _) in expected_to_work {
+                let expected_to_work = clients.iter().zip(&times);
+                for (client, direct) in
+                    expected_to_work.filter_map(|(client, time)| Some((client, (*time)?)))
+                {
                     let pulled = self.pull(client, &registry.quirk, image).await;
+                    let times = pulled
+                        .as_ref()
+                        .map(|&mirrored| PullTimes { direct, mirrored });
+                    let delay = times
+                        .ok()
+                        .and_then(|times| times.check(Duration::ZERO).err());
+                    late.entry((client.name, route.name))
+                        .or_default()
+                        .push(delay);
                     failures.extend(pulled.err().map(|error| (client.name, route.name, error)));
                 }
                 let checked = check_manifest_headers(route, registry, image).await;
@@ -215,7 +229,12 @@ impl QuirksFixture<'_> {
             }
             registry.expire_tokens();
         }
-        let failures = failures.into_iter();
+        // A wait in the mirror delays both images. A busy machine seldom does.
+        let late = late.into_iter().filter_map(|((client, route), delays)| {
+            let mut delays = delays.into_iter().collect::<Option<Vec<_>>>()?;
+            Some((client, route, delays.pop()?))
+        });
+        let failures = failures.into_iter().chain(late);
         let report = failures.map(|(client, route, error)| {
             let report = format!("{}: {client} via {route}: {error:#}", registry.name());
             eprintln!("{report}");

@@ -167,6 +167,7 @@ impl RuntimeContent {
                 _ => {}
             }
         }
+        let fits = open + new.len() + duplicates.len() <= self.max_open;
         let deadline = Instant::now() + HASHING_TIME;
         let duplicates = duplicates.iter().take_while(|_| Instant::now() < deadline);
         let room = self.max_open.saturating_sub(open);
@@ -174,7 +175,10 @@ impl RuntimeContent {
         for digest in new.iter().chain(duplicates).take(room) {
             outcome = outcome.and(self.take(digest, public.contains(digest)));
         }
-        outcome
+        outcome.and(
+            fits.then_some(())
+                .ok_or(RuntimeFolderError::TooMany(self.max_open)),
+        )
     }
 
     fn update_files(&mut self, listed: &HashMap<Digest, u64>, now: Instant) {

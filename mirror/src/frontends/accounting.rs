@@ -26,7 +26,8 @@ use outgoing::{OutgoingBody, hold};
 
 const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
 /// The refusal of a request that got no permit.
-pub(crate) const BUSY: &str = "too many requests are being served";
+pub(crate) const BUSY: &str =
+    "too many requests are being served: the limit is [registry] max_requests";
 
 #[derive(Debug)]
 pub(crate) struct RequestAccounting {

@@ -226,7 +226,8 @@ impl DescriptorJson {
     fn checked(self, kind: DescriptorKind) -> Result<Descriptor, Invalid> {
         let digest: Digest = self.digest.parse()?;
         if self.size > MAX_SIZE {
-            return Err(invalid(format!("{digest} has size {}", self.size)));
+            let limit = MAX_SIZE >> 30;
+            return Err(invalid(format!("{digest} is larger than {limit} GiB")));
         }
         if self.media_type.len() > media_type::MAX_LENGTH {
             return Err(invalid(format!("the media type of {digest} is too long")));

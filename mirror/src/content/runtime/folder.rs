@@ -28,6 +28,10 @@ pub(crate) enum RuntimeFolderError {
         "cannot read {0}: {1}; the mirror keeps a second copy of each layer until its user can read [store] runtime_content"
     )]
     Unreadable(PathBuf, io::Error),
+    #[error(
+        "the container runtime has more than {0} blobs to share, the most that the mirror's limit of open files allows, so it shares the others only from a second copy; raise that limit (LimitNOFILE, ulimit -n)"
+    )]
+    TooMany(usize),
 }
 
 #[derive(Debug)]

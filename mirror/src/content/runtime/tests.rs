@@ -119,6 +119,19 @@ async fn runtime_content_is_offered_once_known_to_be_public() {
 }
 
 #[test]
+fn more_blobs_than_open_files_allow_are_reported_with_the_limit() {
+    let mut fixture = fixture(&[b"one", b"two"]);
+    fixture.content.max_open = 1;
+    let store = fixture.content.public.clone();
+    for digest in [fixture.put(b"one"), fixture.put(b"two")] {
+        publish(&store, REPOSITORY, &digest);
+    }
+    let problem = fixture.content.scan(Instant::now()).unwrap_err();
+    assert!(problem.to_string().contains("more than 1 blobs"));
+    assert_eq!(store.keys().len(), 1);
+}
+
+#[test]
 fn a_public_manifest_does_not_open_a_blob_from_elsewhere() {
     let mut fixture = fixture(&[b"one"]);
     let store = fixture.content.public.clone();
