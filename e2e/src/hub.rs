@@ -238,6 +238,27 @@ impl ModelHub {
         self.state.seen.lock().clone()
     }
 
+    /// The bytes that `nodes` nodes read of a file of a gated model: each samples a large file, and reads all of a small one.
+    pub fn cost_of_gated(&self, path: &str, nodes: u64) -> Result<u64> {
+        let size = self.content(path)?.len() as u64;
+        Ok(match size > 32 << 10 {
+            true => size + nodes * 2048,
+            false => nodes * size,
+        })
+    }
+
+    /// Checks that each file of a gated model was sent, at no greater cost than for `nodes` nodes.
+    pub fn check_gated_read_once(&self, nodes: u64) -> Result<()> {
+        for (path, content) in &self.state.files {
+            let (sent, most) = (self.sent(path), self.cost_of_gated(path, nodes)?);
+            ensure!(
+                (content.len() as u64..=most).contains(&sent),
+                "{path}: {sent} bytes, not {most}"
+            );
+        }
+        Ok(())
+    }
+
     /// Checks that each file was sent exactly once.
     pub fn check_read_once(&self) -> Result<()> {
         for (path, content) in &self.state.files {

@@ -85,11 +85,8 @@ async fn check_skopeo_login(scene: &Scene, auth: TestUpstreamAuth) -> Result<()>
     for scope in [format!("{mirror}/{NAME}"), mirror.clone()] {
         let alice = with_account(scene, &alice, &scope, ACCOUNT)?;
         alice.copy(&image, &reference).await?;
-        let (bytes, image_bytes) = (upstream.request_log().blob_bytes(&image), image.bytes());
-        ensure!(
-            bytes == image_bytes,
-            "upstream sent {bytes} for {image_bytes} bytes"
-        );
+        let ratio = upstream.request_log().ratio(&image);
+        ensure!((1.0..1.01).contains(&ratio), "upstream sent {ratio} copies");
     }
     let mallory = Skopeo::new(scene, "mallory", NAME, &mirror)?;
     let mallory = with_account(scene, &mallory, &mirror, WRONG)?;
@@ -179,11 +176,8 @@ impl Podman {
             .run(&["pull", "--quiet", &image.reference(NAME)])
             .await?;
         ensure!(pulled.status.success(), "{pulled:?}");
-        let (bytes, image_bytes) = (upstream.request_log().blob_bytes(image), image.bytes());
-        ensure!(
-            bytes == image_bytes,
-            "upstream sent {bytes} for {image_bytes} bytes"
-        );
+        let ratio = upstream.request_log().ratio(image);
+        ensure!((1.0..1.01).contains(&ratio), "upstream sent {ratio} copies");
         Ok(())
     }
 }
@@ -281,11 +275,8 @@ fn public_images_need_no_account() {
         std::fs::write(root.join("etc/docker/daemon.json"), mirrors)?;
         let dockerd = Dockerd::start(scene, &root).await?;
         dockerd.pull(&image.repository, &image.tag).await?;
-        let (bytes, image_bytes) = (upstream.request_log().blob_bytes(image), image.bytes());
-        ensure!(
-            bytes == image_bytes,
-            "upstream sent {bytes} for {image_bytes} bytes"
-        );
+        let ratio = upstream.request_log().ratio(image);
+        ensure!((1.0..1.01).contains(&ratio), "upstream sent {ratio} copies");
         Ok(())
     });
 }

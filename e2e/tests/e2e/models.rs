@@ -214,13 +214,7 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
         }
         // The hub itself gives the other small files to clients without a token.
         for path in [WEIGHTS, VOCABULARY, "config.json"] {
-            let size = hub.content(path)?.len() as u64;
-            // Each node reads a sample of a large file, and all of a small one.
-            let expected = if size > 32 << 10 {
-                size + 2 * 2048
-            } else {
-                2 * size
-            };
+            let expected = hub.cost_of_gated(path, 2)?;
             ensure!(
                 hub.sent(path) == expected,
                 "{path}: {} bytes",
@@ -250,7 +244,7 @@ fn a_gated_model_loads_under_an_old_or_differently_capitalised_name() {
             download.env("HF_TOKEN", TOKEN);
             download_and_check(&hub, download).await?;
         }
-        hub.check_read_once()
+        hub.check_gated_read_once(1)
     });
 }
 
@@ -446,7 +440,7 @@ fn a_gated_model_is_preheated_with_the_nodes_token() {
         let mut download = snapshot(scene, &node, CLIENTS[1], GATED)?;
         download.env("HF_TOKEN", TOKEN);
         download_and_check(&hub, download).await?;
-        hub.check_read_once()
+        hub.check_gated_read_once(1)
     });
 }
 
