@@ -199,6 +199,10 @@ impl DownloadState {
                 runs,
                 received_bytes,
             } => {
+                self.stalls.has_live_parent |= match runs.is_empty() {
+                    true => received_bytes > 0,
+                    false => runs.iter().any(|(_, is_trusted)| *is_trusted),
+                };
                 if self
                     .exchange
                     .offered(core, &parent, &available, runs, received_bytes)

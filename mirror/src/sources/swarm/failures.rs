@@ -18,6 +18,8 @@ use super::{Peers, SwarmHandle};
 pub const COSTLY_WAIT: Duration = Duration::from_secs(1);
 /// After this time the cluster gets the full timeout again: with small blobs, upstream may always be first.
 const REMEMBER_FOR: Duration = Duration::from_secs(30);
+/// A cluster that has delivered this recently is busy, not broken. Shorter than the wait before a fallback.
+const BUSY_FOR: Duration = Duration::from_secs(4);
 const MAX_RECORDS: usize = 256;
 
 /// What the cluster does for a node.
@@ -41,14 +43,25 @@ pub enum ClusterCondition {
 /// Files have no registry.
 type FailedService = (ClusterService, Option<RegistryName>);
 
-/// When each service last failed. Clones share the records.
+/// Clones share the records.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterFailures(Arc<Mutex<HashMap<FailedService, Instant>>>);
+pub struct ClusterFailures {
+    failed_at: Arc<Mutex<HashMap<FailedService, Instant>>>,
+    /// When a parent last delivered a piece, of any download.
+    piece_at: Arc<Mutex<Option<Instant>>>,
+}
 
 impl ClusterFailures {
     /// Upstream has delivered what this node had waited for in vain.
     pub fn failed(&self, service: ClusterService, registry: Option<&RegistryName>) {
-        let mut records = self.0.lock();
+        let is_busy = self
+            .piece_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < BUSY_FOR);
+        if is_busy && service == ClusterService::Content {
+            return;
+        }
+        let mut records = self.failed_at.lock();
         records.retain(|_, at| at.elapsed() < REMEMBER_FOR);
         if records.len() < MAX_RECORDS {
             // A short wait proves nothing, so it does not renew the record.
@@ -58,11 +71,14 @@ impl ClusterFailures {
     }
 
     pub fn delivered(&self, service: ClusterService, registry: Option<&RegistryName>) {
-        self.0.lock().remove(&(service, registry.cloned()));
+        if service == ClusterService::Content {
+            *self.piece_at.lock() = Some(Instant::now());
+        }
+        self.failed_at.lock().remove(&(service, registry.cloned()));
     }
 
     pub fn has_failed(&self, service: ClusterService, registry: Option<&RegistryName>) -> bool {
-        let records = self.0.lock();
+        let records = self.failed_at.lock();
         let at = records.get(&(service, registry.cloned()));
         at.is_some_and(|at| at.elapsed() < REMEMBER_FOR)
     }
@@ -112,5 +128,11 @@ mod tests {
         failures.failed(Content, registry);
         failures.delivered(Content, registry);
         assert!(!failures.has_failed(Content, registry));
+        // One download stalls while another gets pieces.
+        failures.failed(Content, registry);
+        assert!(!failures.has_failed(Content, registry));
+        tokio::time::advance(BUSY_FOR).await;
+        failures.failed(Content, registry);
+        assert!(failures.has_failed(Content, registry));
     }
 }

@@ -43,6 +43,8 @@ pub(super) struct StallTimers {
     last_progress: Duration,
     last_piece_at: Option<Duration>,
     has_piece_from_parent: bool,
+    /// A parent has trusted pieces or is receiving some, so the cluster may only be slow.
+    pub(super) has_live_parent: bool,
     /// When waiting for the registry or a busy parent began; reset by every new piece.
     waiting_since: Option<Duration>,
     /// When the download last fell back to upstream.
@@ -101,8 +103,9 @@ impl StallTimers {
 
     /// With untrusted hashes, the piece may be from another node's fallback, and says nothing about the cluster.
     pub(super) fn parent_delivered(&mut self, is_trusted: bool) {
-        let is_first = !std::mem::replace(&mut self.has_piece_from_parent, true);
-        if is_trusted && is_first {
+        self.has_piece_from_parent = true;
+        self.is_fallback_telling = false;
+        if is_trusted {
             self.finding = Some(ClusterFinding::Delivers);
         }
     }
@@ -110,7 +113,6 @@ impl StallTimers {
     pub(super) fn upstream_delivered(&mut self) {
         if std::mem::take(&mut self.is_fallback_telling) {
             self.finding = Some(ClusterFinding::Fails);
-            self.has_piece_from_parent = false;
         }
     }
 
@@ -187,12 +189,13 @@ impl StallTimers {
             .min(self.last_progress + MAX_NEW_SOURCE_DELAY);
         let stalled_since = self.last_progress.max(self.fell_back_at).max(new_source);
         let is_untried = !self.has_piece_from_parent && !activity.has_read_failed;
-        match (self.condition, is_untried, activity.has_requests) {
+        let may_be_slow = self.has_live_parent || activity.has_requests;
+        match (self.condition, is_untried, may_be_slow) {
             (ClusterCondition::Failing, true, false) => {
                 self.started_at + timeouts::FAILING_CLUSTER.get()
             }
             (ClusterCondition::Failing, true, true) => {
-                self.started_at + timeouts::FAILING_CLUSTER_PIECE.get()
+                self.last_progress + timeouts::PIECE_PROGRESS.get()
             }
             _ => stalled_since + timeouts::FALL_BACK_TO_UPSTREAM.get(),
         }
@@ -201,7 +204,8 @@ impl StallTimers {
     /// The download begins to read upstream without a scheduler's lease.
     pub(super) fn fell_back(&mut self, now: Duration, activity: SourceActivity) {
         let waited = now.saturating_sub(self.last_piece_at.unwrap_or(self.started_at));
-        self.is_fallback_telling = waited >= COSTLY_WAIT && !activity.has_read_failed;
+        self.is_fallback_telling =
+            waited >= COSTLY_WAIT && !activity.has_read_failed && !self.has_piece_from_parent;
         self.fell_back_at = now;
     }
 

@@ -3,7 +3,7 @@
 //! A request can be slow because the registry behind the node is, so a node is judged by a *ping*: a request on a new
 //! connection that nodes of every version answer from memory, with 404. Requests to a node that does not answer its ping fail
 //! at once, until a later ping gets through. Requests to a node that refuses connections are still sent, since they cost
-//! no time.
+//! no time. While this node receives pieces, its link may be full and lose pings, so silence must last longer to count.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -30,6 +30,9 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 const FORGET_AFTER: Duration = Duration::from_secs(120);
 /// How often all of a group are pinged because one of them cannot be reached.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the link counts as full after a response with pieces, and how long a node must be silent meanwhile.
+const FULL_LINK_FOR: Duration = Duration::from_secs(2);
+const SILENCE_ON_FULL_LINK: Duration = Duration::from_secs(15);
 /// Nodes that are pinged at a time. Requests to further ones have only their own timeouts.
 const MAX_PINGED: usize = 256;
 
@@ -46,6 +49,7 @@ pub struct Reachability {
 struct PingedHosts {
     by_id: HashMap<HostId, PingedHost>,
     swept_at: Option<Instant>,
+    pieces_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -114,7 +118,15 @@ impl Reachability {
 
     /// `None` unless the last ping of `host` has failed.
     pub fn unreachable(&self, host: &Host) -> Option<Unreachable> {
-        self.hosts.lock().get(host)?.borrow().unreachable()
+        let mut hosts = self.hosts.lock();
+        let is_link_full = hosts
+            .pieces_at
+            .is_some_and(|at| at.elapsed() < FULL_LINK_FOR);
+        let unreachable = hosts.get(host)?.borrow().unreachable()?;
+        let may_be_loss = is_link_full
+            && unreachable.failure == PingFailure::Silent
+            && unreachable.since.elapsed() < SILENCE_ON_FULL_LINK;
+        (!may_be_loss).then_some(unreachable)
     }
 
     /// Whether `host` is known to be unreachable for more than a moment.
@@ -151,14 +163,20 @@ impl Reachability {
     pub async fn until_silent(&self, host: &Host) {
         loop {
             sleep(timeouts::PING_AFTER.get()).await;
-            if self.ping(host).await == Some(Err(PingFailure::Silent)) {
+            let is_silent = self.ping(host).await == Some(Err(PingFailure::Silent));
+            if is_silent && self.unreachable(host).is_some() {
                 return;
             }
         }
     }
 
-    /// Records that `host` has responded to a request.
-    pub(super) fn responded(&self, host: &Host) {
+    /// Records that `host` has responded to a request for pieces.
+    pub(super) fn sent_pieces(&self, host: &Host) {
+        self.hosts.lock().pieces_at = Some(Instant::now());
+        self.responded(host);
+    }
+
+    fn responded(&self, host: &Host) {
         if let Some(state) = self.hosts.lock().get(host) {
             state.send_replace(PingState::Answered);
         }
@@ -322,6 +340,9 @@ mod tests {
         assert!(matches!(unsent, Err(PeerError::NoPing)));
         assert!(reachability.is_cut_off_from_all([&silent].into_iter()));
         assert!(!reachability.is_cut_off_from_all([].into_iter()));
+        reachability.sent_pieces(&host("other", Role::Mirror));
+        assert_eq!(reachability.unreachable(&silent), None);
+        reachability.hosts.lock().pieces_at = None;
         let mut connections = Vec::new();
         while reachability.unreachable(&silent).is_some() {
             if let Ok(accepted) = timeout(PAUSE.0 / 10, listener.accept()).await {

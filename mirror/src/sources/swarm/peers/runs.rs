@@ -59,7 +59,7 @@ impl Peers {
         let pending = self.connections.ask(host, (&path, &headers), key);
         let answer = timeout(timeouts::PEER_RESPONSE.get(), pending).await;
         let (response, body) = answer.map_err(|_| PeerError::Silent)??;
-        self.reachability.responded(host);
+        self.reachability.sent_pieces(host);
         if let Some(private) = &self.private {
             private.check_parent(&response)?;
         }

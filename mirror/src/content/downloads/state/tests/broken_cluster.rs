@@ -116,6 +116,20 @@ fn an_outage_of_the_registry_is_not_blamed_on_the_cluster() {
 }
 
 #[test]
+fn a_slow_swarm_is_waited_for_and_not_taken_for_a_broken_one() {
+    let mut download = awaited(ClusterCondition::Failing);
+    download.apply(at(1), parents(&[("seed", Role::Seed)]));
+    download.apply(at(2), offer("seed", 0..4, true));
+    let trickle = |ms| Vec::from_iter((ms % 1500 == 0).then_some(DownloadEvent::PartialPiece));
+    assert!(first_request_at(&mut download, trickle).is_none());
+    download.apply(at(20_000), DownloadEvent::Arrived { index: 0 });
+    download.take_cluster_finding();
+    assert!(!reads(&download.apply(at(25_000), DownloadEvent::Tick)).is_empty());
+    download.apply(at(25_100), DownloadEvent::ReadPiece { index: 1 });
+    assert_eq!(download.take_cluster_finding(), None);
+}
+
+#[test]
 fn a_parent_that_delivers_restores_the_usual_wait() {
     let mut download = awaited(ClusterCondition::Failing);
     download.apply(at(1), parents(&[("seed", Role::Seed)]));
