@@ -14,7 +14,7 @@ fullnameOverride: ""
 # Registries that are not known by themselves, or that need other settings than the known ones:
 # - name: registry.example.com
 #   url: https://registry.example.com    # http:// is taken when it is written out
-#   tag_ttl: 60s
+#   tag_ttl: 60s                         # caches tags; by default every pull sees the latest push
 #   max_connections: 16
 #   ca: { configMap: registry-ca, key: ca.pem }
 #   username: robot                      # fetches bytes; never stands in for a caller's own right

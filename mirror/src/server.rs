@@ -302,7 +302,14 @@ fn runtime(
 ) -> Option<(RuntimeContent, RuntimeImageList, HealthPart)> {
     let folder = settings.store.runtime_content.as_ref()?;
     let private = private.map(|private| private.links().clone());
-    let content = RuntimeContent::new(&settings.data_dir, folder, store.clone(), private);
+    let upstreams = resolver.upstreams().clone();
+    let content = RuntimeContent::new(
+        &settings.data_dir,
+        folder,
+        store.clone(),
+        private,
+        upstreams,
+    );
     let images = RuntimeImageList::new(&content, resolver);
     let part = health.part("runtime_content");
     part.ready();

@@ -193,6 +193,8 @@ pub enum ResolveReply {
     Found(Resolved),
     /// Anonymous clients are refused.
     NotPublic,
+    /// Anonymous clients are refused the target, but may read other content of the repository.
+    TargetRefused,
     NotFound,
     /// Upstream gave no usable answer and there is no record.
     Unavailable {
@@ -274,6 +276,8 @@ pub struct Resolved {
     pub public_ms: u64,
     /// Served after it expired, because upstream cannot be reached.
     pub stale: bool,
+    /// False for a sender of an earlier version, which caches tags although no operator has asked for it.
+    pub fresh_by_default: bool,
     /// The manifest itself, checked against the digest; empty for a blob.
     pub content: Vec<u8>,
 }
@@ -402,9 +406,14 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 public_ms: found.public_ms,
                 content: found.content.clone().into(),
                 stale: found.stale,
+                fresh_by_default: found.fresh_by_default,
                 ..outcome(wire::ResolveOutcome::Found)
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
+            ResolveReply::TargetRefused => Self {
+                withdrawal: Some(wire::Withdrawal::default()),
+                ..outcome(wire::ResolveOutcome::NotPublic)
+            },
             ResolveReply::NotFound => outcome(wire::ResolveOutcome::NotFound),
             ResolveReply::Unavailable {
                 failure,
@@ -463,10 +472,14 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
                     age_ms: reply.age_ms,
                     public_ms: reply.public_ms,
                     stale: reply.stale,
+                    fresh_by_default: reply.fresh_by_default,
                     content: reply.content.to_vec(),
                 }))
             }
-            wire::ResolveOutcome::NotPublic => Ok(Self::NotPublic),
+            wire::ResolveOutcome::NotPublic => Ok(match reply.withdrawal {
+                Some(withdrawal) if !withdrawal.whole_repository => Self::TargetRefused,
+                _ => Self::NotPublic,
+            }),
             wire::ResolveOutcome::NotFound => Ok(Self::NotFound),
             wire::ResolveOutcome::Unavailable => {
                 use wire::FailureCause as Wire;

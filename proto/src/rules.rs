@@ -27,9 +27,9 @@ pub const MAX_CA: usize = 16 << 10;
 /// The longest user name or password. Some registries use tokens of several KiB as passwords.
 const MAX_LOGIN: usize = 4096;
 pub const MAX_CONNECTIONS: u32 = 1024;
-/// The highest `tag_ttl` and `tag_stale`.
-pub const MAX_TAG_TIME: Duration = Duration::from_secs(24 * 60 * 60);
-/// The highest `keep_removed`: a year.
+/// The highest `tag_ttl` in a rule.
+const MAX_TAG_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+/// The highest `keep_removed` and `tag_stale`: a year.
 pub const MAX_KEEP_REMOVED: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -173,8 +173,8 @@ impl TryFrom<wire::UpstreamRule> for UpstreamRule {
             *url = registry_url("mirrors", url)?;
         }
         check_authorities(&rule.ca)?;
-        check_time("tag_ttl", rule.tag_ttl_ms, MAX_TAG_TIME)?;
-        check_time("tag_stale", rule.tag_stale_ms, MAX_TAG_TIME)?;
+        check_time("tag_ttl", rule.tag_ttl_ms, MAX_TAG_TTL)?;
+        check_time("tag_stale", rule.tag_stale_ms, MAX_KEEP_REMOVED)?;
         check_time("keep_removed", rule.keep_removed_ms, MAX_KEEP_REMOVED)?;
         rule.login.iter().try_for_each(check_login)?;
         Ok(Self {

@@ -110,6 +110,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         age_ms: 1,
         public_ms: 2,
         stale: false,
+        fresh_by_default: true,
         content: b"x".to_vec(),
     });
     let unavailable = ResolveReply::Unavailable {

@@ -2306,9 +2306,14 @@ pub struct ResolveReply {
     /// With UNAVAILABLE and not pending.
     #[prost(enumeration = "FailureCause", tag = "13")]
     pub cause: i32,
-    /// With UNAVAILABLE: upstream's last answer was a refusal, so older records must not be served.
+    /// With UNAVAILABLE: upstream's last answer was a refusal, so older records must not be served. With
+    /// NOT_PUBLIC: the extent of the refusal; if missing, the whole repository.
     #[prost(message, optional, tag = "14")]
     pub withdrawal: ::core::option::Option<Withdrawal>,
+    /// With FOUND: the sender caches a tag only if its settings say so. Earlier versions cache it for
+    /// a minute by default.
+    #[prost(bool, tag = "15")]
+    pub fresh_by_default: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Withdrawal {

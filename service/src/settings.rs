@@ -11,13 +11,13 @@ use std::time::Duration;
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
-use darner_proto::rules::MAX_TAG_TIME;
 
 use crate::cloud::CloudVariables;
 use crate::secret::Secret;
 
-/// Long enough that a whole cluster asks once, short enough that a tag that moved is soon seen.
-const TAG_TTL: Duration = Duration::from_secs(60);
+/// The hub's clients name a branch in the request for each file, and the hub limits such requests.
+const HUB_TAG_TTL: Duration = Duration::from_secs(60);
+const TAG_STALE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Everything that can be set.
 #[derive(Debug, Clone)]
@@ -157,11 +157,11 @@ pub struct UpstreamSettings {
     pub keep_private_on_node: bool,
     /// Has no effect: no credential of a client leaves its node. Default: `false`.
     pub seeds_see_passwords: bool,
-    /// How long the registry's answer for a tag is fresh. `"0s"` asks the registry each time, which always
-    /// happens for a tag that did not exist. Default: `"60s"`.
+    /// How long the registry's answer for a tag is cached. With `"0s"` a pull sees every push that has ended
+    /// before it. That a tag does not exist is never cached. Default: `"0s"`; for `huggingface.co` `"60s"`.
     pub tag_ttl: Duration,
-    /// How long a tag is served, with a `Warning` header, while the registry is unreachable; at most 24
-    /// hours. Default: `"24h"`.
+    /// How long a tag is served, with a `Warning` header, while the registry is unreachable; at most a
+    /// year. Public content is served by digest as long, and for at least a day. Default: `"24h"`.
     pub tag_stale: Duration,
     /// How long public content is served, with a `Warning` header, after the registry last had it; at most a
     /// year. Only content that the cluster holds. Not for registries that answer 404 for private content.
@@ -509,6 +509,10 @@ impl UpstreamSettings {
     pub fn new(name: RegistryPattern, url: impl Into<String>, max_connections: usize) -> Self {
         Self {
             public_registry: is_public_registry(&name),
+            tag_ttl: match name.as_str() {
+                darner_proto::hub::REGISTRY => HUB_TAG_TTL,
+                _ => Duration::ZERO,
+            },
             name,
             private: None,
             url: url.into(),
@@ -524,8 +528,7 @@ impl UpstreamSettings {
             open_repositories: Vec::new(),
             keep_private_on_node: false,
             seeds_see_passwords: false,
-            tag_ttl: TAG_TTL,
-            tag_stale: MAX_TAG_TIME,
+            tag_stale: TAG_STALE,
             keep_removed: Duration::ZERO,
             max_connections,
             connect_timeout: Duration::from_secs(3),

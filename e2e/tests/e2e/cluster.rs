@@ -6,10 +6,11 @@ use darner_e2e::image::TestImage;
 use darner_e2e::scene;
 use darner_e2e::upstream::{RequestLog, TestUpstream};
 use darner_proto::geometry::MIN_PIECE_LENGTH;
+use http::Method;
 
 const SEEDS: usize = 2;
 
-/// Upstream request counts for an image: the actual and the maximum count for each blob, and the count for manifests.
+/// Upstream request counts for an image: the actual and the maximum count for each blob, and the reads of manifests.
 #[derive(Debug)]
 struct UpstreamRequestCounts {
     per_blob: Vec<(usize, usize)>,
@@ -23,7 +24,9 @@ impl UpstreamRequestCounts {
             (request_log.of_blob(&blob.digest).len(), limit)
         };
         let mut manifests = request_log.requests();
-        manifests.retain(|request| request.path.contains("/manifests/"));
+        manifests.retain(|request| {
+            request.method == Method::GET && request.path.contains("/manifests/")
+        });
         Self {
             per_blob: image.blobs.iter().map(of_blob).collect(),
             manifest_requests: manifests.len(),

@@ -171,9 +171,10 @@ fn concurrent_clients_of_one_node_cause_one_upstream_read() {
             request_log.describe()
         );
         let mut manifests = request_log.requests();
-        manifests.retain(|request| request.path.contains("/manifests/"));
-        // One HEAD or GET of the tag, one GET of the manifest, one probe.
-        ensure!(manifests.len() <= 3, "{}", request_log.describe());
+        manifests.retain(|request| {
+            request.method == Method::GET && request.path.contains("/manifests/")
+        });
+        ensure!(manifests.len() == 1, "{}", request_log.describe());
         Ok(())
     });
 }

@@ -30,8 +30,7 @@ impl Rig {
         let storage = scene.make_directory("storage")?;
         let registry = DistributionRegistry::start(&scene.path(""), &storage, false).await?;
         let url = format!("http://{}", registry.address());
-        // A tag that is pushed again must be visible at once.
-        let settings = up_settings_at(scene, &url)?.of_upstream("tag_ttl", "0s");
+        let settings = up_settings_at(scene, &url)?;
         let up = Darner::start(scene, "up", "up", &settings).await?;
         Ok(Self {
             pusher: registry.pusher(),

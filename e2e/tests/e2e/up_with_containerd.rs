@@ -57,9 +57,11 @@ async fn pull_twice(
     containerd.remove(image, reference).await?;
     containerd.pull(reference).await?;
     containerd.check_blobs(&image.blobs)?;
+    let requests = upstream.request_log().requests();
+    let mut later = requests[request_count..].iter();
     ensure!(
-        upstream.request_log().count() == request_count,
-        "the second pull asked upstream:\n{}",
+        later.all(|request| request.method == "HEAD" && request.path.ends_with(&image.tag)),
+        "the second pull asked upstream for more than the tag:\n{}",
         upstream.request_log().describe()
     );
     Ok(())

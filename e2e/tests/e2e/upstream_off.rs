@@ -60,16 +60,16 @@ fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
         });
         let manifest_requests = try_join_all(manifest_requests).await?;
         let owner = usize::from(manifest_requests[1] > manifest_requests[0]);
-        // The other seed learns the tag a moment later.
+        // The other seed learns the tag a moment later, and stores its manifest.
         let other = TestClient::new(&cluster.seeds[1 - owner], NAME)?;
-        let requests = upstream.request_log().count();
         wait::until("the other seed to know the tag", async || {
             let known = get_by_tag(&other, &image).await.ok()?;
             (known.header("x-darner-source").ok()? == "store").then_some(())
         })
         .await?;
+        let metrics = cluster.seeds[1 - owner].metrics().await?;
         ensure!(
-            upstream.request_log().count() == requests,
+            metrics.sum("darner_upstream_requests_total", "manifest") == 0.0,
             "the other seed sent a request upstream"
         );
         cluster.seeds[owner].kill()?;

@@ -12,6 +12,7 @@ use darner_e2e::cluster::{TestCluster, seeds, up_settings, up_settings_at};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -194,23 +195,37 @@ fn all_nodes_back_off_when_a_registry_throttles_one() {
 }
 
 #[test]
-fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
-    scene::run("upstreams_one_head", async |scene| {
+fn every_pull_has_its_tag_checked_and_a_crowd_shares_the_checks() {
+    scene::run("upstreams_checks", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(3)).await?;
         let image = &upstream.images.tiny;
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        for client in cluster.clients()? {
-            for _ in 0..2 {
-                let response = client.head(&path).await?;
-                ensure!(response.status == 200, "{}", response.describe());
-            }
+        let checks = || {
+            let requests = upstream.request_log().requests().into_iter();
+            requests
+                .filter(|request| request.path.ends_with(&image.tag))
+                .count()
+        };
+        let check = async |client: &TestClient| {
+            let response = client.head(&path).await?;
+            let is_fresh = response.status == 200 && response.header("warning").is_err();
+            ensure!(is_fresh, "{}", response.describe());
+            Ok(())
+        };
+        let clients = cluster.clients()?;
+        for client in &clients {
+            check(client).await?;
         }
-        let requests = upstream.request_log().requests();
-        let by_tag = requests
-            .iter()
-            .filter(|request| request.path.ends_with(&image.tag));
-        ensure!(by_tag.count() == 1, "{}", upstream.request_log().describe());
+        ensure!(checks() == 3, "{}", upstream.request_log().describe());
+        upstream.rule(InjectionRule::new("/manifests/", InjectedFault::Late(1)));
+        try_join_all(clients.iter().cycle().take(60).map(check)).await?;
+        // Two checks, unless a busy machine spreads the crowd over more than a second.
+        ensure!(
+            (4..=7).contains(&checks()),
+            "{}",
+            upstream.request_log().describe()
+        );
         Ok(())
     });
 }
@@ -219,9 +234,7 @@ fn one_head_request_resolves_a_tag_for_the_whole_cluster() {
 fn a_stale_tag_is_served_for_a_limited_time() {
     scene::run("upstreams_stale", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
-        let settings = up_settings(scene, &upstream)?
-            .of_upstream("tag_ttl", "0s")
-            .of_upstream("tag_stale", "3s");
+        let settings = up_settings(scene, &upstream)?.of_upstream("tag_stale", "3s");
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let client = TestClient::new(&up, NAME)?;
         let image = upstream.images.tiny.clone();

@@ -75,14 +75,15 @@ pub struct RegistryRule {
     /// Certificate authorities to trust in place of the system's, PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 60.
+    /// For how many seconds a resolved tag is fresh; 0 asks the registry every time. Default 0, for
+    /// huggingface.co 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(maximum = 86400))]
     pub tag_ttl_seconds: Option<u32>,
     /// For how many seconds a stale tag is still served while the registry is unreachable. Default
-    /// and maximum 86400.
+    /// 86400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(test, schema(maximum = 86400))]
+    #[cfg_attr(test, schema(maximum = 31622400))]
     pub tag_stale_seconds: Option<u32>,
     /// For how many seconds content that the registry has removed is still served from the nodes.
     /// Default 0: not at all.

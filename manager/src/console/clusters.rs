@@ -243,7 +243,7 @@ fn registry() -> Vec<FormField> {
             "tag_stale",
             "Seconds that a stale tag is served while the registry is unreachable",
             "0",
-            "86400",
+            "31622400",
         ),
         FormField::number(
             "keep_removed",

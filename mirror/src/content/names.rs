@@ -8,12 +8,14 @@
 //! order and this file sends the requests, through [`nodes`] to other nodes and through [`upstream`] to the registry.
 //! Content that upstream has removed is answered from the old records only with `keep_removed`: see [`withdrawals`].
 //!
-//! A slow registry gets one request, however long it takes; each caller has its own timeout.
+//! By default a tag's record is never fresh: each look-up has upstream checked, and [`coalescing`] keeps that to about one
+//! request at a time. A request goes on however long it takes; each caller has its own timeout.
 //!
 //! [`crate::content::downloads`] fetches the bytes of blobs.
 
 mod answer;
 mod children;
+mod coalescing;
 mod flights;
 mod freshness;
 mod nodes;
@@ -21,6 +23,7 @@ mod outage_probe;
 mod own_request;
 mod plan;
 mod records;
+mod refusals;
 #[cfg(test)]
 pub(crate) mod tests;
 mod upstream;
@@ -42,7 +45,8 @@ use tokio::time::{Instant, timeout};
 
 pub use answer::{LookupAnswer, PublicContent};
 pub(crate) use children::links;
-use flights::{Flight, Flights};
+use coalescing::{Lookup, LookupKind};
+use flights::Flights;
 pub(crate) use freshness::MAX_STALE_AGE;
 use freshness::PUBLIC_FOR;
 use own_request::OwnerLookup;
@@ -52,7 +56,7 @@ use records::{RecordLifetimes, Records, StalenessLimit};
 use crate::cache::LazyCache;
 use crate::content::store::ContentStore;
 use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::{Upstreams, declared_media_type};
+use crate::sources::upstream::{Upstream, Upstreams, declared_media_type};
 
 /// As a size in the store.
 pub(crate) const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
@@ -85,14 +89,6 @@ struct ResolverInner {
     shutdown: ProcessShutdown,
 }
 
-/// The key by which concurrent look-ups are coalesced.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Lookup {
-    repository: Repository,
-    target: ResolveTarget,
-    by: LookupKind,
-}
-
 /// The result of [`Resolver::learn_image`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LearnImageOutcome {
@@ -103,16 +99,6 @@ pub(crate) enum LearnImageOutcome {
     NotPublic,
     /// The registry cannot be reached now; a retry may succeed.
     Unanswered,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum LookupKind {
-    /// For a client of this node: the repository's owners are asked first.
-    Client,
-    /// For another node, which takes this one for an owner: no other owner is asked.
-    Peer,
-    /// The request to the registry, which both kinds share.
-    Upstream,
 }
 
 impl Resolver {
@@ -169,7 +155,7 @@ impl Resolver {
         let swarm = &self.inner.swarm;
         let has_seeds = !plan::trusted(&target, swarm.owners()).is_empty();
         if has_seeds || swarm.me().role == Role::Seed {
-            drop(self.join(repository, &target, LookupKind::Client));
+            drop(self.start(LookupKind::Client.of(repository, &target), Instant::now()));
         }
     }
 
@@ -188,7 +174,7 @@ impl Resolver {
         }
         let answer = match mode {
             ResolveMode::Owner => {
-                let answer = self.join(&repository, &target, LookupKind::Peer);
+                let answer = self.join(LookupKind::Peer.of(&repository, &target), Instant::now());
                 let answer = timeout(RESOLVE_DEADLINE, answer).await;
                 answer.unwrap_or_else(|_| FailureCause::Pending.into())
             }
@@ -201,7 +187,7 @@ impl Resolver {
                     .await
             }
             ResolveMode::Learn => {
-                drop(self.join(&repository, &target, LookupKind::Client));
+                drop(self.start(LookupKind::Replica.of(&repository, &target), Instant::now()));
                 FailureCause::Pending.into()
             }
             ResolveMode::Recheck => {
@@ -261,9 +247,10 @@ impl Resolver {
                 LearnImageOutcome::Public
             }
             LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
-            LookupAnswer::NotPublic | LookupAnswer::NotFound | LookupAnswer::Removed(_) => {
-                LearnImageOutcome::NotPublic
-            }
+            LookupAnswer::NotPublic
+            | LookupAnswer::TargetRefused
+            | LookupAnswer::NotFound
+            | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
         }
     }
 
@@ -271,7 +258,10 @@ impl Resolver {
     pub async fn look_up(&self, repository: &Repository, target: ResolveTarget) -> LookupAnswer {
         match self.held(repository, &target, StalenessLimit::Fresh).await {
             Some(found) => LookupAnswer::Found(found),
-            None => self.join(repository, &target, LookupKind::Client).await,
+            None => {
+                let lookup = LookupKind::Client.of(repository, &target);
+                self.join(lookup, Instant::now()).await
+            }
         }
     }
 
@@ -286,7 +276,7 @@ impl Resolver {
         let (tag, public) = match limit {
             StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
             StalenessLimit::Fresh | StalenessLimit::Stretched => {
-                (upstream.tag_stale(), MAX_STALE_AGE)
+                (upstream.tag_stale(), public_stale_for(&upstream))
             }
         };
         let lifetimes = RecordLifetimes {
@@ -297,32 +287,6 @@ impl Resolver {
             .look_up_record(repository, target, limit, lifetimes)
             .await;
         found.filter(|found| !self.is_withdrawn(repository, target, &found.digest, None))
-    }
-
-    /// Joins the look-up in progress, or starts one.
-    fn join(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        by: LookupKind,
-    ) -> Flight<LookupAnswer> {
-        let lookup = Lookup {
-            repository: repository.clone(),
-            target: target.clone(),
-            by,
-        };
-        let resolver = self.clone();
-        self.inner.flights.join(lookup.clone(), || async move {
-            let Lookup {
-                repository, target, ..
-            } = &lookup;
-            match by {
-                LookupKind::Upstream => upstream::ask(&resolver, repository, target).await,
-                LookupKind::Peer | LookupKind::Client => {
-                    resolver.resolve_uncached(repository, target, by).await
-                }
-            }
-        })
     }
 
     async fn resolve_uncached(
@@ -358,14 +322,15 @@ impl Resolver {
                 let trusted = plan::trusted(target, swarm.owners());
                 plan::owners(repository, &trusted, &swarm.me().id)
             }
-            LookupKind::Peer | LookupKind::Upstream => Vec::new(),
+            LookupKind::Peer | LookupKind::Upstream | LookupKind::Replica => Vec::new(),
         };
+        let since = Instant::now();
         let mut search = LookupPlan::new(owners);
         let at_owners = OwnerLookup {
             resolver: self,
             repository,
             target,
-            since: Instant::now(),
+            since,
         };
         let mut overtaking = Box::pin(at_owners.overtake().fuse());
         while let Some(step) = search.next(self.all_endpoints_down(repository)) {
@@ -374,7 +339,7 @@ impl Resolver {
                     answer = at_owners.ask(host) => answer,
                     Some(answer) = &mut overtaking => Some(answer),
                 },
-                LookupStep::Upstream => Some(self.ask_upstream(repository, target).await),
+                LookupStep::Upstream => Some(self.ask_upstream(repository, target, since).await),
                 LookupStep::LastKnown => self
                     .last_known(repository, target)
                     .await
@@ -396,11 +361,16 @@ impl Resolver {
         LookupAnswer::Unavailable(search.failure)
     }
 
-    async fn ask_upstream(&self, repository: &Repository, target: &ResolveTarget) -> LookupAnswer {
+    async fn ask_upstream(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        since: Instant,
+    ) -> LookupAnswer {
         let started_at = Instant::now();
         let answer = timeout(
             UPSTREAM_TIMEOUT,
-            self.join(repository, target, LookupKind::Upstream),
+            self.join(LookupKind::Upstream.of(repository, target), since),
         )
         .await;
         answer.unwrap_or_else(|_| {
@@ -409,6 +379,10 @@ impl Resolver {
             }
             FailureCause::Pending.into()
         })
+    }
+
+    pub(crate) fn upstreams(&self) -> &Upstreams {
+        &self.inner.upstreams
     }
 
     fn all_endpoints_down(&self, repository: &Repository) -> bool {
@@ -424,4 +398,17 @@ impl Resolver {
             self.inner.swarm.announce(vec![repository_key(repository)]);
         }
     }
+}
+
+/// How long a repository counts as public while upstream is unreachable.
+fn public_stale_for(upstream: &Upstream) -> Duration {
+    MAX_STALE_AGE.max(upstream.tag_stale())
+}
+
+/// The earliest time, in Unix milliseconds, at which `repository` must have been public for its content to be served in an
+/// outage.
+pub(crate) fn public_horizon_ms(upstreams: &Upstreams, repository: &Repository) -> u64 {
+    let upstream = upstreams.get(&repository.registry);
+    let stale_for = upstream.map_or(MAX_STALE_AGE, |upstream| public_stale_for(&upstream));
+    darner_service::clock::now_ms().saturating_sub(freshness::millis(stale_for))
 }

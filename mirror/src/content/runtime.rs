@@ -26,7 +26,6 @@ use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
-use darner_service::clock::now_ms;
 use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
@@ -35,8 +34,9 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
 use crate::content::access::links::PrivateLinks;
-use crate::content::names::MAX_STALE_AGE;
+use crate::content::names::public_horizon_ms;
 use crate::content::store::{ContentStore, RuntimeFileOutcome};
+use crate::sources::upstream::Upstreams;
 use folder::{RuntimeFolder, RuntimeFolderError};
 use origins::RuntimeBlobOrigins;
 
@@ -54,6 +54,7 @@ pub(crate) struct RuntimeContent {
     folder: RuntimeFolder,
     public: ContentStore,
     private: Option<PrivateLinks>,
+    upstreams: Upstreams,
     files: HashMap<Digest, RuntimeFile>,
     origins: RuntimeBlobOrigins,
     /// The repositories of the runtime's images that their registries refuse to anonymous clients.
@@ -86,12 +87,14 @@ impl RuntimeContent {
         folder: &Path,
         public: ContentStore,
         private: Option<PrivateLinks>,
+        upstreams: Upstreams,
     ) -> Self {
         let max_open = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
         Self {
             folder: RuntimeFolder::new(folder),
             public,
             private,
+            upstreams,
             files: HashMap::new(),
             origins: RuntimeBlobOrigins::load(data_dir),
             not_public: Arc::default(),
@@ -148,7 +151,7 @@ impl RuntimeContent {
         if !listed.is_empty() {
             self.origins.update(&listed, &self.public);
         }
-        let since = now_ms().saturating_sub(u64::try_from(MAX_STALE_AGE.as_millis()).unwrap_or(0));
+        let since = |repository: &_| public_horizon_ms(&self.upstreams, repository);
         let is_origin = |repository: &_, digest: &_| self.origins.accepts(repository, digest);
         let public = self.public.public_contents(since, is_origin);
 

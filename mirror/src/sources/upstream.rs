@@ -34,6 +34,7 @@ pub(crate) mod gzip;
 mod health;
 pub(crate) mod hub;
 mod limit;
+mod lists;
 mod metrics;
 mod name_lookup;
 mod opened;
@@ -82,6 +83,7 @@ use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
 use health::EndpointFailover;
+pub use lists::RelayedList;
 use metrics::UpstreamMetrics;
 use opened::OpeningCredentials;
 pub use relay::{Relay, Relayed};
@@ -457,14 +459,18 @@ impl Upstream {
         let passed = relay::relay(&registry.requester, request).await;
         registry.record_result(&passed);
         let passed = passed.map_err(|fault| self.inner.to_error(fault))?;
+        Ok(self.relayed(passed))
+    }
+
+    fn relayed(&self, passed: relay::RelayedParts) -> Relayed {
         let inner = self.inner.clone();
-        Ok(Relayed {
+        Relayed {
             status: passed.status,
             headers: passed.headers,
             body: passed
                 .body
                 .into_stream(&self.bandwidth, move |fault| inner.to_error(fault)),
-        })
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use darner_proto::hub::{REGISTRY, SCHEME};
 use darner_proto::id::Role;
 use darner_proto::name::RepositoryName;
 use darner_proto::pattern::RegistryPattern;
-use darner_proto::rules::{MAX_CONNECTIONS, MAX_MIRRORS, MAX_TAG_TIME};
+use darner_proto::rules::{MAX_CONNECTIONS, MAX_KEEP_REMOVED, MAX_MIRRORS};
 use url::Url;
 
 use super::Sources;
@@ -405,8 +405,8 @@ fn mirrors(item: &SettingItem) -> Result<Vec<String>, String> {
 
 fn tag_stale(item: &SettingItem) -> Result<Duration, String> {
     let stale = parse::duration(item)?;
-    if stale > MAX_TAG_TIME {
-        return Err("is more than 24h".to_owned());
+    if stale > MAX_KEEP_REMOVED {
+        return Err("is more than a year".to_owned());
     }
     Ok(stale)
 }

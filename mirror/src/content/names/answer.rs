@@ -17,6 +17,8 @@ pub enum LookupAnswer {
     Found(PublicContent),
     /// Anonymous readers are refused: only upstream can say whether this caller may read it.
     NotPublic,
+    /// Like [`LookupAnswer::NotPublic`], in a repository whose other content is public.
+    TargetRefused,
     /// Upstream answers "not found" to anonymous clients.
     NotFound,
     /// Upstream has removed it; this is the last public answer.
@@ -61,9 +63,11 @@ impl From<LookupAnswer> for ResolveReply {
                 age_ms: found.age_ms,
                 public_ms: found.public_ms,
                 stale: found.stale,
+                fresh_by_default: true,
                 content: found.content.into(),
             }),
             LookupAnswer::NotPublic => Self::NotPublic,
+            LookupAnswer::TargetRefused => Self::TargetRefused,
             LookupAnswer::NotFound => Self::NotFound,
             LookupAnswer::Unavailable(failure) => Self::Unavailable {
                 failure,
@@ -95,6 +99,7 @@ pub(super) fn accept(
     let found = match reply {
         ResolveReply::Found(found) => found,
         ResolveReply::NotPublic => return Some(LookupAnswer::NotPublic),
+        ResolveReply::TargetRefused => return Some(LookupAnswer::TargetRefused),
         ResolveReply::NotFound => return Some(LookupAnswer::NotFound),
         ResolveReply::Unavailable { failure, .. } => {
             return Some(LookupAnswer::Unavailable(failure));
@@ -138,6 +143,7 @@ mod tests {
             age_ms: 5,
             public_ms: 6,
             stale: false,
+            fresh_by_default: true,
             content: content.to_vec(),
         })
     }

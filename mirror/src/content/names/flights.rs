@@ -1,5 +1,8 @@
 //! Coalesces concurrent look-ups of the same key into one (single flight).
 //!
+//! A caller joins only a look-up that begins after the caller has arrived: an earlier one may miss a push. All callers
+//! that arrive during a look-up share the next one, which waits for its turn as [`FlightPacing`] says.
+//!
 //! A look-up continues after its callers have left. So if a registry is slower than the clients' timeout, the next
 //! client still gets the answer.
 
@@ -9,11 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_service::shutdown::ProcessShutdown;
-use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// The limit on look-ups that continue without callers. Further ones end with their callers, whose number the listeners
 /// limit.
@@ -23,6 +27,15 @@ const DETACHED_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One look-up, shared by all its callers.
 pub(super) type Flight<T> = Shared<BoxFuture<'static, T>>;
+
+/// When a look-up begins while earlier ones with its key are running. It always begins when they have ended.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FlightPacing {
+    /// After this wait it begins beside them.
+    pub(super) max_wait: Duration,
+    /// The limit on running look-ups, which outranks `max_wait`.
+    pub(super) max_running: usize,
+}
 
 /// Look-ups in progress, by key. Clones share them.
 #[derive(Debug)]
@@ -35,7 +48,16 @@ pub(super) struct Flights<K, T: Clone> {
 #[derive(Debug)]
 struct FlightTable<K, T: Clone> {
     next: u64,
-    flights: HashMap<K, (u64, WeakShared<BoxFuture<'static, T>>)>,
+    /// The oldest first.
+    flights: HashMap<K, Vec<FlightEntry<T>>>,
+}
+
+#[derive(Debug)]
+struct FlightEntry<T: Clone> {
+    number: u64,
+    /// `None` while the look-up waits for its turn.
+    began: Option<Instant>,
+    flight: WeakShared<BoxFuture<'static, T>>,
 }
 
 impl<K, T> Flights<K, T>
@@ -54,33 +76,52 @@ where
         }
     }
 
-    /// Joins the look-up for `key`, or starts it.
-    pub(super) fn join<F>(&self, key: K, begin: impl FnOnce() -> F) -> Flight<T>
-    where
-        F: Future<Output = T> + Send + 'static,
-    {
+    /// The oldest running look-up for `key` and its beginning, if that was before `since`.
+    pub(super) fn running_before(&self, key: &K, since: Instant) -> Option<(Instant, Flight<T>)> {
+        let live = self.live.lock();
+        let oldest = live.flights.get(key)?.first()?;
+        let began = oldest.began.filter(|began| *began < since)?;
+        Some((began, oldest.flight.upgrade()?))
+    }
+
+    /// Joins a look-up for `key` that begins at `since` or later. If there is none, `lookup` becomes it.
+    pub(super) fn join(
+        &self,
+        key: K,
+        since: Instant,
+        pacing: FlightPacing,
+        lookup: impl Future<Output = T> + Send + 'static,
+    ) -> Flight<T> {
         let mut live = self.live.lock();
-        let known = live.flights.get(&key);
-        if let Some(flight) = known.and_then(|(_, flight)| flight.upgrade()) {
-            return flight;
-        }
         live.next += 1;
         let number = live.next;
+        let entries = live.flights.entry(key.clone()).or_default();
+        let later = entries
+            .iter()
+            .filter(|entry| entry.began.is_none_or(|began| began >= since))
+            .find_map(|entry| entry.flight.upgrade());
+        if let Some(flight) = later {
+            return flight;
+        }
+        let earlier = entries.iter().filter_map(|entry| entry.flight.upgrade());
+        let turn = wait_for_turn(earlier.collect(), pacing);
         let guard = FlightGuard {
             live: self.live.clone(),
-            key: key.clone(),
+            key,
             number,
         };
-        let lookup = begin();
         let flight = async move {
-            let _guard = guard;
+            turn.await;
+            guard.begin();
             lookup.await
         }
         .boxed()
         .shared();
-        if let Some(weak) = flight.downgrade() {
-            live.flights.insert(key, (number, weak));
-        }
+        entries.extend(flight.downgrade().map(|flight| FlightEntry {
+            number,
+            began: None,
+            flight,
+        }));
         drop(live);
         self.detach(flight.clone());
         flight
@@ -101,6 +142,12 @@ where
     }
 }
 
+async fn wait_for_turn<T: Clone>(mut earlier: FuturesUnordered<Flight<T>>, pacing: FlightPacing) {
+    let latest = Instant::now() + pacing.max_wait;
+    while earlier.len() >= pacing.max_running && earlier.next().await.is_some() {}
+    let _ = timeout_at(latest, earlier.count()).await;
+}
+
 /// Takes a look-up off the list when it has ended or was dropped.
 struct FlightGuard<K: Hash + Eq, T: Clone> {
     live: Arc<Mutex<FlightTable<K, T>>>,
@@ -108,77 +155,86 @@ struct FlightGuard<K: Hash + Eq, T: Clone> {
     number: u64,
 }
 
+impl<K: Hash + Eq, T: Clone> FlightGuard<K, T> {
+    fn begin(&self) {
+        let mut live = self.live.lock();
+        let mut entries = live.flights.get_mut(&self.key).into_iter().flatten();
+        if let Some(entry) = entries.find(|entry| entry.number == self.number) {
+            entry.began = Some(Instant::now());
+        }
+    }
+}
+
 impl<K: Hash + Eq, T: Clone> Drop for FlightGuard<K, T> {
     fn drop(&mut self) {
         let mut live = self.live.lock();
-        let FlightTable { flights, .. } = &mut *live;
-        // A new look-up with this key may have started since the last caller left.
-        if flights
-            .get(&self.key)
-            .is_some_and(|(number, _)| *number == self.number)
-        {
-            flights.remove(&self.key);
+        let Some(entries) = live.flights.get_mut(&self.key) else {
+            return;
+        };
+        entries.retain(|entry| entry.number != self.number);
+        if entries.is_empty() {
+            live.flights.remove(&self.key);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use std::sync::atomic::{AtomicU32, Ordering};
-    use tokio::sync::oneshot;
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
 
-    #[tokio::test]
-    async fn concurrent_callers_share_a_look_up_and_later_ones_start_another() {
-        let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
-        let started = AtomicU32::new(0);
-        let (release, released) = oneshot::channel::<()>();
-        let first = flights.join(1, || {
-            started.fetch_add(1, Ordering::Relaxed);
-            async move {
-                let _ = released.await;
-                7
-            }
+    use super::*;
+
+    const PACING: FlightPacing = FlightPacing {
+        max_wait: Duration::from_millis(100),
+        max_running: 2,
+    };
+
+    /// When the look-up of each caller began. All times are in milliseconds.
+    async fn beginnings(arrivals: &[u64], lookup_time: u64) -> Vec<u128> {
+        let flights = Flights::<u8, u128>::new(&ProcessShutdown::default());
+        let start = Instant::now();
+        let callers = arrivals.iter().map(async |arrival| {
+            sleep(Duration::from_millis(*arrival)).await;
+            let lookup = async move {
+                let began = start.elapsed().as_millis();
+                sleep(Duration::from_millis(lookup_time)).await;
+                began
+            };
+            flights.join(1, Instant::now(), PACING, lookup).await
         });
-        let others: Vec<_> = (0..100)
-            .map(|_| flights.join(1, || async { unreachable!("a second look-up") }))
-            .collect();
-        release.send(()).unwrap();
-        assert_eq!(first.await, 7);
-        for other in others {
-            assert_eq!(other.await, 7);
-        }
-        assert_eq!(flights.join(1, || async { 8 }).await, 8);
+        let beginnings = join_all(callers).await;
         assert!(flights.live.lock().flights.is_empty());
+        beginnings
     }
 
-    #[tokio::test]
-    async fn a_caller_that_leaves_stops_nothing_for_the_others() {
-        let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
-        let (release, released) = oneshot::channel::<()>();
-        let mut first = flights.join(1, || async move {
-            let _ = released.await;
-            7
-        });
-        let second = flights.join(1, || async { 8 });
-        assert!(futures_util::poll!(&mut first).is_pending());
-        drop(first);
-        release.send(()).unwrap();
-        assert_eq!(second.await, 7);
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_arrive_during_a_look_up_share_the_next_one() {
+        let beginnings = beginnings(&[0, 10, 20, 49, 60, 200], 50).await;
+        assert_eq!(beginnings, [0, 50, 50, 50, 100, 200]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_look_ups_overlap_up_to_the_limit() {
+        let beginnings = beginnings(&[0, 10, 100, 120, 900, 1010], 1000).await;
+        assert_eq!(beginnings, [0, 110, 110, 1000, 1000, 1110]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_look_up_goes_on_without_callers_until_it_has_taken_too_long() {
         let flights = Flights::<u8, u32>::new(&ProcessShutdown::default());
+        let arrival = Instant::now();
         let slow = async {
-            tokio::time::sleep(DETACHED_TIMEOUT / 2).await;
+            sleep(DETACHED_TIMEOUT / 2).await;
             7
         };
-        drop(flights.join(1, || slow));
-        assert_eq!(flights.join(1, || async { unreachable!() }).await, 7);
-        drop(flights.join(1, std::future::pending));
-        tokio::time::sleep(DETACHED_TIMEOUT + Duration::from_secs(1)).await;
+        drop(flights.join(1, arrival, PACING, slow));
+        sleep(PACING.max_wait).await;
+        assert!(flights.running_before(&1, arrival).is_none());
+        assert!(flights.running_before(&1, Instant::now()).is_some());
+        assert_eq!(flights.join(1, arrival, PACING, async { 8 }).await, 7);
+        drop(flights.join(1, arrival, PACING, std::future::pending()));
+        sleep(DETACHED_TIMEOUT + Duration::from_secs(1)).await;
         assert!(flights.live.lock().flights.is_empty());
-        assert_eq!(flights.join(1, || async { 8 }).await, 8);
     }
 }

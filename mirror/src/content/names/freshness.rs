@@ -4,8 +4,7 @@ use std::time::Duration;
 
 /// A repository counts as public for this long after an anonymous request to it was answered.
 pub(super) const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
-/// While upstream is unreachable, its last answer about access is used for this long, and one about a tag for at most
-/// this long.
+/// While upstream is unreachable, its last answer about access is used for this long, unless `tag_stale` is longer.
 pub(crate) const MAX_STALE_AGE: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,17 +22,23 @@ pub(super) struct RecordAge {
     pub(super) state: RecordFreshness,
 }
 
-/// Rates an answer that upstream gave at `answered_ms`. One from the future, left by a clock that was set back, has an
-/// unknown age and is expired.
+/// Rates an answer that upstream gave at `answered_ms`.
+///
+/// An answer from the future, left by a clock that was set back, has an unknown age. It is stale, and expires when it has
+/// been `known_for` the whole time that is allowed. It reports the highest age, so that it outranks no other answer.
 pub(super) fn classify(
     answered_ms: u64,
     now_ms: u64,
+    known_for: Duration,
     (fresh_for, stretched_for): (Duration, Duration),
 ) -> RecordAge {
     let Some(age_ms) = now_ms.checked_sub(answered_ms) else {
         return RecordAge {
-            age_ms: 0,
-            state: RecordFreshness::Expired,
+            age_ms: millis(stretched_for),
+            state: match known_for < stretched_for {
+                true => RecordFreshness::Stretched,
+                false => RecordFreshness::Expired,
+            },
         };
     };
     let state = if age_ms < millis(fresh_for) {
@@ -69,7 +74,7 @@ fn verdict_life(stale: bool) -> u64 {
     millis(if stale { MAX_STALE_AGE } else { PUBLIC_FOR })
 }
 
-fn millis(duration: Duration) -> u64 {
+pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -83,7 +88,7 @@ mod tests {
 
     #[test]
     fn record_ages_from_fresh_to_stale_to_expired() {
-        let state = |age: u64| classify(NOW - age, NOW, (TTL, MAX_STALE_AGE)).state;
+        let state = |age: u64| classify(NOW - age, NOW, Duration::ZERO, (TTL, MAX_STALE_AGE)).state;
         assert_eq!(state(0), RecordFreshness::Fresh);
         assert_eq!(state(59_999), RecordFreshness::Fresh);
         assert_eq!(state(60_000), RecordFreshness::Stretched);
@@ -93,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_time_to_live_of_zero_is_never_fresh() {
-        let state = |lives| classify(NOW, NOW, lives).state;
+        let state = |lives| classify(NOW, NOW, Duration::ZERO, lives).state;
         assert_eq!(state((Duration::ZERO, TTL)), RecordFreshness::Stretched);
         assert_eq!(
             state((Duration::ZERO, Duration::ZERO)),
@@ -102,11 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn record_from_the_future_is_expired() {
-        assert_eq!(
-            classify(NOW + 1, NOW, (TTL, TTL)).state,
-            RecordFreshness::Expired
-        );
+    fn record_from_the_future_is_stale_for_a_limited_time() {
+        let rated = |known_for| classify(NOW, 0, known_for, (TTL, 2 * TTL));
+        let oldest = RecordAge {
+            age_ms: 120_000,
+            state: RecordFreshness::Stretched,
+        };
+        assert_eq!(rated(Duration::ZERO), oldest);
+        assert_eq!(rated(2 * TTL).state, RecordFreshness::Expired);
         assert!(replaces(NOW - 1, NOW + 1, NOW) && replaces(NOW, NOW, NOW));
         assert!(!replaces(NOW - 2, NOW - 1, NOW));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use futures_util::StreamExt as _;
@@ -114,6 +114,24 @@ impl Resolver {
         });
     }
 
+    /// Copies the record of the seed that has asked this one to learn a tag.
+    pub(super) async fn copy_from_seed(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> LookupAnswer {
+        let swarm = &self.inner.swarm;
+        let seed = plan::next_seed(repository, &swarm.owners(), &swarm.me().id);
+        let copy = self.newest(
+            seed.as_slice(),
+            repository,
+            target,
+            StalenessLimit::Stretched,
+        );
+        copy.await
+            .map_or(FailureCause::Other.into(), LookupAnswer::Found)
+    }
+
     /// Sends a request to another node, and records the rate limit and the withdrawal that the node reports.
     pub(super) async fn exchange(
         &self,
@@ -165,27 +183,61 @@ impl Resolver {
         } = request;
         let requested_ms = now_ms();
         let reply = self.exchange(host, request, time_limit).await?;
-        let Some(answer) = accept(reply, target, host) else {
+        let is_too_old = self.is_cached_too_long(request, &reply, requested_ms);
+        let Some(mut answer) = accept(reply, target, host) else {
             tracing::warn!(host = %host.id, source = %repository, "a node's answer does not match the request");
             return None;
         };
-        match &answer {
+        match &mut answer {
             LookupAnswer::Found(found) if self.is_outdated(request, found, requested_ms) => {
                 return None;
             }
-            LookupAnswer::Found(found) => self.record_answer(request, found, requested_ms).await,
+            LookupAnswer::Found(found) => {
+                let is_tag = digest_of(target).is_none();
+                let was_held = is_tag && self.inner.records.holds_manifest(&found.digest);
+                self.record_answer(request, found, requested_ms).await;
+                // The check of a tag is no cache miss.
+                if was_held {
+                    found.from = ServedFrom::Store;
+                }
+            }
             // A mirror's refusal cannot be verified, so upstream is asked.
-            LookupAnswer::NotPublic | LookupAnswer::NotFound if host.role != Role::Seed => {
+            LookupAnswer::NotPublic | LookupAnswer::TargetRefused | LookupAnswer::NotFound
+                if host.role != Role::Seed =>
+            {
                 return None;
             }
             // The seed may not know that the repository was public, so this node checks for an outage itself.
             LookupAnswer::NotPublic => {
                 return Some(self.denied(repository, target, requested_ms).await.0);
             }
-            LookupAnswer::NotFound => drop(self.withdraw(repository, target, requested_ms).await),
+            LookupAnswer::NotFound | LookupAnswer::TargetRefused => {
+                self.withdraw(repository, target, requested_ms).await;
+            }
             LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => {}
         }
-        Some(answer)
+        (!is_too_old).then_some(answer)
+    }
+
+    /// Whether a seed of an earlier version has answered from its cache, with a tag that is older than this node's `tag_ttl`
+    /// allows. This node then asks upstream itself, and keeps the answer for an outage.
+    fn is_cached_too_long(
+        &self,
+        request: &ResolveRequest,
+        reply: &ResolveReply,
+        requested_ms: u64,
+    ) -> bool {
+        let ResolveReply::Found(found) = reply else {
+            return false;
+        };
+        let age_at_request = found
+            .age_ms
+            .saturating_sub(now_ms().saturating_sub(requested_ms));
+        request.mode == ResolveMode::Owner
+            && digest_of(&request.target).is_none()
+            && !found.fresh_by_default
+            && !found.stale
+            && age_at_request > self.fresh_for_ms(&request.repository)
     }
 
     /// Whether another node's answer may be older than a withdrawal that this node knows of. A fresh answer of a seed
@@ -251,7 +303,7 @@ impl Resolver {
         self.inner.records.age_tag(repository, tag, digest, latest);
     }
 
-    fn fresh_for_ms(&self, repository: &Repository) -> u64 {
+    pub(super) fn fresh_for_ms(&self, repository: &Repository) -> u64 {
         let upstream = self.inner.upstreams.get(&repository.registry);
         let fresh = upstream.map_or(Duration::ZERO, |upstream| upstream.tag_ttl());
         u64::try_from(fresh.as_millis()).unwrap_or(u64::MAX)
@@ -347,6 +399,11 @@ fn public_since(mode: ResolveMode, found: &PublicContent, requested_ms: u64) -> 
     match mode {
         // The verdict may be past the usual limits, but it is no older than the answer itself.
         ResolveMode::Removed => requested_ms.saturating_sub(found.age_ms),
+        // With a long `tag_stale`, it may be older than `public_ms` can tell.
+        _ if found.stale && found.public_ms == 0 => {
+            let oldest = freshness::public_since(requested_ms, 0, true);
+            oldest.min(requested_ms.saturating_sub(found.age_ms))
+        }
         _ => freshness::public_since(requested_ms, found.public_ms, found.stale),
     }
 }

@@ -7,13 +7,10 @@
 use std::time::Duration;
 
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
-use super::Resolver;
-use super::answer::LookupAnswer;
-use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordFreshness};
+use super::{Resolver, freshness, public_stale_for};
 use crate::cache::LazyCache;
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
@@ -31,43 +28,16 @@ pub(super) fn outages() -> RegistryOutages {
 }
 
 impl Resolver {
-    /// Handles an anonymous request of `requested_ms` that was refused: `repository` is no longer public, unless its registry
-    /// has an outage. Also returns whether that outdates a record of this node.
-    pub(super) async fn denied(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        requested_ms: u64,
-    ) -> (LookupAnswer, bool) {
-        if self.refuses_all(repository).await {
-            return (FailureCause::RefusesAll.into(), false);
-        }
-        let was_public = self.inner.records.store.public_since(repository).is_some();
-        let upstream = self.inner.upstreams.get(&repository.registry);
-        // Without a record there was no probe, so the refusal must not outrank the records of other nodes.
-        if !was_public && upstream.is_some_and(|upstream| upstream.is_public()) {
-            return (LookupAnswer::NotPublic, false);
-        }
-        if was_public {
-            // Some registries refuse single tags, and another tag may make the repository public again.
-            self.withdraw(repository, target, requested_ms).await;
-        }
-        let outdates = self.withdraw_repository(repository, requested_ms).await;
-        (LookupAnswer::NotPublic, outdates)
-    }
-
-    async fn refuses_all(&self, repository: &Repository) -> bool {
+    pub(super) async fn refuses_all(&self, repository: &Repository) -> bool {
         let registry = &repository.registry;
         let upstream = self.inner.upstreams.get(registry);
         let Some(upstream) = upstream.filter(|upstream| upstream.is_public()) else {
             return false;
         };
-        let lasts = MAX_STALE_AGE.max(upstream.keep_removed());
+        let lasts = public_stale_for(&upstream).max(upstream.keep_removed());
         let mut known = self.inner.records.public(registry);
         let now = now_ms();
-        known.retain(|(_, since)| {
-            freshness::classify(*since, now, (PUBLIC_FOR, lasts)).state != RecordFreshness::Expired
-        });
+        known.retain(|(_, since)| now.saturating_sub(*since) < freshness::millis(lasts));
         let Some(witness) = probe_target(repository, &known) else {
             return false;
         };

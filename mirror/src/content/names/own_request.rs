@@ -129,7 +129,7 @@ impl OwnerLookup<'_> {
         loop {
             match self
                 .resolver
-                .ask_upstream(self.repository, self.target)
+                .ask_upstream(self.repository, self.target, self.since)
                 .await
             {
                 LookupAnswer::Unavailable(failure) if failure.cause == FailureCause::Pending => {}

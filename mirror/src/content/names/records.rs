@@ -3,6 +3,7 @@
 //! A record is used only if it is within the [`StalenessLimit`] and its repository is still public. A manifest's record also
 //! needs the manifest's bytes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,13 +11,18 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::peer::ResolveTarget;
 use darner_service::clock::now_ms;
+use tokio::time::Instant;
 
 use super::answer::PublicContent;
 use super::freshness::{self, RecordAge, RecordFreshness};
 use super::{MAX_MANIFEST, children};
+use crate::cache::LazyCache;
 use crate::content::downloads::ServedFrom;
 use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
 use crate::sources::upstream::declared_media_type;
+
+/// The limit on remembered times of records from the future.
+const MAX_FUTURE_TIMES: u64 = 10_000;
 
 /// How old an answer may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,11 +56,29 @@ impl StalenessLimit {
 #[derive(Debug, Clone)]
 pub(super) struct Records {
     pub(super) store: ContentStore,
+    /// When each time in the future was first found in a record. The monotonic clock measures from there.
+    future_times: Arc<LazyCache<u64, Instant>>,
 }
 
 impl Records {
     pub(super) fn new(store: ContentStore) -> Self {
-        Self { store }
+        let future_times = Arc::new(LazyCache::sized(MAX_FUTURE_TIMES, |_, _| 1, None));
+        Self {
+            store,
+            future_times,
+        }
+    }
+
+    async fn age(&self, answered_ms: u64, lifetimes: (Duration, Duration)) -> RecordAge {
+        let (now, mut known_for) = (now_ms(), Duration::ZERO);
+        if answered_ms > now {
+            let first_found = self
+                .future_times
+                .entry(answered_ms)
+                .or_insert(Instant::now());
+            known_for = first_found.await.value().elapsed();
+        }
+        freshness::classify(answered_ms, now, known_for, lifetimes)
     }
 
     /// Answers from the records, if possible.
@@ -65,16 +89,16 @@ impl Records {
         limit: StalenessLimit,
         lifetimes: RecordLifetimes,
     ) -> Option<PublicContent> {
-        let now = now_ms();
-        let public =
-            freshness::classify(self.store.public_since(repository)?, now, lifetimes.public);
+        let public = self
+            .age(self.store.public_since(repository)?, lifetimes.public)
+            .await;
         if !limit.admits(public.state) {
             return None;
         }
         match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = self.store.tag(repository, tag)?;
-                let record_age = freshness::classify(record.checked_ms, now, lifetimes.tag);
+                let record_age = self.age(record.checked_ms, lifetimes.tag).await;
                 if !limit.admits(record_age.state) {
                     return None;
                 }
@@ -232,6 +256,17 @@ impl Records {
                 ..known
             };
             log_failure(repository, self.store.set_tag(repository, tag, &record));
+        }
+    }
+
+    /// Backdates the records of all tags of a repository to `latest_ms` at the latest.
+    pub(super) fn age_tags(&self, repository: &Repository, latest_ms: u64) {
+        for (tag, digest) in self.store.tags_checked_after(repository, latest_ms) {
+            let record = TagRecord {
+                digest,
+                checked_ms: latest_ms,
+            };
+            log_failure(repository, self.store.set_tag(repository, &tag, &record));
         }
     }
 

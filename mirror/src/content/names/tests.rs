@@ -1,8 +1,10 @@
 //! Look-ups with a real store, real upstream requests, and other nodes.
 
+mod fresh;
 mod lists;
 mod now;
 mod outage;
+mod refused;
 mod removed;
 mod trust;
 mod withdrawn;

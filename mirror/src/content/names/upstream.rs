@@ -169,9 +169,8 @@ impl<'a> UpstreamLookup<'a> {
             return LookupAnswer::Found(found);
         }
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
-        self.resolver
-            .join(self.repository, &target, LookupKind::Upstream)
-            .await
+        let lookup = LookupKind::Upstream.of(self.repository, &target);
+        self.resolver.join(lookup, Instant::now()).await
     }
 
     async fn manifest(&self, digest: &Digest) -> Result<PublicContent, UpstreamError> {

@@ -16,6 +16,7 @@ use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use futures_util::future::join_all;
 
+use super::answer::digest_of;
 use super::{Resolver, freshness, plan};
 
 impl Resolver {
@@ -42,8 +43,15 @@ impl Resolver {
             ResolveTarget::Manifest(Reference::Tag(tag)) => store.tag(repository, tag),
             _ => None,
         };
-        is_latest(at_ms, confirmed.map(|record| record.checked_ms))
-            && store.withdraw(repository, Some(target), at_ms).await
+        let outdates = is_latest(at_ms, confirmed.map(|record| record.checked_ms))
+            && store.withdraw(repository, Some(target), at_ms).await;
+        let fresh_for_ms = self.fresh_for_ms(repository);
+        if outdates && digest_of(target).is_some() && fresh_for_ms > 0 {
+            // Registries remove the parts of an image when its tag has moved, so cached tags are checked again.
+            let latest_ms = now_ms().saturating_sub(fresh_for_ms);
+            self.inner.records.age_tags(repository, latest_ms);
+        }
+        outdates
     }
 
     /// As [`Resolver::withdraw`], for a repository that is no longer public.
@@ -149,7 +157,7 @@ impl Resolver {
         }
     }
 
-    fn keeps_removed(&self, repository: &Repository) -> bool {
+    pub(super) fn keeps_removed(&self, repository: &Repository) -> bool {
         let upstream = self.inner.upstreams.get(&repository.registry);
         upstream.is_some_and(|upstream| !upstream.keep_removed().is_zero())
     }

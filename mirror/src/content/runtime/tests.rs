@@ -2,6 +2,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use darner_proto::name::Repository;
+use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 
 use super::*;
@@ -31,11 +32,13 @@ fn start(directory: &Path) -> RuntimeContent {
         ContentStore::open(options, &MetricsRegistry::default()).unwrap()
     };
     let folder = directory.join("content");
+    let upstreams = Upstreams::new(&[], &Default::default(), &Default::default()).unwrap();
     RuntimeContent::new(
         directory,
         &folder,
         store("public"),
         Some(PrivateLinks::new(store("private"))),
+        upstreams,
     )
 }
 

@@ -139,6 +139,9 @@ impl ContentService {
                 self.remember_private(repository, caller.kind).await;
                 return self.resolve_private(repository, target, caller).await;
             }
+            LookupAnswer::TargetRefused => {
+                return self.resolve_private(repository, target, caller).await;
+            }
             // The content may exist for this client; and if upstream cannot be reached, the client may have an earlier
             // grant.
             _ if has_credentials => return self.resolve_private(repository, target, caller).await,

@@ -99,17 +99,20 @@ impl ContentStore {
         self.inner.ledger.lock().runtime_blob(digest).is_some()
     }
 
-    /// The contents of repositories that were public at `since_ms` or later, in Unix milliseconds. Only the links that
-    /// `accepts` count.
+    /// The contents of repositories that were public at their `since_ms` or later, in Unix milliseconds. Only the links
+    /// that `accepts` count.
     pub(crate) fn public_contents(
         &self,
-        since_ms: u64,
+        since_ms: impl Fn(&Repository) -> u64,
         accepts: impl Fn(&Repository, &Digest) -> bool,
     ) -> HashSet<Digest> {
         let records = self.inner.records.lock();
         let mut contents = HashSet::new();
         for (repository, records) in &records.repositories {
-            if records.public_ms.is_some_and(|ms| ms >= since_ms) {
+            if records
+                .public_ms
+                .is_some_and(|ms| ms >= since_ms(repository))
+            {
                 let links = records.links.keys();
                 contents.extend(links.filter(|digest| accepts(repository, digest)));
             }

@@ -1,39 +1,77 @@
 //! The `Link` header of paged lists (RFC 8288).
 
-/// Rewrites the link to the next page so that it leads to `path` on this mirror. Only the
-/// parameters of upstream's link are used, since the client must not follow its target.
-pub(super) fn rewrite(header: &str, path: &str, namespace: Option<&str>) -> Option<String> {
-    let target = next_target(header)?;
-    let (_, query) = target.split_once('?')?;
-    let mut pairs = url::form_urlencoded::Serializer::new(String::new());
-    for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
-        if name != "ns" {
-            pairs.append_pair(&name, &value);
-        }
+/// A link to a next page that this mirror cannot request. The list must fail, or it would look complete.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct UnusableLink;
+
+/// The query parameters of upstream's link to the next page; `None` on the last page. Only they are used, since the client
+/// must not follow the link's target.
+pub(super) fn next_parameters(header: &str) -> Result<Option<Vec<(String, String)>>, UnusableLink> {
+    let Some(target) = next_target(header) else {
+        return Ok(None);
+    };
+    let target = target.split('#').next().unwrap_or_default();
+    let (_, query) = target.split_once('?').ok_or(UnusableLink)?;
+    let mut parameters: Vec<_> = url::form_urlencoded::parse(query.as_bytes())
+        .into_owned()
+        .collect();
+    parameters.retain(|(name, _)| name != "ns");
+    match parameters.is_empty() {
+        true => Err(UnusableLink),
+        false => Ok(Some(parameters)),
     }
-    if let Some(namespace) = namespace {
-        pairs.append_pair("ns", namespace);
-    }
-    Some(format!("<{path}?{}>; rel=\"next\"", pairs.finish()))
 }
 
-/// The target of the first link with the relation `next`.
+/// The link to the next page at `path` on this mirror.
+pub(super) fn to_page(
+    path: &str,
+    parameters: &[(String, String)],
+    namespace: Option<&str>,
+) -> String {
+    let mut query = url::form_urlencoded::Serializer::new(String::new());
+    query.extend_pairs(parameters);
+    query.extend_pairs(namespace.map(|namespace| ("ns", namespace)));
+    format!("<{path}?{}>; rel=\"next\"", query.finish())
+}
+
+/// The target of the first link with the relation `next`, or with no relation. Some registries leave out the angle
+/// brackets, and clients accept both.
 fn next_target(mut header: &str) -> Option<&str> {
     loop {
-        let (_, rest) = header.split_once('<')?;
-        let (target, rest) = rest.split_once('>')?;
-        let end = rest.find('<').unwrap_or(rest.len());
-        let is_next = rest[..end].split([';', ',']).any(|parameter| {
-            parameter.split_once('=').is_some_and(|(name, value)| {
-                let value = value.trim().trim_matches('"');
-                name.trim().eq_ignore_ascii_case("rel") && value.eq_ignore_ascii_case("next")
-            })
+        header = header.trim_start_matches([' ', '\t', ',']);
+        let (target, rest) = match header.strip_prefix('<') {
+            Some(link) => link.split_once('>').unwrap_or((link, "")),
+            None if header.is_empty() => return None,
+            None => header.split_at(header.find(';').unwrap_or(header.len())),
+        };
+        let (mut parameters, rest) = split_unquoted(rest, ',');
+        let relations = std::iter::from_fn(|| {
+            let (parameter, rest) =
+                split_unquoted(Some(parameters).filter(|rest| !rest.is_empty())?, ';');
+            parameters = rest;
+            Some(parameter)
+        })
+        .filter_map(|parameter| parameter.split_once('='))
+        .find(|(name, _)| name.trim().eq_ignore_ascii_case("rel"));
+        let is_next = relations.is_none_or(|(_, relations)| {
+            let mut relations = relations.split([' ', '"', '\'']);
+            relations.any(|relation| relation.eq_ignore_ascii_case("next"))
         });
-        if is_next {
-            return Some(target);
+        if is_next && !target.trim().is_empty() {
+            return Some(target.trim());
         }
-        header = &rest[end..];
+        header = rest;
     }
+}
+
+/// The text before and after the first `separator` outside quotes.
+fn split_unquoted(text: &str, separator: char) -> (&str, &str) {
+    let mut is_quoted = false;
+    let split = text.split_once(|letter| {
+        is_quoted ^= letter == '"';
+        letter == separator && !is_quoted
+    });
+    split.unwrap_or((text, ""))
 }
 
 #[cfg(test)]
@@ -43,12 +81,20 @@ mod tests {
 
     const PATH: &str = "/v2/reg.test/a/tags/list";
 
+    fn rewrite(header: &str, path: &str, namespace: Option<&str>) -> Option<String> {
+        Some(to_page(path, &next_parameters(header).ok()??, namespace))
+    }
+
     #[test]
     fn links_stay_on_this_mirror() {
         for upstream in [
             r#"</v2/a/tags/list?last=v9&n=2>; rel="next""#,
             r#"<https://reg.test/v2/a/tags/list?last=v9&n=2>; rel="next""#,
             r#"</other?x=1>; rel="prev", </v2/a/tags/list?last=v9&n=2>;rel=next"#,
+            "https://reg.test/v2/a/tags/list?last=v9&n=2; rel=next",
+            "/other?x=1; rel=prev, /v2/a/tags/list?last=v9&n=2 ; rel=next",
+            "</v2/a/tags/list?last=v9&n=2#top>",
+            r#"<?last=v9&n=2>; title="a, <b>; rel=prev"; REL="last Next""#,
         ] {
             assert_eq!(
                 rewrite(upstream, PATH, None).as_deref(),
@@ -68,16 +114,22 @@ mod tests {
     }
 
     #[test]
-    fn links_other_than_next_are_dropped() {
+    fn a_page_without_a_next_link_is_the_last() {
         for header in [
             "",
             "<",
-            "<a?b=c>",
+            "<>; rel=next",
             "</x?n=1>; rel=\"prev\"",
-            "</x>; rel=\"next\"",
-            "rel=next",
+            "/x?n=1; rel=first",
         ] {
-            assert_eq!(rewrite(header, PATH, None), None, "{header}");
+            assert_eq!(next_parameters(header), Ok(None), "{header}");
+        }
+    }
+
+    #[test]
+    fn a_next_link_without_parameters_is_an_error() {
+        for header in ["</page/2>; rel=\"next\"", "</x?ns=a>; rel=next", "rel=next"] {
+            assert_eq!(next_parameters(header), Err(UnusableLink), "{header}");
         }
     }
 

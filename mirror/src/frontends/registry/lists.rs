@@ -1,21 +1,26 @@
-//! Caches lists of tags and referrers, to serve while their registry is unreachable.
+//! What lists of tags and referrers have in common: each request goes to upstream, and the response is cached only to be
+//! served while upstream is unreachable.
 //!
 //! Only responses to anonymous requests are cached. They are dropped as soon as an anonymous client
-//! is refused the list, or content of the repository. A list that names a manifest which upstream
+//! is refused the list, or the repository. A list that names a manifest which upstream
 //! has withdrawn is not served.
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use darner_proto::name::{Reference, Repository};
+use futures_util::StreamExt as _;
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::RegistryFront;
 use super::refusal::RegistryRefusal;
+use super::relay::UpstreamRequest;
 use super::request::RequestedObject;
 use super::serve::{RegistryCall, STALE};
+use super::{RegistryFront, link};
 use crate::cache::LazyCache;
 use crate::frontends::respond::Reply;
+use crate::sources::upstream::gzip::unpacked;
+use crate::sources::upstream::{Relayed, RelayedList, Upstream};
 
 /// Memory for all lists together.
 const MAX_CACHED_BYTES: u64 = 32 << 20;
@@ -61,19 +66,82 @@ impl PublicListCache {
     }
 }
 
-impl RegistryFront {
-    /// Upstream's list, or the cached one while upstream is unreachable.
-    pub(super) async fn list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
-        let key = ListKey {
+impl ListKey {
+    fn of(call: &RegistryCall<'_>) -> Self {
+        Self {
             repository: call.request.repository.clone(),
             object: call.request.object.to_string(),
             path: call.path.to_owned(),
             namespace: call.request.namespace.clone(),
             query: call.request.query.clone(),
+        }
+    }
+}
+
+impl RegistryCall<'_> {
+    /// The whole body of a list of at most `limit` bytes.
+    pub(super) async fn read_list(
+        &self,
+        relayed: Relayed,
+        limit: usize,
+    ) -> Result<Bytes, RegistryRefusal> {
+        let too_large = || {
+            let mebibytes = limit >> 20;
+            self.unavailable(&format!(
+                "the registry's list is larger than {mebibytes} MiB, the most that is passed on"
+            ))
         };
-        let upstream = self.upstreams.get(&key.repository.registry);
-        let is_unreachable = upstream.is_some_and(|upstream| upstream.is_unreachable());
-        if is_unreachable && let Some(held) = self.cached_list(call, &key).await {
+        let (mut body, mut list) = (relayed.body, Vec::new());
+        loop {
+            match timeout_at(self.deadline, body.next()).await {
+                Ok(Some(Ok(chunk))) if list.len() + chunk.len() > limit => return Err(too_large()),
+                Ok(Some(Ok(chunk))) => list.extend_from_slice(&chunk),
+                Ok(None) => return unpacked(list.into(), limit).ok_or_else(too_large),
+                Ok(Some(Err(_))) | Err(_) => {
+                    return Err(self.unavailable("the registry did not send the whole list"));
+                }
+            }
+        }
+    }
+
+    /// The query parameters of upstream's next page; `None` on the last page.
+    pub(super) fn next_parameters(
+        &self,
+        relayed: &Relayed,
+    ) -> Result<Option<Vec<(String, String)>>, RegistryRefusal> {
+        let links = relayed.headers.get_all(header::LINK).iter();
+        let mut next =
+            links.map(|link| link::next_parameters(&String::from_utf8_lossy(link.as_bytes())));
+        let next = next.find_map(Result::transpose).transpose();
+        next.map_err(|_| self.unavailable("the registry's link to the next page has no query, so this mirror cannot follow it"))
+    }
+
+    /// The `Link` header for the page with these parameters.
+    pub(super) fn link_to(&self, parameters: &[(String, String)]) -> Option<HeaderValue> {
+        let namespace = self.request.namespace.as_deref();
+        HeaderValue::try_from(link::to_page(self.path, parameters, namespace)).ok()
+    }
+}
+
+impl RegistryFront {
+    /// The response of the registry or of one of its mirrors.
+    pub(super) async fn ask_for_list(
+        &self,
+        call: &RegistryCall<'_>,
+        request: UpstreamRequest,
+    ) -> Result<RelayedList, RegistryRefusal> {
+        let (name, deadline) = (&call.request.repository.name, call.deadline);
+        let send = |upstream: Upstream, request| async move {
+            upstream.relay_list(name, request, deadline).await
+        };
+        self.ask_upstream(call, request, send).await
+    }
+
+    /// Upstream's list, or the cached one while upstream is unreachable.
+    pub(super) async fn list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+        let upstream = self.upstreams.get(&call.request.repository.registry);
+        let is_unreachable = upstream.is_some_and(|upstream| upstream.all_endpoints_down());
+        if is_unreachable && let Some(held) = self.cached_list(call).await {
             return Ok(held);
         }
         let listed = match &call.request.object {
@@ -82,12 +150,14 @@ impl RegistryFront {
         };
         match listed {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
-            Ok(reply) => self.cache_list(call, key, reply).await,
-            Err(refusal) => self.cached_list(call, &key).await.ok_or(refusal),
+            Ok(reply) if is_stale(&reply) => Ok(reply),
+            Ok(reply) => self.cache_list(call, reply).await,
+            Err(refusal) => self.cached_list(call).await.ok_or(refusal),
         }
     }
 
-    async fn cached_list(&self, call: &RegistryCall<'_>, key: &ListKey) -> Option<Reply> {
+    pub(super) async fn cached_list(&self, call: &RegistryCall<'_>) -> Option<Reply> {
+        let key = &ListKey::of(call);
         let max_age = self.upstreams.get(&key.repository.registry)?.tag_stale();
         let cached = self.last_lists.0.get(key).await?;
         if cached.at.elapsed() >= max_age || self.is_outdated(call, &cached.list) {
@@ -134,9 +204,9 @@ impl RegistryFront {
     async fn cache_list(
         &self,
         call: &RegistryCall<'_>,
-        key: ListKey,
         reply: Reply,
     ) -> Result<Reply, RegistryRefusal> {
+        let key = ListKey::of(call);
         let (head, body) = reply.response.into_parts();
         // The whole list is in memory already.
         let list = to_bytes(body, usize::MAX).await;
@@ -153,8 +223,10 @@ impl RegistryFront {
                 };
                 self.last_lists.0.insert(key, cached).await;
             }
-            (_, RequestedObject::Tags) => self.last_lists.forget(&key.repository),
-            // Referrers may be cached under a tag, for which clients need a token.
+            (StatusCode::UNAUTHORIZED, RequestedObject::Tags) => {
+                self.last_lists.forget(&key.repository)
+            }
+            // A registry may forbid one kind of list. Referrers may be under a tag, for which clients need a token.
             _ => {
                 let subject = call.request.object.to_string();
                 let is_same = move |other: &ListKey| {
@@ -168,4 +240,9 @@ impl RegistryFront {
             source: reply.source,
         })
     }
+}
+
+fn is_stale(reply: &Reply) -> bool {
+    let warning = reply.response.headers().get(header::WARNING);
+    warning.is_some_and(|warning| warning == STALE)
 }

@@ -13,10 +13,9 @@ use serde_json::Value;
 use super::RegistryFront;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
-use super::serve::RegistryCall;
-use crate::content::access::checker::read_body;
+use super::serve::{CONTENT_DIGEST, RegistryCall, STALE};
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::MAX_MANIFEST;
+use crate::sources::upstream::{MAX_MANIFEST, RelayedList};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// The empty list, in the form of the specification.
@@ -26,6 +25,8 @@ const NONE: &[u8] =
 const TAG_HEX: usize = 64;
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const FILTER: &str = "artifactType";
+/// Any other query parameter is from a link to a later page.
+const FIRST_PAGE_PARAMETERS: [&str; 2] = [FILTER, "n"];
 
 impl RegistryFront {
     pub(super) async fn referrers(
@@ -40,19 +41,27 @@ impl RegistryFront {
             query: call.request.query.clone(),
             accept: Some(HeaderValue::from_static(INDEX)),
         };
-        let relayed = self.ask_upstream(call, request).await?;
-        let status = relayed.status();
-        if lacks_referrers(status) || (status.is_success() && !is_index(&relayed.headers)) {
-            return self.referrers_by_tag(call, digest).await;
+        match self.ask_for_list(call, request).await? {
+            RelayedList::Response(relayed) if relayed.status().is_success() => {
+                let (headers, next) = (
+                    call.passed_headers(&relayed),
+                    call.next_parameters(&relayed),
+                );
+                let list = call.read_list(relayed, MAX_MANIFEST).await?;
+                if is_index(&headers) || has_entries(&list) {
+                    return call.list(list, headers, next?);
+                }
+            }
+            RelayedList::Response(relayed) if !lacks_referrers(relayed.status()) => {
+                return self.pass(call, relayed).await;
+            }
+            RelayedList::Response(_) | RelayedList::NotAtMirrors => {}
         }
-        if !status.is_success() {
-            return self.pass(call, relayed).await;
+        // The index under the tag has no pages, so it would end the list here.
+        if parameters(call).any(|(name, _)| !FIRST_PAGE_PARAMETERS.contains(&&*name)) {
+            return Err(call.unavailable("the registry did not send this page of the list"));
         }
-        let headers = call.passed_headers(&relayed);
-        let wanted = artifact_type(call).filter(|_| !headers.contains_key(FILTERS_APPLIED));
-        let list = read_body(relayed, MAX_MANIFEST, call.deadline).await;
-        let list = list.ok_or_else(|| call.unavailable("the registry did not send the list"))?;
-        Ok(call.list(list, wanted, headers))
+        self.referrers_by_tag(call, digest).await
     }
 
     async fn referrers_by_tag(
@@ -66,41 +75,59 @@ impl RegistryFront {
             query: None,
             accept: Some(HeaderValue::from_static(INDEX)),
         };
-        let relayed = self.ask_upstream(call, request).await?;
-        let status = relayed.status();
-        if !status.is_success() && status != StatusCode::NOT_FOUND {
-            return self.pass(call, relayed).await;
+        let (mut list, mut headers) = (Bytes::from_static(NONE), HeaderMap::new());
+        match self.ask_for_list(call, request).await? {
+            RelayedList::Response(relayed) => match relayed.status() {
+                status if status.is_success() && is_index(&relayed.headers) => {
+                    list = without_subject(call.read_list(relayed, MAX_MANIFEST).await?, digest);
+                }
+                status if status.is_success() || status == StatusCode::NOT_FOUND => {}
+                _ => return self.pass(call, relayed).await,
+            },
+            RelayedList::NotAtMirrors => {
+                if let Some(cached) = self.cached_list(call).await {
+                    return Ok(cached);
+                }
+                headers.insert(header::WARNING, HeaderValue::from_static(STALE));
+            }
         }
-        let index = status.is_success() && is_index(&relayed.headers);
-        let list = match index {
-            true => read_body(relayed, MAX_MANIFEST, call.deadline)
-                .await
-                .ok_or_else(|| call.unavailable("the registry did not send the list"))?,
-            false => Bytes::from_static(NONE),
-        };
-        let list = without_subject(list, digest);
-        Ok(call.list(list, artifact_type(call), HeaderMap::new()))
+        call.list(list, headers, None)
     }
 }
 
 impl RegistryCall<'_> {
-    fn list(&self, list: Bytes, wanted: Option<String>, mut headers: HeaderMap) -> Reply {
-        let list = match &wanted {
-            Some(wanted) => filtered(&list, wanted),
-            None => list,
-        };
-        if wanted.is_some() {
+    /// One page, with upstream's `headers` and the parameters of its `next` page.
+    fn list(
+        &self,
+        mut list: Bytes,
+        mut headers: HeaderMap,
+        mut next: Option<Vec<(String, String)>>,
+    ) -> Result<Reply, RegistryRefusal> {
+        let wanted = artifact_types(self);
+        if !wanted.is_empty() && !is_filtered(&headers) {
+            let invalid = || self.unavailable("the registry's list of referrers is not valid");
+            list = filtered(&list, &wanted).ok_or_else(invalid)?;
+            // They describe the whole list.
+            headers.remove(CONTENT_DIGEST);
+            headers.remove(header::ETAG);
             headers.insert(FILTERS_APPLIED, HeaderValue::from_static(FILTER));
+            // A registry that ignores the filter leaves it out of its link.
+            if let Some(next) = &mut next {
+                next.retain(|(name, _)| name != FILTER);
+                next.extend(wanted.into_iter().map(|wanted| (FILTER.to_owned(), wanted)));
+            }
         }
+        let link = next.and_then(|next| self.link_to(&next));
+        headers.extend(link.map(|link| (header::LINK, link)));
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(INDEX));
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(list.len()));
         let body = if self.is_head() { Bytes::new() } else { list };
         let mut response = Response::new(Body::from(body));
         *response.headers_mut() = headers;
-        Reply {
+        Ok(Reply {
             response,
             source: None,
-        }
+        })
     }
 }
 
@@ -127,23 +154,43 @@ fn is_index(headers: &HeaderMap) -> bool {
     essence.is_some_and(|essence| essence.trim().eq_ignore_ascii_case(INDEX))
 }
 
-fn artifact_type(call: &RegistryCall<'_>) -> Option<String> {
-    let query = call.request.query.as_deref()?;
-    let mut pairs = url::form_urlencoded::parse(query.as_bytes());
-    let (_, value) = pairs.find(|(name, _)| name == FILTER)?;
-    Some(value.into_owned())
+/// Whether a document is an index, whatever its media type says.
+fn has_entries(document: &[u8]) -> bool {
+    let document = serde_json::from_slice::<Value>(document);
+    document.is_ok_and(|document| document.get("manifests").is_some_and(Value::is_array))
 }
 
-/// Keeps only the entries of this type. Anything but an index has none.
-fn filtered(index: &[u8], wanted: &str) -> Bytes {
-    let Ok(mut index) = serde_json::from_slice::<Value>(index) else {
-        return Bytes::from_static(NONE);
-    };
-    let Some(Value::Array(entries)) = index.get_mut("manifests") else {
-        return Bytes::from_static(NONE);
-    };
-    entries.retain(|entry| entry.get(FILTER).and_then(Value::as_str) == Some(wanted));
-    index.to_string().into()
+/// Whether upstream has filtered by artifact type. It may have applied other filters only.
+fn is_filtered(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(FILTERS_APPLIED).iter();
+    let mut filters = lines.flat_map(|line| line.to_str().unwrap_or_default().split(','));
+    filters.any(|filter| filter.trim() == FILTER)
+}
+
+fn parameters<'a>(call: &RegistryCall<'a>) -> url::form_urlencoded::Parse<'a> {
+    let query = call.request.query.as_deref().unwrap_or_default();
+    url::form_urlencoded::parse(query.as_bytes())
+}
+
+/// The types that the client wants; empty for all.
+fn artifact_types(call: &RegistryCall<'_>) -> Vec<String> {
+    let wanted = parameters(call).filter(|(name, value)| name == FILTER && !value.is_empty());
+    // A media type has no spaces: this was a `+` that the client has not escaped.
+    wanted.map(|(_, value)| value.replace(' ', "+")).collect()
+}
+
+/// Keeps only the entries of these types. `None` for anything but an index.
+fn filtered(index: &[u8], wanted: &[String]) -> Option<Bytes> {
+    let mut index = serde_json::from_slice::<Value>(index).ok()?;
+    match index.as_object_mut()?.get_mut("manifests") {
+        Some(Value::Array(entries)) => {
+            entries.retain(|entry| wanted.iter().any(|wanted| entry[FILTER] == *wanted));
+        }
+        // Some registries write an empty list so.
+        None | Some(Value::Null) => {}
+        Some(_) => return None,
+    }
+    Some(index.to_string().into())
 }
 
 fn tag(digest: &Digest) -> String {
@@ -174,18 +221,21 @@ mod tests {
     #[test]
     fn entries_of_another_type_are_left_out_and_the_rest_stays() {
         let index = br#"{"schemaVersion":2,"manifests":[{"artifactType":"a/b","digest":"x","annotations":{"k":"v"}},{"artifactType":"c/d"},{"digest":"y"}],"annotations":{"n":"1"}}"#;
-        let left: Value = serde_json::from_slice(&filtered(index, "a/b")).unwrap();
+        let wanted = ["a/b".to_owned()];
+        let left: Value = serde_json::from_slice(&filtered(index, &wanted).unwrap()).unwrap();
         assert_eq!(left["manifests"].as_array().unwrap().len(), 1);
         assert_eq!(left["manifests"][0]["annotations"]["k"], "v");
         assert_eq!(left["annotations"]["n"], "1");
-        assert_eq!(filtered(b"<html>", "a/b"), NONE);
-        assert_eq!(filtered(br#"{"manifests":7}"#, "a/b"), NONE);
+        assert_eq!(filtered(b"<html>", &wanted), None);
+        assert_eq!(filtered(br#"{"manifests":7}"#, &wanted), None);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_filtered_into_json(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
-            let _: Value = serde_json::from_slice(&filtered(&bytes, "a/b")).unwrap();
+        fn a_filtered_list_is_json(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+            if let Some(list) = filtered(&bytes, &["a/b".to_owned()]) {
+                let _: Value = serde_json::from_slice(&list).unwrap();
+            }
         }
     }
 }

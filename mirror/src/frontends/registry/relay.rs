@@ -16,7 +16,6 @@ use futures_util::StreamExt as _;
 use tokio::time::timeout_at;
 
 use super::RegistryFront;
-use super::link;
 use super::refusal::{OciErrorCode, RegistryRefusal, is_oci_error_body, json_response};
 use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
@@ -28,7 +27,7 @@ use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::Reply;
 use crate::frontends::respond::describe_part;
 use crate::frontends::respond::range::{WantedRange, wanted};
-use crate::sources::upstream::{Relay, Relayed};
+use crate::sources::upstream::{Relay, Relayed, Upstream, UpstreamError};
 
 /// The headers that clients need from upstream's response.
 const PASSED_ON: [HeaderName; 9] = [
@@ -65,7 +64,11 @@ impl RegistryFront {
             query: None,
             accept: None,
         };
-        let relayed = self.ask_upstream(call, request).await?;
+        let (name, deadline) = (&call.request.repository.name, call.deadline);
+        let send = |upstream: Upstream, request| async move {
+            upstream.relay_opened(name, request, deadline).await
+        };
+        let relayed = self.ask_upstream(call, request, send).await?;
         self.pass(call, relayed).await
     }
 
@@ -110,11 +113,12 @@ impl RegistryFront {
         headers
     }
 
-    pub(super) async fn ask_upstream(
+    pub(super) async fn ask_upstream<T, F: Future<Output = Result<T, UpstreamError>>>(
         &self,
         call: &RegistryCall<'_>,
         request: UpstreamRequest,
-    ) -> Result<Relayed, RegistryRefusal> {
+        send: impl FnOnce(Upstream, Relay) -> F,
+    ) -> Result<T, RegistryRefusal> {
         let repository = &call.request.repository;
         let upstream = self
             .upstreams
@@ -133,8 +137,7 @@ impl RegistryFront {
             query: request.query,
             headers,
         };
-        let relayed = upstream.relay_opened(&repository.name, request, call.deadline);
-        match timeout_at(call.deadline, relayed).await {
+        match timeout_at(call.deadline, send(upstream, request)).await {
             Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
                 tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
@@ -258,21 +261,13 @@ impl RegistryCall<'_> {
         RegistryRefusal::new(status, code, message)
     }
 
-    /// Upstream's headers for the client, with the link to the next page changed to this mirror.
+    /// Upstream's headers for the client.
     pub(super) fn passed_headers(&self, relayed: &Relayed) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for name in PASSED_ON {
             for value in relayed.headers.get_all(&name) {
                 headers.append(name.clone(), value.clone());
             }
-        }
-        let links = relayed.headers.get_all(header::LINK);
-        let next = links.iter().find_map(|value| {
-            let namespace = self.request.namespace.as_deref();
-            link::rewrite(value.to_str().ok()?, self.path, namespace)
-        });
-        if let Some(value) = next.and_then(|next| HeaderValue::try_from(next).ok()) {
-            headers.insert(header::LINK, value);
         }
         headers
     }

@@ -17,13 +17,15 @@ use super::RegistryFront;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::RegistryCall;
-use crate::content::access::checker::read_body;
 use crate::frontends::respond::Reply;
+use crate::sources::upstream::RelayedList;
 
 /// Some registries include a description of each image.
 const MAX_LIST: usize = 16 << 20;
 /// Limits the memory for lists of very short tags.
 const MAX_TAGS: usize = 500_000;
+/// The parser's error for a list above that limit.
+const TOO_MANY: &str = "too many tags";
 /// Lists in memory at the same time. The longest takes up to 50 MB.
 pub(super) const MAX_CONCURRENT_LISTS: usize = 16;
 
@@ -67,7 +69,7 @@ impl<'de> Visitor<'de> for BoundedTagsVisitor {
         let mut tags = Vec::new();
         while let Some(tag) = list.next_element()? {
             if tags.len() == MAX_TAGS {
-                return Err(A::Error::invalid_length(MAX_TAGS + 1, &self));
+                return Err(A::Error::custom(TOO_MANY));
             }
             tags.push(tag);
         }
@@ -98,15 +100,25 @@ impl RegistryFront {
             query: call.request.query.clone(),
             accept: None,
         };
-        let relayed = self.ask_upstream(call, request).await?;
+        let RelayedList::Response(relayed) = self.ask_for_list(call, request).await? else {
+            return Err(call.unavailable(
+                "the registry does not answer, and its mirrors do not have the list",
+            ));
+        };
         if !relayed.status().is_success() {
             return self.pass(call, relayed).await;
         }
-        let link = call.passed_headers(&relayed).remove(header::LINK);
-        let list = read_body(relayed, MAX_LIST, call.deadline).await;
-        let page = list.and_then(|bytes| call.page(&bytes, link));
-        let (list, link) =
-            page.ok_or_else(|| call.unavailable("the registry's list cannot be read"))?;
+        let link = call.next_parameters(&relayed)?;
+        let link = link.and_then(|parameters| call.link_to(&parameters));
+        let list = call.read_list(relayed, MAX_LIST).await?;
+        let (list, link) = call.page(&list, link).map_err(|error| {
+            call.unavailable(&match error.to_string().starts_with(TOO_MANY) {
+                true => format!(
+                    "the registry's list has more than {MAX_TAGS} tags, the most that is passed on"
+                ),
+                false => "the registry's list of tags is not valid".to_owned(),
+            })
+        })?;
         let mut response = Response::new(Body::empty());
         let headers = response.headers_mut();
         let json = HeaderValue::from_static("application/json");
@@ -173,8 +185,8 @@ impl RegistryCall<'_> {
         &self,
         list: &[u8],
         link: Option<HeaderValue>,
-    ) -> Option<(Vec<u8>, Option<HeaderValue>)> {
-        let list: TagList<'_> = serde_json::from_slice(list).ok()?;
+    ) -> serde_json::Result<(Vec<u8>, Option<HeaderValue>)> {
+        let list: TagList<'_> = serde_json::from_slice(list)?;
         let page = TagPage::of(self.request.query.as_deref());
         let tags = list.tags.map(|Tags(tags)| tags).unwrap_or_default();
         let (tags, more) = page.cut(tags, link.is_some());
@@ -187,20 +199,13 @@ impl RegistryCall<'_> {
             name: self.request.repository.name.as_str().into(),
             tags: Some(Tags(tags)),
         };
-        Some((serde_json::to_vec(&list).ok()?, link))
+        Ok((serde_json::to_vec(&list)?, link))
     }
 
     fn next_page(&self, page: &TagPage, last: &str) -> Option<HeaderValue> {
-        let mut query = url::form_urlencoded::Serializer::new(String::new());
-        if let Some(count) = page.count {
-            query.append_pair("n", &count.to_string());
-        }
-        query.append_pair("last", last);
-        if let Some(namespace) = &self.request.namespace {
-            query.append_pair("ns", namespace);
-        }
-        let link = format!("<{}?{}>; rel=\"next\"", self.path, query.finish());
-        HeaderValue::try_from(link).ok()
+        let count = page.count.map(|count| ("n".to_owned(), count.to_string()));
+        let last = ("last".to_owned(), last.to_owned());
+        self.link_to(&Vec::from_iter(count.into_iter().chain([last])))
     }
 }
 

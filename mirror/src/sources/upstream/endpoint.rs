@@ -170,7 +170,7 @@ impl Endpoint {
         }
     }
 
-    async fn read(
+    pub(super) async fn read(
         &self,
         repository: &RepositoryName,
         reference: &Reference,

@@ -5,7 +5,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use darner_proto::name::RepositoryName;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, RepositoryName};
 use darner_service::backoff::Backoff;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
@@ -14,7 +15,7 @@ use tokio::time::Instant;
 use super::endpoint::Endpoint;
 use super::error::{UpstreamErrorKind, UpstreamFault};
 use super::timeouts::UpstreamRetryPolicy;
-use super::{RegistryClient, Upstream};
+use super::{Access, RegistryClient, Upstream, UpstreamError};
 
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// An abandoned request counts as a failure if the registry was silent for this long.
@@ -163,6 +164,24 @@ impl Upstream {
             Ok(status) => !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
             // A 429 means that access was granted.
             Err(error) => error.status() == Some(StatusCode::TOO_MANY_REQUESTS.as_u16()),
+        }
+    }
+
+    /// Whether the registry itself sends a manifest to anonymous clients. This takes a `GET`, since some registries allow
+    /// every `HEAD`.
+    pub async fn sends_anonymously(
+        &self,
+        repository: &RepositoryName,
+        manifest: &Digest,
+    ) -> Result<bool, UpstreamError> {
+        let (registry, reference) = (&self.inner.registry, Reference::Digest(*manifest));
+        let policy = UpstreamRetryPolicy::LAST;
+        let read = Box::pin(registry.read(repository, &reference, Access::Anonymous, policy)).await;
+        registry.record_result(&read);
+        match read {
+            Ok(_) => Ok(true),
+            Err(fault) if fault.is_refusal() => Ok(false),
+            Err(fault) => Err(self.inner.to_error(fault)),
         }
     }
 

@@ -141,6 +141,23 @@ async fn blob_head(
     passed(requester, answer)
 }
 
+/// Sends a client's request without the client's credentials.
+pub(super) async fn anonymously(
+    requester: &RegistryRequester,
+    request: Relay,
+    retry_policy: UpstreamRetryPolicy,
+) -> Result<RelayedParts, UpstreamFault> {
+    let (repository, ..) = parsed(&request.path)?;
+    let repository = requester.transport.origin.repository(&repository);
+    let (mut outgoing, reference) = ask(requester, request)?;
+    outgoing.identity = requester.own(&repository, Access::Anonymous);
+    outgoing.retry_policy = retry_policy;
+    match reference {
+        Some(reference) => manifest(requester, outgoing, &reference).await,
+        None => passed(requester, requester.ask(&outgoing).await?),
+    }
+}
+
 /// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` lacks headers.
 async fn manifest(
     requester: &RegistryRequester,

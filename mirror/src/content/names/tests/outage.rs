@@ -186,3 +186,54 @@ async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
         }
     }
 }
+
+/// Moves the node's records of `a` to another time.
+fn date_records(node: &ResolverTestNode, digest: Digest, checked_ms: u64) {
+    let (repository, tag) = (repository_named("a"), "v1".parse().unwrap());
+    let record = crate::content::store::TagRecord { digest, checked_ms };
+    node.store.set_public(&repository, checked_ms).unwrap();
+    node.store.set_tag(&repository, &tag, &record).unwrap();
+}
+
+#[tokio::test]
+async fn a_node_whose_clock_is_behind_serves_what_it_holds() {
+    let fake = MockRegistry::start();
+    let image = fake.image("a", 10);
+    let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
+    found(node.tag("a", "v1").await);
+    fake.fail(Some(StatusCode::BAD_GATEWAY));
+    for behind_ms in [600_000, now_ms()] {
+        date_records(&node, image.manifest, now_ms() + behind_ms);
+        assert!(found(node.tag("a", "v1").await).stale);
+        found(
+            node.resolver
+                .blob(&repository_named("a"), &image.layer)
+                .await,
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_long_tag_stale_applies_to_digests_and_is_not_extended_by_other_nodes() {
+    let (fake, day_ms) = (MockRegistry::start(), 24 * 3_600_000);
+    let image = fake.image("a", 10);
+    let settings = settings::UpstreamSettings {
+        tag_stale: Duration::from_millis(30 * day_ms),
+        ..settings_for(&fake, Duration::ZERO)
+    };
+    let seed = ResolverTestNode::start_with(("seed", Role::Seed), settings.clone(), &[]).await;
+    let seeds = std::slice::from_ref(&seed.host);
+    let mirror = ResolverTestNode::start_with(("me", Role::Mirror), settings, seeds).await;
+    found(seed.tag("a", "v1").await);
+    fake.fail(Some(StatusCode::BAD_GATEWAY));
+    let (repository, then) = (repository_named("a"), now_ms() - 29 * day_ms);
+    date_records(&seed, image.manifest, then);
+    assert!(found(mirror.tag("a", "v1").await).stale);
+    found(mirror.resolver.blob(&repository, &image.layer).await);
+    assert!(mirror.store.public_since(&repository).unwrap() <= then);
+    date_records(&seed, image.manifest, then - day_ms);
+    for target in [v1(), ResolveTarget::Blob(image.layer)] {
+        let held = seed.held("a", target).await;
+        assert!(matches!(held, ResolveReply::Unavailable { .. }), "{held:?}");
+    }
+}

@@ -1,5 +1,8 @@
 //! Lists of tags and of referrers.
 
+use darner_mock::{INDEX, MockResponse};
+use darner_proto::digest::Digest;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,4 +120,181 @@ async fn a_list_with_a_deleted_tag_is_not_served_while_the_registry_is_down() {
     fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
     assert_eq!(front.get("/v2/a/tags/list").await.status(), 503);
     assert_eq!(front.get("/v2/b/tags/list").await.status(), 200);
+}
+
+const SIGNATURES: &str = r#"{"schemaVersion":2,"manifests":[{"artifactType":"sig/x+json","digest":"d1"},{"artifactType":"sbom/y","digest":"d2"}]}"#;
+
+fn referrers_path() -> String {
+    format!("/v2/a/referrers/{}", Digest::sha256(b"subject"))
+}
+
+/// A registry that sends `list` for referrers.
+fn with_referrers(list: MockResponse) -> MockRegistry {
+    MockRegistry::with_quirk(move |request, normal| {
+        match request.path.contains("/referrers/") && normal.status == 404 {
+            true => list.clone(),
+            false => normal,
+        }
+    })
+}
+
+async fn beside_cache(registry: &MockRegistry, cache: &MockRegistry) -> RegistryFront {
+    let mirrors = vec![cache.server.url()];
+    RegistryFront::with(registry, |settings| settings.upstreams[0].mirrors = mirrors).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_come_from_a_cache_only_when_the_registry_fails() {
+    let cache = with_referrers(MockResponse::typed(200, INDEX, SIGNATURES));
+    cache.allow("a", &["Bearer anonymous"]);
+    let registry = MockRegistry::start();
+    let front = beside_cache(&registry, &cache).await;
+    assert_eq!(front.get("/v2/a/tags/list").await.status(), 200);
+    assert_eq!(cache.asked(""), 0);
+    registry.server.stop().await;
+    let secret = [("authorization", "Bearer secret")];
+    for (path, entry) in [("/v2/a/tags/list?n=7", "v1"), (&referrers_path(), "d1")] {
+        for credential in [&secret[..], &[]] {
+            let list = front.send(reqwest::Method::GET, path, credential).await;
+            assert_eq!(
+                (list.status().as_u16(), text(&list, "warning")),
+                (200, String::new())
+            );
+            assert!(list.text().await.unwrap().contains(entry), "{path}");
+        }
+    }
+    let seen = cache.server.seen();
+    assert!(
+        seen.iter()
+            .all(|request| request.header("authorization") != secret[0].1)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_comes_from_a_cache_when_the_registry_is_silent() {
+    let after = Duration::from_secs(3600);
+    let registry = MockRegistry::with_quirk(move |_, normal| MockResponse { after, ..normal });
+    let front = beside_cache(&registry, &MockRegistry::start()).await;
+    assert_eq!(front.get("/v2/a/tags/list").await.status(), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_without_referrers_does_not_hide_known_ones() {
+    let registry = with_referrers(MockResponse::typed(200, INDEX, SIGNATURES));
+    let cache = MockRegistry::start();
+    let tagged = Digest::sha256(b"tagged");
+    let index = cache.put("a", INDEX, SIGNATURES.as_bytes());
+    cache.tag("a", &format!("sha256-{}", tagged.hex()), index);
+    let front = beside_cache(&registry, &cache).await;
+    assert_eq!(front.get(&referrers_path()).await.status(), 200);
+    registry.fail(Some(StatusCode::BAD_GATEWAY));
+    for (path, has_entries, is_stale) in [
+        (referrers_path(), true, true),
+        (format!("/v2/a/referrers/{tagged}"), true, false),
+        (format!("/v2/a/referrers/{index}"), false, true),
+    ] {
+        let list = front.get(&path).await;
+        assert_eq!(list.status(), 200);
+        assert_eq!(!text(&list, "warning").is_empty(), is_stale, "{path}");
+        assert_eq!(
+            list.text().await.unwrap().contains("d1"),
+            has_entries,
+            "{path}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_next_page_is_linked_or_the_list_fails() {
+    for (link, status, passed) in [
+        (
+            "http://reg.test/v2/a/tags/list?n=1&last=v1; rel=next",
+            200,
+            r#"</v2/a/tags/list?n=1&last=v1>; rel="next""#,
+        ),
+        ("</v2/a/tags/list/2>; rel=next", 503, ""),
+    ] {
+        let fake = MockRegistry::with_quirk(move |_, normal| normal.with("link", link));
+        let list = RegistryFront::start(&fake)
+            .await
+            .get("/v2/a/tags/list")
+            .await;
+        assert_eq!(
+            (list.status().as_u16(), &*text(&list, "link")),
+            (status, passed)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn referrers_are_filtered_on_every_page_whatever_the_registry_calls_them() {
+    let page = MockResponse::typed(200, "application/json", SIGNATURES)
+        .with("oci-filters-applied", "annotations")
+        .with("link", "</next?last=d2>; rel=next");
+    let front = RegistryFront::start(&with_referrers(page)).await;
+    let path = referrers_path();
+    for (query, first, second) in [
+        ("sig/x+json", true, false),
+        ("sig%2Fx%2Bjson", true, false),
+        ("sbom/y&artifactType=sig/x+json", true, true),
+        ("", true, true),
+    ] {
+        let list = front.get(&format!("{path}?artifactType={query}")).await;
+        let link = text(&list, "link");
+        assert_eq!(
+            link.contains("=sig%2Fx%2Bjson"),
+            !query.is_empty(),
+            "{link}"
+        );
+        let list = list.text().await.unwrap();
+        assert_eq!(
+            (list.contains("d1"), list.contains("d2")),
+            (first, second),
+            "{query}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broken_list_of_referrers_is_an_error_that_says_why() {
+    let index = |list: String| MockResponse::typed(200, INDEX, list);
+    for (list, query, why) in [
+        (
+            index(SIGNATURES[..40].into()),
+            "artifactType=a/b",
+            "not valid",
+        ),
+        (
+            index(SIGNATURES.into()).cut_after(40),
+            "n=1",
+            "the whole list",
+        ),
+        (index(" ".repeat((4 << 20) + 1)), "n=1", "larger than 4 MiB"),
+        (MockResponse::refusal(400), "last=d2", "this page"),
+    ] {
+        let front = RegistryFront::start(&with_referrers(list)).await;
+        let refusal = front.get(&format!("{}?{query}", referrers_path())).await;
+        assert_eq!(refusal.status(), 503, "{why}");
+        assert!(refusal.text().await.unwrap().contains(why), "{why}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_with_too_many_tags_names_the_limit() {
+    let list = format!(
+        r#"{{"name":"a","tags":["b"{}]}}"#,
+        r#","b""#.repeat(500_000)
+    );
+    let fake = MockRegistry::with_quirk(move |_, _| MockResponse::new(200, list.clone()));
+    let refusal = RegistryFront::start(&fake)
+        .await
+        .get("/v2/a/tags/list")
+        .await;
+    assert!(
+        refusal
+            .text()
+            .await
+            .unwrap()
+            .contains("more than 500000 tags")
+    );
 }
