@@ -222,7 +222,8 @@ impl AccessChecker {
             }
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
                 let record = store.tag(repository, tag)?;
-                let age = now_ms().checked_sub(record.checked_ms)?;
+                // If the clock was set back, the grant still limits how long the tag is served.
+                let age = now_ms().saturating_sub(record.checked_ms);
                 let upstream = self.upstreams.get(&repository.registry)?;
                 let limit = upstream.tag_stale().min(MAX_STALE_AGE);
                 (u128::from(age) < limit.as_millis()).then_some(record.digest)?
@@ -258,6 +259,9 @@ impl AccessChecker {
         };
         match status {
             200..300 => {}
+            403 if !was_known && self.has_access_otherwise(access_request).await => {
+                return Ok((UpstreamVerdict::Absent, None));
+            }
             401 | 403 => return Ok((UpstreamVerdict::Refused, None)),
             404 => {
                 if was_known {
@@ -285,6 +289,27 @@ impl AccessChecker {
             }
         }
         Ok((UpstreamVerdict::Granted { life }, known))
+    }
+
+    /// Whether a client with a grant still gets a known manifest of the repository. Some registries answer 403 for a tag
+    /// that does not exist, such as that of a missing signature.
+    async fn has_access_otherwise(&self, refused: &AccessRequest<'_>) -> bool {
+        let credential = refused.headers.get(header::AUTHORIZATION);
+        let caller = self
+            .access
+            .caller(refused.repository, credential, refused.passwords);
+        let manifests = self.access.store().recent_manifests(refused.repository);
+        let Some(witness) = manifests.first().filter(|_| self.access.holds(caller)) else {
+            return false;
+        };
+        let mut headers = refused.headers.clone();
+        headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFESTS));
+        let request = AccessRequest {
+            headers: &headers,
+            ..*refused
+        };
+        let answer = self.request_upstream(&request, Method::GET, format!("manifests/{witness}"));
+        answer.await.is_ok_and(|answer| answer.status == 200)
     }
 
     /// Links the content after upstream confirmed it.

@@ -85,7 +85,7 @@ pub enum UpstreamVerdict {
     },
     /// Status 401 or 403.
     Refused,
-    /// Status 404.
+    /// Status 404, or 403 for unknown content while the credentials give access to other content.
     Absent,
     /// No connection, or status 429 or 5xx.
     Unreachable,

@@ -410,3 +410,31 @@ async fn registry_that_confirms_everything_gives_access_only_to_its_own_content(
     others.corrupt("x", &image.layer);
     front.until_stored(&path, &[MALLORY]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forbidden_signature_ends_a_grant_only_if_the_image_is_forbidden_too() {
+    for is_revoked in [false, true] {
+        let fake = MockRegistry::with_quirk(|_, normal| match normal.status {
+            404 => darner_mock::MockResponse::refusal(403),
+            _ => normal,
+        });
+        let image = fake.image("alice/app", 5000);
+        fake.allow("alice/app", &[ALICE.1]);
+        let front = RegistryFront::start(&fake).await;
+        pull(&front, "alice/app", &image.layer, ALICE).await;
+        fake.fail(is_revoked.then_some(StatusCode::FORBIDDEN));
+        let signature = format!(
+            "/v2/alice/app/manifests/sha256-{}.sig",
+            image.manifest.hex()
+        );
+        assert_eq!(
+            front.send(Method::GET, &signature, &[ALICE]).await.status(),
+            403
+        );
+        fake.fail(Some(StatusCode::BAD_GATEWAY));
+        let by_tag = front
+            .send(Method::GET, "/v2/alice/app/manifests/v1", &[ALICE])
+            .await;
+        assert_eq!(by_tag.status(), if is_revoked { 503 } else { 200 });
+    }
+}
