@@ -171,7 +171,9 @@ fn concurrent_clients_of_one_node_cause_one_upstream_read() {
             request_log.describe()
         );
         let mut manifests = request_log.requests();
-        manifests.retain(|request| request.method == "GET" && request.path.contains("/manifests/"));
+        manifests.retain(|request| {
+            request.method == http::Method::GET && request.path.contains("/manifests/")
+        });
         ensure!(manifests.len() == 1, "{}", request_log.describe());
         Ok(())
     });
