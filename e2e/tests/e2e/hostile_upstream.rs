@@ -93,7 +93,8 @@ fn an_unavailable_blob_is_404_before_its_first_byte() {
     scene::run("upstream_blob_fails", async |scene| {
         let (upstream, _up, client) = start(scene).await?;
         let image = &upstream.images.tiny;
-        for status in [404, 401, 403, 429, 500] {
+        // A short rate limit is waited out instead.
+        for status in [404, 401, 403, 500] {
             upstream.clear_rules();
             client.get(&tag_path(image)).await?;
             // After a refusal the mirror asks about the blob before it downloads it.

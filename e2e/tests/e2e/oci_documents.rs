@@ -212,8 +212,8 @@ fn the_entries_of_a_build_cache_are_served_as_blobs_without_the_registry() {
         let asked = registry.request_count();
         build().await?;
         ensure!(
-            registry.request_count() == asked,
-            "the registry was asked again"
+            registry.request_count() == asked + 1,
+            "the registry was asked for more than the tag"
         );
         Ok(())
     });

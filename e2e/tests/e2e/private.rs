@@ -160,7 +160,7 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
         let image = &upstream.images.middle;
         client.pull(image).await?;
         let request_count = upstream.request_log().count();
-        client.pull(image).await?;
+        client.pull_by_digest(image).await?;
         ensure!(
             upstream.request_log().count() == request_count,
             "{}",

@@ -108,6 +108,8 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
                 .times(1)
         };
         upstream.rule(limit());
+        // Alone: among several downloads, a 429 means that they are too many.
+        stranger.blob(image, image.largest()?).await?;
         for mirror in &cluster.mirrors {
             let pulled = TestClient::new(mirror, NAME)?.pull(image).await;
             pulled.with_context(|| mirror.name().to_owned())?;
@@ -151,9 +153,9 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         cluster.seed.restart().await?;
         wait_for_nodes(&cluster.scheduler, 3).await?;
         upstream.rule(limit());
-        TestClient::new(&cluster.mirrors[0], NAME)?
-            .pull(&upstream.images.multi)
-            .await?;
+        let multi = &upstream.images.multi;
+        stranger.blob(multi, multi.largest()?).await?;
+        stranger.pull(multi).await?;
         let requests = upstream.request_log().requests();
         let since = requests[before..].iter();
         let tokens = since.filter(|request| request.path.starts_with("/token"));

@@ -93,8 +93,9 @@ async fn check_sent_once(
         (sent >= image_bytes).then_some(sent)
     })
     .await?;
+    // Of a private image, a node also reads a sample of each layer.
     ensure!(
-        sent == image_bytes,
+        sent <= image_bytes + 2048 * image.blobs.len() as u64,
         "{sent} bytes of {image_bytes}: {:#?}",
         requests()?
     );

@@ -21,8 +21,8 @@ mod throttle;
 mod upstream_totals;
 mod write_queue;
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,6 +60,9 @@ use upstream_totals::UpstreamIntake;
 
 /// The download of content up to this size is spent in round trips; larger content keeps a link busy.
 pub const SMALL_CONTENT: u64 = 4 << 20;
+
+/// How many contents with a digest mismatch are remembered.
+const MAX_MISMATCHED: usize = 256;
 
 /// Where bytes came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -162,6 +165,8 @@ struct DownloadsInner {
     /// Limits concurrent pass-through transfers.
     passing: Arc<Semaphore>,
     integrity: IntegrityState,
+    /// The contents whose downloads have lately ended in a digest mismatch, the newest first.
+    mismatched: Mutex<VecDeque<Digest>>,
 }
 
 #[derive(Debug, Clone)]
@@ -190,6 +195,7 @@ impl Downloads {
                 intake: UpstreamIntake::default(),
                 passing: Arc::new(Semaphore::new(pass_through::MAX_PASS_THROUGHS)),
                 integrity: IntegrityState::default(),
+                mismatched: Mutex::default(),
             }),
         }
     }
@@ -442,9 +448,16 @@ impl Downloads {
         let downloads = self.clone();
         let download = async move {
             let origins = driver::run(context.clone(), start, events, stops, span).await;
+            let origins = retry_origins(&context.shared, origins);
+            // Before another download of it can start.
+            if origins.is_some() {
+                let mut mismatched = downloads.inner.mismatched.lock();
+                mismatched.truncate(MAX_MISMATCHED - 1);
+                mismatched.push_front(context.shared.digest);
+            }
             let cell = downloads.inner.live.lock().remove(&context.shared.digest);
             drop(cell);
-            let Some(origins) = retry_origins(&context.shared, origins) else {
+            let Some(origins) = origins else {
                 return;
             };
             downloads
@@ -496,6 +509,7 @@ impl Downloads {
     ) -> PreparedDownload {
         let parts = &self.inner.parts;
         let shared = Arc::new(SharedDownload::new(*digest, partial));
+        shared.view().follows_mismatch = self.inner.mismatched.lock().contains(digest);
         let (events, incoming) = mpsc::channel(driver::EVENTS);
         let (stops, stopped) = mpsc::channel(1);
         let live = RunningDownload {

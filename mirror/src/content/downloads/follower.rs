@@ -238,8 +238,10 @@ impl DownloadFollower {
             SharedDownloadPhase::Arriving if is_at_risk && self.shared.partial.holds_all() => 0,
             SharedDownloadPhase::Arriving => {
                 let held_back = size.saturating_sub(HELD_BACK);
-                let may_complete =
-                    !self.is_partial || is_at_risk || self.shared.partial.holds_all();
+                let may_complete = !self.is_partial
+                    || is_at_risk
+                    || view.follows_mismatch
+                    || self.shared.partial.holds_all();
                 match self.shared.digest.is_of_content() && may_complete && range.start <= held_back
                 {
                     true => held_back,

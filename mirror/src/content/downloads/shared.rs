@@ -54,6 +54,8 @@ pub struct DownloadView {
     pub waiting: Option<(Waiting, Instant)>,
     /// Whether a trusting client may have bytes that the digest has not confirmed.
     pub has_sent_unverified: bool,
+    /// Whether an earlier download of it had wrong bytes, so that a range may be the rest of those.
+    pub follows_mismatch: bool,
     pub phase: SharedDownloadPhase,
 }
 
@@ -102,6 +104,7 @@ impl SharedDownload {
                 read_at: Vec::new(),
                 // An earlier process may have sent them.
                 has_sent_unverified: !held.is_empty(),
+                follows_mismatch: false,
                 phase: SharedDownloadPhase::Arriving,
             }),
             partial,
