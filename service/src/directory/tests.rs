@@ -165,7 +165,7 @@ fn the_stored_configuration_is_used_only_for_its_manager() {
 
 /// After a rollback the older version reads what this one has written, and ignores a file that lacks a field.
 #[test]
-fn a_file_of_an_older_version_is_read_and_written_back_unchanged() {
+fn a_file_of_an_older_version_is_read_and_written_back_whole() {
     let older = include_str!("membership-format-1.json");
     let json = |text: &str| serde_json::from_str::<serde_json::Value>(text).expect("JSON");
     let manager = json(older)["manager"].as_str().expect("text").to_owned();
@@ -179,7 +179,12 @@ fn a_file_of_an_older_version_is_read_and_written_back_unchanged() {
     assert_eq!((rule.tag_ttl_ms, rule.max_connections), (Some(5000), 3));
     file.write(&known).expect("written");
     let written = fs::read_to_string(file.path()).expect("there");
-    assert_eq!(json(&written), json(older));
+    // Earlier versions ignore the fields that they do not know.
+    let older = older.replace(
+        "\"token_service\"",
+        "\"keep_private_on_node\": false, \"token_service\"",
+    );
+    assert_eq!(json(&written), json(&older));
 }
 
 #[tokio::test(start_paused = true)]

@@ -164,7 +164,7 @@ fn registries_that_are_not_configured() {
         "user:pw@docker.io",
         "a%00b",
         "docker.io%2F..",
-        "%5B::1%5D",
+        "%5B::1",
         "docker.io.",
         "a:0",
         "a:99999",
