@@ -267,7 +267,7 @@ fn invalid_upstreams_are_refused_with_the_reason() {
         (
             "name = \"r..example\"\nurl = \"https://x\"",
             2,
-            "not a host name",
+            "neither a host name nor an IP address",
         ),
         (
             "name = \"r\"\nurl = \"https://me:hunter2@x\"",
