@@ -36,7 +36,7 @@ impl DownloadScope {
         matches!(self, Self::Public)
     }
 
-    /// Whether the piece hashes of every parent are trusted, whoever has signed them. A node that has the key can get
+    /// Whether the piece hashes of every parent are trusted, whichever host signed them. A node that has the key can get
     /// the lease, and would be trusted then too.
     pub(super) fn trusts_parents(&self) -> bool {
         matches!(self, Self::Private(_))
