@@ -1,4 +1,5 @@
-//! The latency that a node adds to sequential pulls of small blobs.
+//! The latency that a node adds to sequential pulls of small blobs. Each costs an upstream request, a lease and a synced
+//! file: about a millisecond. In a swarm it also costs an availability stream from every neighbour.
 
 use std::path::Path;
 

@@ -1,6 +1,9 @@
 //! Eight mirrors, a seed and two registries, each in its own network namespace behind a slow link. Measures pulls of a
 //! large cold image from the open registry, and of another from the registry with passwords. Then it measures small
 //! images, through the cluster and straight from the registry.
+//!
+//! On slow links the kernel takes about two fifths of a node's processor time, and hashes, TLS, signatures and copies one
+//! fifth. Larger pieces save processor time, but delay the last node.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
