@@ -1,5 +1,7 @@
 //! Checks the docs: their settings are valid and their links resolve.
 
+mod messages;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -13,20 +15,25 @@ fn is_picture(path: &Path) -> bool {
     path.extension().is_some_and(|end| end == "png")
 }
 
-/// README.md and everything in docs but pictures.
-fn pages() -> Vec<PathBuf> {
-    let mut pages = vec![workspace().join("README.md")];
-    let mut directories = vec![workspace().join("docs")];
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                directories.push(path);
-            } else if !is_picture(&path) {
-                pages.push(path);
-            }
+fn files_below(directory: PathBuf) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(files_below(path));
+        } else {
+            files.push(path);
         }
     }
+    files
+}
+
+/// The pages at the top, and everything in docs but pictures.
+fn pages() -> Vec<PathBuf> {
+    let mut pages = files_below(workspace().join("docs"));
+    pages.retain(|page| !is_picture(page));
+    pages
+        .extend(["README.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| workspace().join(name)));
     pages
 }
 
@@ -100,30 +107,28 @@ fn files_named_in_the_docs_exist() {
     assert!(paths_checked > 20, "{paths_checked} paths");
 }
 
-/// Each settings block starts with its file name, which is also the name of the command.
+/// The name of each example is also the name of its command.
 #[test]
-fn settings_in_the_readme_are_valid() {
-    let readme = fs::read_to_string(workspace().join("README.md")).unwrap();
+fn example_settings_are_valid() {
     let directory = tempfile::tempdir().unwrap();
-    // Use paths relative to the settings file.
-    let readme = readme.replace("/etc/darner/join.token", "join.token");
-    let readme = readme.replace("/var/lib/darner", "data");
-    let mut checked = Vec::new();
-    for block in readme.split("```toml\n# ").skip(1) {
-        let (name, rest) = block.split_once(".toml\n").unwrap();
+    for name in ["manager", "mirror", "scheduler", "up"] {
+        let example = workspace().join(format!("cli/package/examples/{name}.toml"));
+        // Use paths relative to the settings file.
+        let settings = fs::read_to_string(example)
+            .unwrap()
+            .replace("/etc/darner/join.token", "join.token")
+            .replace("/var/lib/darner", "data");
         let file = directory.path().join("darner.toml");
         let token = format!("darner-join.{name}.{:016}.{:032}", 0, 0);
         fs::write(directory.path().join("join.token"), token).unwrap();
-        fs::write(&file, rest.split("```").next().unwrap()).unwrap();
+        fs::write(&file, settings).unwrap();
         Command::new(assert_cmd::cargo::cargo_bin!("darner"))
             .env_clear()
             .args(["config", "check", name, "--config"])
             .arg(&file)
             .assert()
             .code(0);
-        checked.push(name);
     }
-    assert_eq!(checked, ["manager", "mirror", "scheduler"]);
 }
 
 /// `cargo test FILTER` succeeds when it finds no test, so a renamed test would go unnoticed.
@@ -146,7 +151,7 @@ fn tests_named_in_commands_exist() {
     for filter in filters {
         let mut search = std::process::Command::new("grep");
         search.args(["-rqE", "--include=*.rs", &format!(r"(fn|mod) \w*{filter}")]);
-        let found = search.args(["e2e/tests", "cli/tests", "service/src"]);
+        let found = search.args(["e2e/tests", "cli/tests", "manager/src", "service/src"]);
         let found = found.current_dir(workspace()).status().unwrap();
         assert!(found.success(), "no test matches {filter}");
     }
