@@ -6,7 +6,6 @@
 //! scene end with it, and their logs are printed if the test fails. Tests wait for conditions
 //! ([`wait`]), never for a fixed time.
 
-pub mod after_setup;
 pub mod authority;
 pub mod balancer;
 pub mod browser;

@@ -29,14 +29,6 @@ impl Release {
             Self::Forky => "forky",
         }
     }
-
-    pub(crate) fn number(self) -> u8 {
-        match self {
-            Self::Bookworm => 12,
-            Self::Trixie => 13,
-            Self::Forky => 14,
-        }
-    }
 }
 
 /// The programs of a release, in a mount namespace where the test's own files and sockets have

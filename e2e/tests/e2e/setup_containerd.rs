@@ -14,7 +14,7 @@ use darner_e2e::nginx::DockerHub;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{after_setup, machine, process, tree};
+use darner_e2e::{machine, process, tree};
 use toml::{Table, Value};
 
 const HUB: &str = "docker.io";
@@ -321,13 +321,7 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
                 .await
                 .with_context(|| format!("{sample:?}, mirror stopped"))?;
         }
-        after_setup::record(
-            &fixture.system,
-            "containerd",
-            "containerd",
-            "every registry",
-        )
-        .await
+        Ok(())
     });
 }
 

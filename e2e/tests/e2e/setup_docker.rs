@@ -16,7 +16,7 @@ use darner_e2e::nginx::DockerHub;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{after_setup, machine, process, tree, wait};
+use darner_e2e::{machine, process, tree, wait};
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -28,7 +28,6 @@ const OTHER: &str = "ghcr.io";
 
 /// A host with Docker, in a network with a mirror and Docker Hub.
 struct DockerHost {
-    system: System,
     dockerd: Dockerd,
     /// Stands for the host's `/`.
     root: PathBuf,
@@ -82,7 +81,6 @@ impl DockerHost {
         let hub_target = Arc::new(Mutex::new(hub.address()));
         let https = dockerd.listen((HUB, 443).into())?;
         Ok(Self {
-            system,
             dockerd,
             root,
             up,
@@ -197,15 +195,11 @@ fn pulls_and_trusts_as_before(name: &str, release: Release, store: ImageStore) {
         }
         host.check_pulls_from_mirror(&images.middle, &images.middle.repository)
             .await?;
-        let registries = match store {
-            ImageStore::Layers => "Docker Hub",
-            ImageStore::Containerd => {
-                let repository = format!("{OTHER}/{}", images.middle.repository);
-                host.check_pulls_from_mirror(&images.middle, &repository)
-                    .await?;
-                "registries that the mirror knows by itself, and those named"
-            }
-        };
+        if store == ImageStore::Containerd {
+            let repository = format!("{OTHER}/{}", images.middle.repository);
+            host.check_pulls_from_mirror(&images.middle, &repository)
+                .await?;
+        }
         host.mirror = None;
         host.trusts_only_docker_hub(&images.multi).await?;
 
@@ -217,11 +211,7 @@ fn pulls_and_trusts_as_before(name: &str, release: Release, store: ImageStore) {
             "files are not as they were"
         );
         host.trusts_only_docker_hub(&images.tiny).await?;
-        let runtime = match store {
-            ImageStore::Layers => "dockerd, own image store",
-            ImageStore::Containerd => "dockerd, containerd's image store",
-        };
-        after_setup::record(&host.system, "dockerd", runtime, registries).await
+        Ok(())
     });
 }
 

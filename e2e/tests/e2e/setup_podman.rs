@@ -10,7 +10,7 @@ use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{after_setup, darner, process, scene, tree};
+use darner_e2e::{darner, process, scene, tree};
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value};
 
@@ -177,12 +177,6 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
             teardown.args(["teardown", "podman", "--root"]).arg(&root);
             process::run(teardown).await?;
             ensure!(tree::read(&etc)? == files, "files are not as they were");
-        }
-        for programs in &releases {
-            for program in PROGRAMS {
-                let registries = "registries that the mirror knows by itself, and those named";
-                after_setup::record(&programs.system, program, program, registries).await?;
-            }
         }
         Ok(())
     });
