@@ -164,6 +164,20 @@ fn without_a_seed_a_mirror_reads_and_only_one() {
     assert_eq!(number(&report, "/bytes_from/seed"), 0.0);
 }
 
+/// A mirror reads every private image for which the seeds have no credentials.
+#[test]
+fn a_swarm_is_as_fast_behind_a_mirror_as_behind_a_seed() {
+    let last_node = |seeds: u32| {
+        let report = run(&format!(
+            "--peers 8 --seeds {seeds} --size 100MB --layers 4 --layers-at-once 3 --in-order \
+             --link 12.5MB/s --upstream 12.5MB/s"
+        ));
+        number(&report, "/completion_s/max")
+    };
+    let ratio = last_node(0) / last_node(1);
+    assert!(ratio < 1.05, "{ratio}");
+}
+
 #[test]
 fn an_upstream_without_ranges_is_read_once_too() {
     let report = run("--peers 20 --size 64MB --no-ranges");

@@ -203,6 +203,7 @@ impl PeerExchange {
             link.has.insert_beyond(range.clone(), &core.held);
         }
         for (run, trusted) in runs {
+            link.is_source |= trusted && run.signer == *parent;
             for index in run.indexes().filter(|index| !core.held.contains(*index)) {
                 if trusted || self.accepts_untrusted {
                     self.expected.learn(index, &run, trusted);
@@ -369,9 +370,9 @@ impl PeerExchange {
         let mut useful = link.has.clone();
         useful.subtract(taken);
         useful.intersect(self.expected.known());
-        // With few useful pieces, one request must not name them all. A seed gets a wide choice: no other parent has
+        // With few useful pieces, one request must not name them all. A source gets a wide choice: no other parent has
         // its new pieces, and only it knows which are still unsent.
-        let width = match link.is_seed() {
+        let width = match link.is_source {
             true => REQUEST_WIDTH,
             false => {
                 (useful.len() / (self.links.len() as u32 * PER_PARENT)).clamp(1, REQUEST_WIDTH)

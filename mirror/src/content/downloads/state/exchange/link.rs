@@ -30,6 +30,8 @@ pub(super) struct ParentLink {
     pub(super) host: Arc<Host>,
     /// Its position in the scheduler's list.
     pub(super) order: usize,
+    /// Whether pieces enter the swarm there: it is a seed, or has signed hashes itself, as a mirror with a lease does.
+    pub(super) is_source: bool,
     pub(super) stream: ParentStreamState,
     /// The missing pieces that it has.
     pub(super) has: PieceSet,
@@ -66,6 +68,7 @@ pub(super) enum ParentStreamState {
 impl ParentLink {
     pub(super) fn new(host: Host, order: usize, pieces: u32) -> Self {
         Self {
+            is_source: host.role == Role::Seed,
             host: Arc::new(host),
             order,
             stream: ParentStreamState::Open,
@@ -80,10 +83,6 @@ impl ParentLink {
             slow: false,
             strikes: 0,
         }
-    }
-
-    pub(super) fn is_seed(&self) -> bool {
-        self.host.role == Role::Seed
     }
 
     pub(super) fn is_connected(&self) -> bool {
@@ -108,7 +107,7 @@ impl ParentLink {
         (
             self.slow,
             self.in_flight,
-            self.is_seed(),
+            self.is_source,
             queue_time,
             self.strikes,
             self.order,
