@@ -7,8 +7,12 @@
 
 #[path = "datapath/caches.rs"]
 mod caches;
+#[path = "datapath/cluster.rs"]
+mod cluster;
 #[path = "datapath/content.rs"]
 mod content;
+#[path = "datapath/fast.rs"]
+mod fast;
 #[path = "datapath/floor.rs"]
 mod floor;
 #[path = "datapath/growth.rs"]
@@ -92,7 +96,8 @@ const PARTS: [(&str, Part); 13] = [
 /// A benchmark that starts its own servers in a directory.
 type StandalonePart = fn(&Path, &mut Report) -> Result<()>;
 
-const STANDALONE: [(&str, StandalonePart); 4] = [
+const STANDALONE: [(&str, StandalonePart); 5] = [
+    ("fast", fast::compare),
     ("small", small::compare),
     ("swarm", swarm::compare),
     ("held", held::grow),

@@ -166,17 +166,9 @@ impl Servers {
         wait_held(&self.directory, mirror, blob)
     }
 
-    /// Touches `bytes` of memory in advance. On a virtual machine the first touch of a page that has long been free
-    /// costs ten times as much as using it.
+    /// Prepares memory for two copies of a blob of `bytes`.
     pub(crate) fn warm_memory(&self, bytes: u64) -> Result<()> {
-        let path = self.directory.join("warm");
-        let file = std::fs::File::create(&path)?;
-        let zeroes = vec![0; 1 << 20];
-        for at in 0..2 * bytes.max(COLD_SIZE) / MIB {
-            file.write_all_at(&zeroes, at * MIB)?;
-        }
-        drop(file);
-        Ok(std::fs::remove_file(&path)?)
+        warm_memory(&self.directory, 2 * bytes.max(COLD_SIZE))
     }
 
     pub(crate) fn stop(&mut self) {
@@ -188,6 +180,19 @@ impl Drop for Servers {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Touches `bytes` of memory in advance. On a virtual machine the first touch of a page that has long been free
+/// costs ten times as much as using it.
+pub(crate) fn warm_memory(directory: &Path, bytes: u64) -> Result<()> {
+    let path = directory.join("warm");
+    let file = std::fs::File::create(&path)?;
+    let zeroes = vec![0; 1 << 20];
+    for at in 0..bytes / MIB {
+        file.write_all_at(&zeroes, at * MIB)?;
+    }
+    drop(file);
+    Ok(std::fs::remove_file(&path)?)
 }
 
 pub(crate) fn wait_held(directory: &Path, mirror: &Server, blob: &Blob) -> Result<()> {
