@@ -14,6 +14,9 @@ use crate::content::store::FileSpan;
 
 /// Small enough to stay in the processor's cache until it is encrypted.
 const PART: usize = 128 << 10;
+/// Where a part starts in its buffer. Buffers start at a page, and TLS copies each record to five bytes after a page.
+/// Some AMD processors copy 25 times slower if, within a page, the target lies just after the source.
+const PART_OFFSET: usize = 2 << 10;
 /// Unused buffers that are kept.
 const MAX_FREE: usize = 16;
 
@@ -35,7 +38,7 @@ impl BufferPool {
     fn acquire(&self) -> PooledBuffer {
         let free = self.free().pop();
         PooledBuffer {
-            bytes: free.unwrap_or_else(|| vec![0; PART]),
+            bytes: free.unwrap_or_else(|| vec![0; PART_OFFSET + PART]),
             pool: self.clone(),
         }
     }
@@ -64,8 +67,9 @@ impl BufferPool {
         let mut pooled = self.acquire();
         // At most PART, which fits.
         let length = usize::try_from(part.len()).unwrap_or(PART).min(PART);
-        if read_resident(&part, &mut pooled.bytes[..length])? {
-            return Ok(Bytes::from_owner(pooled).slice(..length));
+        let filled = PART_OFFSET..PART_OFFSET + length;
+        if read_resident(&part, &mut pooled.bytes[filled.clone()])? {
+            return Ok(Bytes::from_owner(pooled).slice(filled));
         }
         part.read().await.map_err(io::Error::other)
     }
