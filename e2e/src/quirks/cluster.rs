@@ -9,14 +9,13 @@ use futures_util::future::try_join_all;
 use rustix::process::Signal;
 
 pub use firewall::{ClosedPorts, Packets};
-pub use lying_scheduler::SchedulerLie;
+pub use lying_scheduler::{LyingScheduler, SchedulerLie};
 pub use origin::{ContentKind, Origin, SeedsWay};
 
-use crate::cluster::{self, in_plain_text};
+use crate::cluster;
 use crate::darner::{Darner, TestSettings};
 use crate::members;
 use crate::scene::Scene;
-use crate::wait;
 
 /// The mirrors of a cluster, which pull at the same time.
 const MIRRORS: usize = 2;
@@ -85,16 +84,9 @@ impl BreakableCluster {
                 members::settled(&cluster.mirrors.iter().collect::<Vec<_>>()).await?;
             }
             ClusterLayout::Lying(lie) => {
-                let url = lying_scheduler::start(lie).await?;
+                let scheduler = LyingScheduler::start(lie).await?;
                 for (name, settings) in mirrors {
-                    let settings = settings.set("scheduler.addresses", vec![url.as_str()]);
-                    let settings = in_plain_text(settings);
-                    let mirror = Darner::start(scene, &name, "mirror", &settings).await?;
-                    wait::until("a session with the scheduler", async || {
-                        let (_, state) = mirror.admin("/readyz").await.ok()?;
-                        (!state.contains("schedulers")).then_some(())
-                    })
-                    .await?;
+                    let mirror = scheduler.add_mirror(scene, &name, settings).await?;
                     cluster.mirrors.push(mirror);
                 }
             }

@@ -7,10 +7,12 @@ use darner_e2e::client::{SOURCE, TestClient};
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::image::TestImage;
+use darner_e2e::quirks::cluster::{LyingScheduler, SchedulerLie};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, TestUpstream, TestUpstreamAuth};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_mock::MockRegistry;
+use darner_proto::scheduler::NodeMessage;
 use futures_util::future::try_join_all;
 use http::Method;
 
@@ -118,6 +120,31 @@ fn mirrors_pass_on_a_private_image_and_tell_seeds_and_schedulers_nothing() {
         ensure!(seed.require("darner_store_blobs")? == 0.0);
         ensure!(seed.require("darner_private_tickets_total")? == 0.0);
         scene.check_no_secrets_in("", &[TOKEN_PREFIX])
+    });
+}
+
+#[test]
+fn a_search_for_a_public_copy_in_an_outage_tells_the_scheduler_no_private_digest() {
+    scene::run("private_search", async |scene| {
+        let mut upstream = TestUpstream::start(scene).await?;
+        let scheduler = LyingScheduler::start(SchedulerLie::Nothing).await?;
+        let settings = mirror_settings(scene, &upstream, "mirror")?;
+        let mirror = scheduler.add_mirror(scene, "mirror", settings).await?;
+        upstream.off();
+        let image = &upstream.images.middle;
+        let layer = image.largest()?;
+        let client = TestClient::new(&mirror, NAME)?.with_token(&token(0));
+        let response = client.get(&image.blob_path(layer)).await?;
+        ensure!(response.status != 200);
+        let messages = scheduler.received();
+        let has_searched = messages
+            .iter()
+            .any(|one| matches!(one, NodeMessage::Find { .. }));
+        let text = format!("{messages:?}");
+        ensure!(has_searched, "{text}");
+        ensure!(!text.contains(&layer.digest.to_string()), "{text}");
+        ensure!(!text.contains(&image.repository), "{text}");
+        Ok(())
     });
 }
 

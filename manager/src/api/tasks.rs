@@ -1,6 +1,6 @@
 //! Running downloads between nodes, as schedulers report them at this moment.
 //!
-//! Schedulers know nothing of private images, so neither do the users of this API.
+//! Schedulers know no names or digests of private images, so neither do the users of this API.
 
 use axum::Json;
 use axum::extract::{Path, State};

@@ -328,14 +328,15 @@ impl Resolver {
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
         let swarm = &self.inner.swarm;
-        let of_records = async { swarm.find(&repository_key(repository)).await };
-        let of_content = async {
-            match digest_of(target) {
-                Some(digest) => swarm.find(digest).await,
-                None => Vec::new(),
-            }
+        let mut of_records = swarm.find(&repository_key(repository)).await;
+        // No node has seen the repository public. It may be private, and then schedulers must not learn its digests.
+        if of_records.is_empty() {
+            return None;
+        }
+        let of_content = match digest_of(target) {
+            Some(digest) => swarm.find(digest).await,
+            None => Vec::new(),
         };
-        let (mut of_records, of_content) = tokio::join!(of_records, of_content);
         if !self.is_left_to_mirrors(repository) {
             of_records = plan::trusted(target, of_records);
         }
