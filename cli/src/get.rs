@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use darner_proto::digest::Digest;
-use darner_proto::hub::{Revision, SCHEME};
+use darner_proto::hub::{HubUri, SCHEME};
 use reqwest::Url;
 use reqwest::header::{HeaderName, HeaderValue};
 
@@ -37,6 +37,8 @@ pub(crate) use error::GetError;
 use file::{AcceptedPages, GetRequest};
 use objects::SCHEMES;
 use partial::is_stdout;
+
+const LOCAL_MIRROR: &str = "http://127.0.0.1:7420";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -76,7 +78,7 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "NAME", default_value = "default")]
     profile: String,
     /// The mirror to download through
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = parse_mirror)]
+    #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
     via: Box<Url>,
     /// Fail if the mirror does not answer, instead of downloading from the file's own server
     #[arg(long)]
@@ -100,8 +102,8 @@ impl FromStr for GetTarget {
             return Ok(Self::Digest(digest));
         }
         if text.starts_with(SCHEME) {
-            let revision: Result<Revision, _> = text.parse();
-            revision.map_err(|invalid| invalid.to_string())?;
+            let uri: Result<HubUri, _> = text.parse();
+            uri.map_err(|invalid| invalid.to_string())?;
         }
         let example = "name a file by a URL such as https://files.example.com/model.bin, or by its digest sha256:…";
         let url: Url = text
@@ -152,29 +154,28 @@ pub(crate) async fn run(args: GetArgs) -> ExitCode {
 }
 
 async fn get(mut args: GetArgs) -> Result<(), GetError> {
-    let model: Option<Revision> = match &args.what {
-        GetTarget::Url(url) => url.as_str().parse().ok(),
-        _ => None,
-    };
-    if (model.is_some() || args.recursive) && is_stdout(&args.output) {
-        return Err(GetError::TreeToStdout);
+    if let GetTarget::Url(url) = &args.what
+        && let Ok(uri) = url.as_str().parse()
+    {
+        return models::get(&mut args, uri).await;
     }
-    if let Some(revision) = model {
-        return models::get(&mut args, &revision).await;
+    if args.recursive && is_stdout(&args.output) {
+        return Err(GetError::TreeToStdout);
     }
     match (&args.what, args.recursive) {
         (GetTarget::Url(url) | GetTarget::Object(url), true) => tree::get(&args, url).await,
         (GetTarget::Digest(_), true) => Err(GetError::NoListing),
-        (_, false) => {
-            let digest = get_one(&args).await?;
-            if is_stdout(&args.output) {
-                say(format_args!("{digest}"));
-                return Ok(());
-            }
-            let printed = show(format_args!("{digest}\n"));
-            printed.map_err(GetError::file(Path::new("standard output"), "written to"))
-        }
+        (_, false) => print_digest(&args, get_one(&args).await?),
     }
+}
+
+fn print_digest(args: &GetArgs, digest: Digest) -> Result<(), GetError> {
+    if is_stdout(&args.output) {
+        say(format_args!("{digest}"));
+        return Ok(());
+    }
+    let printed = show(format_args!("{digest}\n"));
+    printed.map_err(GetError::file(Path::new("standard output"), "written to"))
 }
 
 async fn get_one(args: &GetArgs) -> Result<Digest, GetError> {

@@ -47,6 +47,8 @@ pub(super) struct GetClient {
     mirror_endpoint: GetEndpoint,
     origin_endpoint: GetEndpoint,
     via: Url,
+    /// Takes the place of the public hub.
+    hub: Option<Url>,
     headers: HeaderMap,
     expected: Option<Digest>,
     only_mirror: bool,
@@ -124,11 +126,16 @@ impl GetClient {
             mirror_endpoint: GetEndpoint::new(mirror_endpoint)?,
             origin_endpoint: GetEndpoint::new(origin_endpoint)?,
             via: (*args.via).clone(),
+            hub: None,
             headers: args.headers.iter().cloned().collect(),
             expected,
             only_mirror: args.only_mirror,
             objects: Objects::new(&args.profile),
         })
+    }
+
+    pub(super) fn with_hub(self, hub: Option<Url>) -> Self {
+        Self { hub, ..self }
     }
 
     fn endpoint(&self, route: GetRoute) -> &GetEndpoint {
@@ -140,7 +147,7 @@ impl GetClient {
 
     /// How many consecutive retries without progress are allowed after `error`.
     pub(super) fn max_retries(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> u32 {
-        let last = !self.has_fallback(route, target);
+        let last = !self.has_fallback(route, target, error);
         match error {
             // A server that has never responded is unlikely to be restarting.
             GetError::Unreachable { .. }
@@ -164,11 +171,17 @@ impl GetClient {
                 .has_responded
                 .store(false, Ordering::Relaxed);
         }
-        self.has_fallback(route, target) && error.is_request_error()
+        self.has_fallback(route, target, error) && error.is_request_error()
     }
 
-    fn has_fallback(&self, route: GetRoute, target: &GetTarget) -> bool {
-        route == GetRoute::Mirror && !matches!(target, GetTarget::Digest(_)) && !self.only_mirror
+    fn has_fallback(&self, route: GetRoute, target: &GetTarget, error: &GetError) -> bool {
+        let has_server = match target {
+            GetTarget::Digest(_) => false,
+            // A mirror that answers speaks for the hub: it may block the model, or stand for another hub.
+            GetTarget::Url(url) if is_hub_url(url) => error.is_unreachable(),
+            GetTarget::Url(_) | GetTarget::Object(_) => true,
+        };
+        route == GetRoute::Mirror && has_server && !self.only_mirror
     }
 
     /// Requests all of `target` and gives the response to `read`: from the mirror, and if that fails from the origin
@@ -308,11 +321,13 @@ impl GetClient {
         let mirror = format!("the mirror at {}", shown(&self.via));
         match (route, target) {
             (GetRoute::Server, GetTarget::Url(url)) => {
-                let host = url.host_str().unwrap_or_default();
-                (
-                    self.origin_endpoint.http.get((**url).clone()),
-                    format!("the host {host}"),
-                )
+                let hub = self.hub.as_ref().filter(|_| is_hub_url(url));
+                let mut at = hub.map_or((**url).clone(), |hub| {
+                    path(hub, url.path().trim_start_matches('/'))
+                });
+                at.set_query(url.query());
+                let host = format!("the host {}", at.host_str().unwrap_or_default());
+                (self.origin_endpoint.http.get(at), host)
             }
             (_, GetTarget::Digest(digest)) => {
                 let url = path(&self.via, &format!("file/{digest}"));

@@ -91,6 +91,10 @@ pub(crate) enum GetError {
     IncompleteList(String),
     #[error("the hub lists no files of {0}")]
     NoFilesOf(Box<Revision>),
+    #[error("{0} has no file or folder {1:?}")]
+    NoSuchPath(Box<Revision>, String),
+    #[error("HF_ENDPOINT is not an http:// or https:// URL; correct or unset it")]
+    HubEndpoint,
     #[error("the server lists no files there")]
     NoFiles,
     /// Some files of a recursive download failed.

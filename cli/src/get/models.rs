@@ -1,72 +1,178 @@
-//! Downloads all files of a model or dataset of the Hugging Face Hub, through the mirror or from the hub itself.
+//! Downloads a model or dataset of the Hugging Face Hub, or a folder or file of one.
 //!
-//! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path. The token is read from where
-//! the hub's own tools keep it.
+//! Files are named by their hub URLs; [`GetClient`] maps these to the mirror's `/hf` path, and to `HF_ENDPOINT` if no
+//! mirror answers. The token is read from where the hub's own tools keep it.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
-use darner_proto::hub::Revision;
+use darner_proto::hub::{HubUri, Revision};
 use darner_service::config::HUB;
-use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
+use reqwest::{StatusCode, Url};
 use serde_json::Value;
 
-use super::client::{GetClient, GetResponse};
+use super::client::{GetClient, GetResponse, shown};
+use super::file::{AcceptedPages, GetRequest, download};
 use super::listing::is_name;
+use super::partial::is_stdout;
 use super::tree::{self, ListedTreeFile};
-use super::{GetArgs, GetError, GetTarget};
+use super::{GetArgs, GetError, GetTarget, LOCAL_MIRROR, print_digest};
 use crate::run::say;
 use crate::transfer::ExpectedContent;
+use crate::transfer::progress::Progress;
 
 /// Enough for a list of a hundred thousand files.
 const MAX_LIST: usize = 64 << 20;
 const MAX_PAGES: usize = 1000;
 
-/// Downloads every file of a revision.
-pub(super) async fn get(args: &mut GetArgs, revision: &Revision) -> Result<(), GetError> {
-    if args.digest.is_some() {
-        return Err(GetError::DigestOfModel);
+pub(super) async fn get(args: &mut GetArgs, uri: HubUri) -> Result<(), GetError> {
+    if uri.path.is_empty() {
+        check_flags_for_folder(args)?;
     }
-    let is_given = args.headers.iter().any(|(name, _)| name == AUTHORIZATION);
-    if let Some(token) = token().filter(|_| !is_given) {
-        args.headers.push((AUTHORIZATION, token));
-    }
-    let client = GetClient::new(args, None)?;
+    let client = client(args)?;
+    let (HubUri { revision, path }, info) = described(&client, uri).await?;
     let missing = || GetError::NoFilesOf(Box::new(revision.clone()));
-    let (info, _) = json(&client, url(&revision.api("revision"))?).await?;
     // All files of one commit, whatever happens to the branch meanwhile.
     let commit = revision.at(info["sha"].as_str().ok_or_else(missing)?);
-    let mut page = url(&format!("{}?recursive=true", commit.api("tree")))?;
-    let mut files = Vec::new();
-    for number in 1.. {
-        let (entries, next) = json(&client, page.clone()).await?;
-        for entry in entries.as_array().ok_or_else(missing)? {
-            if entry["type"] == "file" {
-                files.push(file(&commit, entry)?);
+    if !path.is_empty() {
+        let (parent, _) = path.rsplit_once('/').unwrap_or_default();
+        let named = |entry: Value| (entry["path"] == *path).then_some(entry);
+        match list(&client, &commit.tree(parent), named).await?.pop() {
+            Some(entry) if entry["type"] == "file" => {
+                return get_file(args, &client, file(&commit, &entry)?).await;
             }
+            Some(_) => check_flags_for_folder(args)?,
+            None => return Err(GetError::NoSuchPath(Box::new(revision), path)),
         }
-        let Some(next) = next else { break };
-        if number == MAX_PAGES {
-            return Err(GetError::TooManyPages(MAX_PAGES));
-        }
-        page.set_query(next.query());
     }
-    check_complete(&info, &files)?;
+    let of_entry = |entry: Value| (entry["type"] == "file").then(|| file(&commit, &entry));
+    let files = list(
+        &client,
+        &format!("{}?recursive=true", commit.tree(&path)),
+        of_entry,
+    )
+    .await?;
+    let mut files = files.into_iter().collect::<Result<Vec<_>, _>>()?;
+    check_complete(&info, &path, &files)?;
+    for file in &mut files {
+        file.path = file
+            .path
+            .strip_prefix(&path)
+            .map_err(|_| GetError::Name)?
+            .to_owned();
+    }
     match files.is_empty() {
         true => Err(missing()),
         false => tree::download_all(args, &client, files).await,
     }
 }
 
+fn check_flags_for_folder(args: &GetArgs) -> Result<(), GetError> {
+    match args.digest {
+        _ if is_stdout(&args.output) => Err(GetError::TreeToStdout),
+        Some(_) => Err(GetError::DigestOfModel),
+        None => Ok(()),
+    }
+}
+
+/// A client with the user's token and endpoint. An endpoint that is a mirror replaces the default one.
+fn client(args: &mut GetArgs) -> Result<GetClient, GetError> {
+    let is_given = args.headers.iter().any(|(name, _)| name == AUTHORIZATION);
+    if let Some(token) = token().filter(|_| !is_given) {
+        args.headers.push((AUTHORIZATION, token));
+    }
+    let endpoint = set("HF_ENDPOINT").map(|text| {
+        let url = text.to_str().and_then(|text| Url::parse(text).ok());
+        url.filter(|url| ["http", "https"].contains(&url.scheme()))
+            .ok_or(GetError::HubEndpoint)
+    });
+    let endpoint = endpoint.transpose()?;
+    if let Some(mirror) = endpoint
+        .as_ref()
+        .filter(|url| url.path().trim_end_matches('/') == "/hf")
+        && shown(&args.via) == LOCAL_MIRROR
+    {
+        *args.via = mirror.join("/").map_err(|_| GetError::HubEndpoint)?;
+    }
+    Ok(GetClient::new(args, None)?.with_hub(endpoint))
+}
+
+/// The hub's description of the revision. `@feature/x` is the path `x` of `feature`, or else the branch `feature/x`.
+async fn described(client: &GetClient, mut uri: HubUri) -> Result<(HubUri, Value), GetError> {
+    let mut found = json(client, url(&uri.revision.api("revision"))?).await;
+    let is_missing = matches!(
+        found,
+        Err(GetError::Status {
+            status: StatusCode::NOT_FOUND,
+            ..
+        })
+    );
+    if is_missing && !uri.path.is_empty() {
+        uri.revision.revision += &format!("/{}", std::mem::take(&mut uri.path));
+        found = json(client, url(&uri.revision.api("revision"))?)
+            .await
+            .or(found);
+    }
+    Ok((uri, found?.0))
+}
+
+/// What `pick` takes from the entries on all pages of a list.
+async fn list<T>(
+    client: &GetClient,
+    first: &str,
+    pick: impl Fn(Value) -> Option<T>,
+) -> Result<Vec<T>, GetError> {
+    let (mut page, mut picked) = (url(first)?, Vec::new());
+    for _ in 0..MAX_PAGES {
+        let (Value::Array(entries), next) = json(client, page.clone()).await? else {
+            return Err(GetError::NoFiles);
+        };
+        picked.extend(entries.into_iter().filter_map(&pick));
+        match next {
+            Some(next) => page.set_query(next.query()),
+            None => return Ok(picked),
+        }
+    }
+    Err(GetError::TooManyPages(MAX_PAGES))
+}
+
+/// Downloads one file to the output, or into it if that is a directory.
+async fn get_file(
+    args: &GetArgs,
+    client: &GetClient,
+    mut file: ListedTreeFile,
+) -> Result<(), GetError> {
+    let name = file.path.file_name().unwrap_or_default().to_string_lossy();
+    let output = match args.output.is_dir() {
+        true => args.output.join(&*name),
+        false => args.output.clone(),
+    };
+    file.expected.digest = args.digest.or(file.expected.digest);
+    let wanted = GetRequest {
+        target: &GetTarget::Url(Box::new(file.url)),
+        output: &output,
+        name: &name,
+        expected: file.expected,
+        is_in_tree: false,
+        pages: AcceptedPages::All,
+    };
+    let progress = Progress::new();
+    let digest = download(client, wanted, &progress).await?;
+    progress.say(format_args!("{}", progress.finish(&name)));
+    print_digest(args, digest)
+}
+
 /// The hub names a revision's files twice: in its tree, and as the `siblings` of its description.
-fn check_complete(info: &Value, files: &[ListedTreeFile]) -> Result<(), GetError> {
+fn check_complete(info: &Value, folder: &str, files: &[ListedTreeFile]) -> Result<(), GetError> {
     let listed: HashSet<&Path> = files.iter().map(|file| &*file.path).collect();
     let siblings = info["siblings"].as_array().into_iter().flatten();
     let mut names = siblings.filter_map(|sibling| sibling["rfilename"].as_str());
-    match names.find(|name| !listed.contains(Path::new(name))) {
+    match names
+        .find(|name| Path::new(name).starts_with(folder) && !listed.contains(Path::new(name)))
+    {
         Some(name) => Err(GetError::IncompleteList(name.to_owned())),
         None => Ok(()),
     }
@@ -112,9 +218,13 @@ async fn json(client: &GetClient, url: Url) -> Result<(Value, Option<Url>), GetE
     client.fetch(&GetTarget::Url(Box::new(url)), read).await
 }
 
+/// An environment variable, unless it is empty.
+fn set(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
 /// The user's token, as the hub's own tools find it.
 fn token() -> Option<HeaderValue> {
-    let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     let named = || set("HF_TOKEN").or_else(|| set("HUGGING_FACE_HUB_TOKEN"));
     let home = || {
         let cache = set("XDG_CACHE_HOME").map(PathBuf::from);
