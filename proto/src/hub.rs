@@ -4,39 +4,36 @@
 //! A repository stands for one revision, since the hub serves files by revision and path:
 //! `huggingface.co/models/team/name/main`. Its only manifest lists the revision's files.
 //!
-//! Names on the hub may have capital letters, which repository names cannot. They are written in
-//! lower case, followed by `--` (which no name on the hub contains) and a bit mask of the capitals:
+//! Names on the hub may have capital letters and punctuation that repository names cannot, so they are escaped:
 //! `Llama-3` is `llama-3--1`.
 //!
 //! A large file is known by its SHA-256, a small one by its git blob hash. That hash and the size are packed into the
 //! key of a file (`Digest::git_blob`), so the protocol and the store need no further kind of digest. Such a key is
 //! verified like a digest.
 
+mod escape;
+mod uri;
+
 use std::fmt;
 use std::str::FromStr;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::invalid::Invalid;
 use crate::name::{Repository, RepositoryName};
+pub use uri::{HubUri, split_revision};
 
 /// The registry that stands for the hub, named as its host.
 pub const REGISTRY: &str = "huggingface.co";
 /// The prefix that the hub's own tools use.
 pub const SCHEME: &str = "hf://";
 pub const DEFAULT: &str = "main";
-/// Separates a name from the hexadecimal bit mask of its capital letters.
-const CAPITALS: &str = "--";
-/// Stands for a slash in a revision.
-const SLASH: &str = "__";
 /// Characters that are percent-encoded in a path.
 const ENCODED: AsciiSet = NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
     .remove(b'.')
     .remove(b'~');
-/// The hub's own limit.
-const MAX_NAME: usize = 96;
 
 /// The type of a repository on the hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,6 +42,8 @@ pub enum HubKind {
     Dataset,
     /// An application.
     Space,
+    /// Compiled code for accelerators.
+    Kernel,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -57,7 +56,7 @@ pub struct Revision {
 }
 
 impl HubKind {
-    const ALL: [Self; 3] = [Self::Model, Self::Dataset, Self::Space];
+    const ALL: [Self; 4] = [Self::Model, Self::Dataset, Self::Space, Self::Kernel];
 
     /// The name in the hub's API.
     pub fn plural(self) -> &'static str {
@@ -65,6 +64,7 @@ impl HubKind {
             Self::Model => "models",
             Self::Dataset => "datasets",
             Self::Space => "spaces",
+            Self::Kernel => "kernels",
         }
     }
 
@@ -86,6 +86,7 @@ impl HubKind {
             Self::Model => "",
             Self::Dataset => "datasets/",
             Self::Space => "spaces/",
+            Self::Kernel => "kernels/",
         }
     }
 }
@@ -114,6 +115,14 @@ impl Revision {
         )
     }
 
+    /// The path of the list of one of its folders; of all of it if `folder` is empty.
+    pub fn tree(&self, folder: &str) -> String {
+        match folder {
+            "" => self.api("tree"),
+            folder => format!("{}/{}", self.api("tree"), encoded(folder)),
+        }
+    }
+
     #[must_use]
     pub fn at(&self, revision: &str) -> Self {
         Self {
@@ -139,11 +148,10 @@ impl Revision {
     /// The repository that stands for it; `None` for the few names that cannot be written as one.
     pub fn name(&self) -> Option<RepositoryName> {
         let mut name = self.kind.plural().to_owned();
-        for part in self.repository.split('/') {
-            name = format!("{name}/{}", escape_capitals(part)?);
+        for part in self.repository.splitn(2, '/') {
+            name = format!("{name}/{}", escape::name(part)?);
         }
-        let revision = (!self.revision.contains(SLASH)).then_some(&self.revision)?;
-        let revision = escape_capitals(&revision.replace('/', SLASH))?;
+        let revision = escape::revision(&self.revision)?;
         format!("{name}/{revision}").parse().ok()
     }
 
@@ -156,11 +164,11 @@ impl Revision {
     pub fn of_name(name: &str) -> Option<Self> {
         let (kind, rest) = name.split_once('/')?;
         let (repository, revision) = rest.rsplit_once('/')?;
-        let parts: Option<Vec<_>> = repository.split('/').map(unescape_capitals).collect();
+        let parts: Option<Vec<_>> = repository.split('/').map(escape::name_of).collect();
         let found = Self {
             kind: HubKind::of_plural(kind)?,
             repository: parts.filter(|parts| parts.len() <= 2)?.join("/"),
-            revision: unescape_capitals(revision)?.replace(SLASH, "/"),
+            revision: escape::revision_of(revision)?,
         };
         let round_trips = found.name().is_some_and(|again| again.as_str() == name);
         round_trips.then_some(found)
@@ -170,17 +178,20 @@ impl Revision {
 impl FromStr for Revision {
     type Err = Invalid;
 
-    /// `hf://team/model`, `hf://datasets/team/data@revision`
+    /// `hf://team/model`, `hf://datasets/team/data@revision`. All that follows `@` is the revision; [`HubUri`] also takes a path.
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let example = "is not like hf://team/model or hf://datasets/team/data@revision";
         let invalid = || Invalid::new("model", example);
-        let name = text.strip_prefix(SCHEME).ok_or_else(invalid)?;
+        let name = text
+            .strip_prefix(SCHEME)
+            .ok_or_else(invalid)?
+            .trim_end_matches('/');
         let (name, revision) = name.split_once('@').unwrap_or((name, DEFAULT));
         let (kind, repository) = HubKind::split(name);
         let found = Self {
             kind,
             repository: repository.to_owned(),
-            revision: revision.to_owned(),
+            revision: decoded(revision),
         };
         let name = found.name().ok_or_else(invalid)?;
         Self::of_name(name.as_str()).ok_or_else(invalid)
@@ -200,20 +211,21 @@ impl fmt::Display for Revision {
 pub(crate) fn repository_pattern(text: &str) -> Option<String> {
     let (name, revision) = text.split_once('@').unwrap_or((text, "*"));
     let (kind, repository) = HubKind::split(name);
-    let revision = revision.replace('/', SLASH);
-    let parts: Vec<_> = repository.split('/').chain([&*revision]).collect();
-    let escaped = parts.iter().map(|part| match part.contains('*') {
-        true => Some(part.to_ascii_lowercase()),
-        false => escape_capitals(part),
-    });
-    let escaped = escaped.collect::<Option<Vec<_>>>()?.join("/");
-    (parts.len() <= 3).then(|| format!("{}/{escaped}", kind.plural()))
+    let escaped = |part: &str, exact: fn(&str) -> Option<String>| match part.contains('*') {
+        true => Some(part.to_ascii_lowercase().replace('/', escape::SLASH)),
+        false => exact(part),
+    };
+    let parts = repository
+        .split('/')
+        .map(|part| escaped(part, escape::name));
+    let parts = parts.chain([escaped(&decoded(revision), escape::revision)]);
+    let parts = parts.collect::<Option<Vec<_>>>()?;
+    (parts.len() <= 3).then(|| format!("{}/{}", kind.plural(), parts.join("/")))
 }
 
-/// A repository's name without the marks of its capital letters. The hub takes names in any case.
+/// A repository's name unescaped and in lower case. The hub takes names in any case.
 pub(crate) fn without_capitals(name: &str) -> String {
-    let parts = name.split('/');
-    let parts = parts.map(|part| part.split_once(CAPITALS).map_or(part, |(plain, _)| plain));
+    let parts = name.split('/').map(escape::lowercase);
     parts.collect::<Vec<_>>().join("/")
 }
 
@@ -221,33 +233,8 @@ fn encoded(text: &str) -> String {
     utf8_percent_encode(text, &ENCODED).to_string()
 }
 
-fn escape_capitals(part: &str) -> Option<String> {
-    if part.len() > MAX_NAME || part.contains(CAPITALS) {
-        return None;
-    }
-    let capitals = part.bytes().enumerate();
-    let capitals = capitals.filter(|(_, byte)| byte.is_ascii_uppercase());
-    let bits = capitals.fold(0u128, |bits, (index, _)| bits | 1 << index);
-    let lowercase = part.to_ascii_lowercase();
-    Some(match bits {
-        0 => lowercase,
-        bits => format!("{lowercase}{CAPITALS}{bits:x}"),
-    })
-}
-
-fn unescape_capitals(part: &str) -> Option<String> {
-    let Some((lowercase, bits)) = part.split_once(CAPITALS) else {
-        return Some(part.to_owned());
-    };
-    let bits = u128::from_str_radix(bits, 16).ok()?;
-    let letters = lowercase.chars().enumerate().map(|(index, letter)| {
-        let is_capital = index < MAX_NAME && bits >> index & 1 == 1;
-        match is_capital {
-            true => letter.to_ascii_uppercase(),
-            false => letter,
-        }
-    });
-    Some(letters.collect())
+fn decoded(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]
@@ -271,6 +258,10 @@ mod tests {
                 "models/team/model/main",
             ),
             (revision(HubKind::Model, "gpt2", "main"), "models/gpt2/main"),
+            (
+                revision(HubKind::Model, "team/A_-_z_", "a__b/c+"),
+                "models/team/azuzhzuzzzu--01/azuzubz2fcz2b--00",
+            ),
             (
                 revision(HubKind::Model, "Qwen/Qwen2.5-0.5B", "v1.0"),
                 "models/qwen--1/qwen2.5-0.5b--801/v1.0",
@@ -320,6 +311,22 @@ mod tests {
     }
 
     #[test]
+    fn blocks_cover_escaped_names_in_any_case() {
+        use crate::blocked::{Blocked, RepositorySpellings};
+        let image: crate::oci::ImageName = "hf://Team/Meta_-_Llama".parse().unwrap();
+        let spellings = RepositorySpellings::of(&image.repository);
+        for (name, covers) in [
+            ("meta_-_LLAMA", true),
+            ("*llama", true),
+            ("meta*", true),
+            ("meta-_-llama", false),
+        ] {
+            let block: Blocked = format!("hf://team/{name}").parse().unwrap();
+            assert_eq!(block.covers(&spellings, None), covers, "{name}");
+        }
+    }
+
+    #[test]
     fn paths_are_percent_encoded() {
         let found: Revision = "hf://datasets/team/data@refs/pr/1".parse().unwrap();
         let path = "datasets/team/data/resolve/refs%2Fpr%2F1/a%20b/c%3Fd.json";
@@ -331,11 +338,10 @@ mod tests {
     #[test]
     fn unrepresentable_revisions_have_no_repository_name() {
         for (repository, at) in [
-            ("team/a--b", "main"),
-            ("team/model_", "main"),
+            ("team/..", "main"),
             ("team/../model", "main"),
             ("", "main"),
-            ("team/model", "a__b"),
+            ("team/model", "."),
             ("team/model", ""),
             ("team/model", "a b"),
             ("team/mod\u{e9}l", "main"),
