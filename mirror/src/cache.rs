@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use moka::future::{Cache, CacheBuilder};
+use moka::policy::EvictionPolicy;
 
 type Builder<K, V> = CacheBuilder<K, V, Cache<K, V>>;
 type BuildCache<K, V> = Box<dyn FnOnce() -> Cache<K, V> + Send>;
@@ -46,6 +47,16 @@ where
                 Some(time_to_live) => cache.weigher(weight).time_to_live(time_to_live),
                 None => cache.weigher(weight),
             }
+        })
+    }
+
+    /// The most recently used entries whose sizes add up to at most `max_bytes`. Unlike the others, this cache admits a new
+    /// entry when it is full of popular ones.
+    pub(crate) fn recently_used(max_bytes: u64, size: fn(&V) -> usize, max_idle: Duration) -> Self {
+        Self::new(max_bytes, move |cache| {
+            let weight = move |_: &K, value: &V| u32::try_from(size(value)).unwrap_or(u32::MAX);
+            let cache = cache.weigher(weight).time_to_idle(max_idle);
+            cache.eviction_policy(EvictionPolicy::lru())
         })
     }
 

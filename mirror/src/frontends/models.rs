@@ -11,54 +11,56 @@
 //!                  '--> a file: served as a blob of the repository
 //! ```
 //!
-//! So whatever cannot be shared gets the hub's own response, including refusals.
-//!
-//! If no source delivers a file with its hash, the client gets the hub's refusal, or 502. It is not sent on to the
-//! hub's unverified copy.
+//! So whatever cannot be shared gets the hub's own response, including refusals. A request for more than a manifest has
+//! goes to the hub first, and to the manifest only if the hub fails. No response mixes the two: clients combine the fields
+//! of the hub's lists with its headers.
 
 mod answers;
+mod file;
+mod lists;
+mod relocate;
 mod request;
+mod uploads;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use darner_proto::digest::Digest;
-use darner_proto::hub::{REGISTRY, Revision};
-use darner_proto::name::{Reference, Repository};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::hub::{DEFAULT, REGISTRY, Revision};
+use darner_proto::name::Repository;
 use darner_service::settings::RouteTo;
-use darner_service::traces::TraceParent;
 use futures_util::FutureExt as _;
 use futures_util::future::ready;
 use hyper::body::Incoming;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
 use crate::cache::LazyCache;
-use crate::content::downloads::ClientKind;
-use crate::content::service::{
-    Caller, CallerKind, ContentService, Descriptor, OpenError, ResolveError,
-};
-use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
+use crate::content::service::{Caller, CallerKind, ContentService, OpenError};
 use crate::frontends::accounting::{BUSY, RequestAccounting};
 use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
-use crate::frontends::respond::{ContentCall, Reply, conditions, respond};
 use crate::http_server::BodyOutlet;
 use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
-use crate::sources::upstream::hub::listing::{HubFile, HubListing, TAG};
+use crate::sources::upstream::hub::is_unavailable;
+use crate::sources::upstream::hub::listing::SIBLINGS;
 use crate::sources::upstream::{Upstream, Upstreams};
+use lists::{EntryFilter, ListCaches};
 use request::{ModelObject, ModelRequest};
 
 pub(super) const PATH: &str = "/hf";
 
-/// Files of a commit never change, but access to them is checked again after this time.
-const MANIFEST_CACHE_TTL: Duration = Duration::from_secs(300);
-/// Limit on the memory of cached manifests.
-const MAX_CACHED_BYTES: u64 = 32 << 20;
+/// After this time without a response of the hub, a manifest answers in its place.
+const HUB_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same for what takes a healthy hub longer: the last commit of each file, or the names of very many.
+const SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request for a list waits while a long one is read. The hub's clients set no timeout for lists.
+const LIST_TIMEOUT: Duration = Duration::from_secs(120);
+/// How many repositories are remembered as written, or as described by the hub.
+const MAX_REPOSITORIES: u64 = 10_000;
+const DESCRIBED_TTL: Duration = Duration::from_secs(600);
 /// How many downloads of the hub's Python client are remembered, and for how long.
 const MAX_ANNOUNCED: u64 = 10_000;
 const ANNOUNCED_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -74,22 +76,24 @@ pub(crate) struct ModelsFront {
     accounting: Arc<RequestAccounting>,
     /// Whether clients reach this node without TLS.
     is_plain: bool,
-    /// Manifests of commits; with a token if only its owner may read them.
-    known: LazyCache<(Repository, Option<HeaderValue>), KnownRevision>,
+    lists: ListCaches,
+    /// Repositories that clients have changed through this node, for as long as their branches may be cached.
+    written: LazyCache<Revision, Duration>,
+    /// Branches whose commits clients have learned from the hub itself, by repository.
+    described: LazyCache<Revision, Revision>,
     /// The files for which the hub's Python client has sent `HEAD`, with the hash of its `User-Agent`.
     announced: LazyCache<(Digest, Digest), ()>,
 }
 
-/// The files of a revision, for clients that may read it.
-#[derive(Debug, Clone)]
-struct KnownRevision {
-    repository: Repository,
-    commit: Arc<str>,
-    files: Arc<HashMap<String, HubFile>>,
-    manifest: Bytes,
-    is_public: bool,
+/// Why the mirror has no answer of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NotShared {
+    Blocked,
+    /// The hub may have one.
+    Unknown,
 }
 
+#[derive(Clone, Copy)]
 struct ModelCall<'a> {
     models: &'a ModelsFront,
     hub: &'a Upstream,
@@ -97,6 +101,7 @@ struct ModelCall<'a> {
     url: &'a Url,
     head: &'a Parts,
     outlet: &'a BodyOutlet,
+    /// For look-ups of manifests.
     deadline: Instant,
 }
 
@@ -119,11 +124,9 @@ impl ModelsFront {
             upstreams: upstreams.clone(),
             accounting,
             is_plain,
-            known: LazyCache::sized(
-                MAX_CACHED_BYTES,
-                |_, known: &KnownRevision| known.manifest.len(),
-                Some(MANIFEST_CACHE_TTL),
-            ),
+            lists: ListCaches::default(),
+            written: LazyCache::expiring_by(MAX_REPOSITORIES, |time| *time),
+            described: LazyCache::expiring(MAX_REPOSITORIES, DESCRIBED_TTL),
             announced: LazyCache::expiring(MAX_ANNOUNCED, ANNOUNCED_TTL),
         }
     }
@@ -152,258 +155,214 @@ impl ModelsFront {
             url: &url,
             head: &head,
             outlet,
-            deadline: self.accounting.deadline(),
+            deadline: self.lookup_deadline(),
         };
         let has_body = !http_body::Body::is_end_stream(&body);
         let mut body = has_body.then(|| Body::new(body));
-        let parsed = request::parse(&head.method, path, query);
-        if let Some(parsed) = &parsed {
-            let mut named = Vec::new();
-            if parsed.object == ModelObject::Paths {
-                let form = body.take().unwrap_or_default();
-                let Ok(form) = axum::body::to_bytes(form, MAX_PATHS).await else {
-                    let message = "the list of paths was not received, or is larger than 1 MiB";
-                    return FileRefusal::new(StatusCode::BAD_REQUEST, message).into_response();
-                };
-                named = request::paths(&form);
-                body = Some(Body::from(form));
-            }
-            match call.serve_shared(parsed, &named).await {
-                Ok(Some(answer)) => return answer,
-                Ok(None) => {}
-                Err(refusal) => return refusal.into_response(),
-            }
+        let Some(mut parsed) = request::parse(&head.method, path, query) else {
+            return call.pass(body).await;
+        };
+        if let ModelObject::Paths(_) = parsed.object {
+            let form = body.take().unwrap_or_default();
+            let Ok(form) = axum::body::to_bytes(form, MAX_PATHS).await else {
+                let message = "the list of paths was not received, or is larger than 1 MiB";
+                return FileRefusal::new(StatusCode::BAD_REQUEST, message).into_response();
+            };
+            parsed.read_paths(&form);
+            body = Some(Body::from(form));
         }
-        call.pass(body).await
+        Box::pin(call.answer(&parsed, body)).await
+    }
+
+    /// Leaves time to pass the request on: the hub's clients wait ten seconds for a file's headers.
+    fn lookup_deadline(&self) -> Instant {
+        let deadline = self.accounting.deadline();
+        deadline - deadline.saturating_duration_since(Instant::now()) / 8
     }
 }
 
 impl ModelCall<'_> {
-    /// The response, if it can be given from cached or shared content.
-    async fn serve_shared(
-        &self,
-        parsed: &ModelRequest,
-        named: &[String],
-    ) -> Result<Option<Response<Body>>, FileRefusal> {
-        let ModelRequest { revision, object } = parsed;
-        let Some(mut known) = self.known(revision).await? else {
-            return Ok(None);
-        };
-        if *object != ModelObject::Info && !revision.is_commit() {
-            let commit = revision.at(&known.commit);
-            match self.known(&commit).await? {
-                Some(of_commit) => known = of_commit,
-                None => return Ok(None),
+    async fn answer(&self, request: &ModelRequest, body: Option<Body>) -> Response<Body> {
+        let (written, key) = (&self.models.written, repository_key(&request.revision));
+        if request.object == ModelObject::Write {
+            let answer = self.pass(body).await;
+            if answer.status().is_success() || answer.status().is_redirection() {
+                // Only a new entry gets a new lifetime.
+                written.invalidate(&key).await;
+                written.insert(key, self.hub.branch_cached_for()).await;
             }
+            return answer;
         }
-        if let ModelObject::File(path) = object {
-            return match known.files.get(path) {
-                Some(file) => self.file(&known, file).await,
-                None => Ok(Some(answers::no_entry(&known.commit))),
-            };
+        if self.repository(&request.revision) == Err(NotShared::Blocked) {
+            return blocked();
         }
-        let Ok(listing) = serde_json::from_slice::<HubListing>(&known.manifest) else {
-            return Ok(None);
-        };
-        let found = match object {
-            ModelObject::Tree { folder, recursive } => {
-                answers::below(listing.tree, folder, *recursive)
-            }
-            ModelObject::Paths => Some(answers::named(listing.tree, named)),
-            ModelObject::Info | ModelObject::File(_) => {
-                return Ok(Some(answers::json(&listing.info)));
-            }
-        };
-        Ok(Some(match found {
-            Some(found) => answers::json(&found.into()),
-            None => answers::no_entry(&known.commit),
-        }))
+        if !request.revision.is_commit() && written.contains_key(&key) {
+            return self.pass(body).await;
+        }
+        if request.wants_more {
+            return self.ask_hub_first(request, body).await;
+        }
+        let mut shared = self.shared(request, self.deadline).await;
+        let is_list = !matches!(request.object, ModelObject::File(_));
+        if shared.is_none() && is_list && Instant::now() >= self.deadline {
+            shared = self.shared(request, self.deadline + LIST_TIMEOUT).await;
+        }
+        match shared {
+            Some(answer) => answer,
+            None => self.pass(body).await,
+        }
     }
 
-    /// The files of a revision, if the client may read them.
-    async fn known(&self, revision: &Revision) -> Result<Option<KnownRevision>, FileRefusal> {
-        let Some(repository) = revision.name() else {
-            return Ok(None);
+    /// The hub's response, or the mirror's if the hub fails.
+    async fn ask_hub_first(&self, request: &ModelRequest, body: Option<Body>) -> Response<Body> {
+        let revision = &request.revision;
+        let in_outage = async {
+            let is_slow = !self.hub.is_unreachable()
+                && matches!(
+                    request.object,
+                    ModelObject::Tree { .. } | ModelObject::Paths(_)
+                );
+            sleep(if is_slow {
+                SLOW_CALL_TIMEOUT
+            } else {
+                HUB_TIMEOUT
+            })
+            .await;
+            self.shared(request, self.models.lookup_deadline()).await
         };
-        let repository = Repository {
-            registry: self.hub.name().clone(),
-            name: repository,
+        let answer = tokio::select! {
+            answer = self.pass(body).boxed() => answer,
+            Some(answer) = in_outage => return answer,
         };
-        let ModelsFront { content, known, .. } = self.models;
-        if content.is_repository_blocked(&repository) {
-            return Err(OpenError::Blocked.into());
-        }
-        let authorization = self.authorization();
-        let Ok(tag) = TAG.parse::<Reference>() else {
-            return Ok(None);
-        };
-        let is_withdrawn = content.is_withdrawn(&repository, None)
-            || content.is_withdrawn(&repository, Some(tag.clone()));
-        for authorization in [None, authorization.cloned()] {
-            let known = known.get(&(repository.clone(), authorization)).await;
-            if let Some(known) = known.filter(|known| !(known.is_public && is_withdrawn)) {
-                return Ok(Some(known));
-            }
-        }
-        let caller = caller(authorization, self.deadline);
-        let manifest = match content
-            .resolve(&repository, &ResolveTarget::Manifest(tag), caller)
-            .await
-        {
-            Ok(manifest) => manifest,
-            Err(ResolveError::Removed(last)) => *last,
-            Err(ResolveError::Blocked) => return Err(OpenError::Blocked.into()),
-            Err(error) => {
-                tracing::debug!(source = %repository, ?error, "cannot list the files of a revision");
-                return Ok(None);
-            }
-        };
-        let read = KnownRevision::read(&repository, &manifest);
-        if let Some(read) = read.as_ref().filter(|_| revision.is_commit()) {
-            let authorization = authorization.filter(|_| !read.is_public).cloned();
-            known
-                .insert((repository, authorization), read.clone())
+        let status = answer.status();
+        let names_commit = matches!(request.object, ModelObject::Info | ModelObject::Refs);
+        if status.as_u16() < 400 && names_commit && !revision.is_commit() {
+            self.models
+                .described
+                .insert(repository_key(revision), revision.clone())
                 .await;
         }
-        Ok(read)
+        // With these settings the mirror serves what the hub refuses the client.
+        let overrules = !self.hub.keep_removed().is_zero()
+            || revision.name().is_some_and(|name| self.hub.opens(&name));
+        if is_unavailable(status) || (status.is_client_error() && overrules) {
+            return self
+                .shared(request, self.models.lookup_deadline())
+                .await
+                .unwrap_or(answer);
+        }
+        answer
+    }
+
+    /// The mirror's own response, if it finds the manifests by `deadline`.
+    async fn shared(&self, request: &ModelRequest, deadline: Instant) -> Option<Response<Body>> {
+        let call = ModelCall { deadline, ..*self };
+        match call.answer_from_manifests(request).boxed().await {
+            Ok(answer) => Some(answer),
+            Err(NotShared::Blocked) => Some(blocked()),
+            Err(NotShared::Unknown) => None,
+        }
+    }
+
+    async fn answer_from_manifests(
+        &self,
+        request: &ModelRequest,
+    ) -> Result<Response<Body>, NotShared> {
+        let ModelRequest {
+            revision, object, ..
+        } = request;
+        let filter = match object {
+            ModelObject::OtherRead | ModelObject::Write => return Err(NotShared::Unknown),
+            ModelObject::Info => return self.info(request).await,
+            ModelObject::Refs => {
+                return Ok(answers::refs(&self.known(revision).await?.commit.revision));
+            }
+            ModelObject::Access => {
+                return self
+                    .known_commit(revision)
+                    .await
+                    .map(|_| Response::new("OK".into()));
+            }
+            ModelObject::Tree { folder, recursive } => EntryFilter::below(folder, *recursive),
+            ModelObject::Paths(paths) => EntryFilter::named(paths.clone()),
+            ModelObject::File(path) => EntryFilter::named(vec![path.clone()]),
+        };
+        // The client goes on to load the model, so the cluster needs the branch for an outage.
+        if let Some(branch) = self
+            .models
+            .described
+            .remove(&repository_key(revision))
+            .await
+        {
+            let _ = self.known(&branch).await;
+        }
+        let known = self.known_commit(revision).await?;
+        let parts = self.parts(&known, &filter).await?;
+        let first = parts
+            .iter()
+            .find_map(|part| part.tree.iter().find(|entry| filter.matches(&entry.path)));
+        let no_entry = || answers::no_entry(&known.commit.revision);
+        match (object, first.map(|entry| entry.file.clone())) {
+            (ModelObject::File(path), Some(Some(file))) => self.file(&known, path, &file).await,
+            (ModelObject::File(_), _) => Ok(no_entry()),
+            (ModelObject::Tree { folder, .. }, None) if !folder.is_empty() => Ok(no_entry()),
+            _ => Ok(answers::entries(parts, filter)),
+        }
+    }
+
+    async fn info(&self, request: &ModelRequest) -> Result<Response<Body>, NotShared> {
+        let known = self.known(&request.revision).await?;
+        let info = &known.listing.info;
+        if known.listing.parts.is_none() || info.contains_key(SIBLINGS) {
+            return Ok(answers::info(info));
+        }
+        // The hub names all files in one call, where its list takes many.
+        if !request.wants_more
+            && !self.hub.is_unreachable()
+            && let Ok(answer) = timeout(SLOW_CALL_TIMEOUT, self.pass(None).boxed()).await
+            && answer.status().as_u16() < 400
+        {
+            return Ok(answer);
+        }
+        let commit = self.known(&known.commit).await?;
+        let parts = self.parts(&commit, &EntryFilter::below("", true)).await?;
+        Ok(answers::info_with_files(info, parts))
+    }
+
+    /// The repository that stands for a revision.
+    fn repository(&self, revision: &Revision) -> Result<Repository, NotShared> {
+        let repository = Repository {
+            registry: self.hub.name().clone(),
+            name: revision.name().ok_or(NotShared::Unknown)?,
+        };
+        match self.models.content.is_repository_blocked(&repository) {
+            true => Err(NotShared::Blocked),
+            false => Ok(repository),
+        }
     }
 
     fn authorization(&self) -> Option<&HeaderValue> {
         self.head.headers.get(header::AUTHORIZATION)
     }
 
-    async fn file(
-        &self,
-        known: &KnownRevision,
-        file: &HubFile,
-    ) -> Result<Option<Response<Body>>, FileRefusal> {
-        let described = answers::of_file(&known.commit, file);
-        if conditions::is_known(&self.head.headers, &described) {
-            return Ok(Some(conditions::not_modified(answers::empty(described))));
-        }
-        if file.size == 0 {
-            return Ok(Some(answers::empty(described)));
-        }
-        let Some(digest) = &file.digest else {
-            return Ok(None);
-        };
-        let (accounting, repository) = (&self.models.accounting, &known.repository);
-        let object = format!("blobs/{digest}");
-        TraceParent::current().text("darner.repository", repository);
-        TraceParent::current().text("darner.object", &object);
-        let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
-        let mut token = self.authorization().filter(|_| !known.is_public);
-        loop {
-            let mut accounted = accounting.begin(self.outlet);
-            let deadline = accounted.deadline();
-            let sent = match accounted.admit().await {
-                true => self.send(known, digest, token, &described, deadline).await,
-                false => Err(OpenError::TimedOut),
-            };
-            let reply = match sent {
-                Ok(reply) => reply,
-                Err(OpenError::Blocked) => {
-                    accounting.metrics.failed(RequestFailure::Blocked);
-                    FileRefusal::from(OpenError::Blocked).into_response().into()
-                }
-                // The model has turned gated or private since it was listed.
-                Err(_)
-                    if token != self.authorization()
-                        && self.models.content.is_withdrawn(repository, None) =>
-                {
-                    token = self.authorization();
-                    continue;
-                }
-                // A container runtime would now try the registry. These clients have no other source,
-                // so they keep waiting for a slow one.
-                Err(_) if (deadline..last_attempt).contains(&Instant::now()) => continue,
-                Err(error) => {
-                    accounting.metrics.failed(RequestFailure::Source);
-                    let explained = match error {
-                        OpenError::CannotResume => Err(error.into()),
-                        _ => self.explain_failure().await,
-                    };
-                    explained.unwrap_or_else(FileRefusal::into_response).into()
-                }
-            };
-            let requested = format_args!("{repository}/{object}");
-            return Ok(Some(accounted.finish(
-                self.head,
-                RequestKind::Blob,
-                &requested,
-                reply,
-            )));
-        }
+    /// The `User-Agent`, if it is that of `huggingface_hub`.
+    fn python_agent(&self) -> Option<&str> {
+        let agent = self.head.headers.get(header::USER_AGENT)?.to_str().ok()?;
+        agent.contains("hf_hub/").then_some(agent)
     }
 
-    /// Serves a file as a blob of its revision's repository.
-    async fn send(
-        &self,
-        known: &KnownRevision,
-        digest: &Digest,
-        token: Option<&HeaderValue>,
-        described: &HeaderMap,
-        deadline: Instant,
-    ) -> Result<Reply, OpenError> {
-        let content = &self.models.content;
-        let caller = caller(token, deadline);
-        let blob = match content
-            .resolve(&known.repository, &ResolveTarget::Blob(*digest), caller)
-            .await
-        {
-            Ok(blob) => blob,
-            Err(ResolveError::Blocked) => return Err(OpenError::Blocked),
-            Err(error) => {
-                tracing::warn!(source = %known.repository, %digest, ?error, "cannot resolve a file of a model");
-                return Err(OpenError::NoSource);
-            }
-        };
-        let call = ContentCall {
-            method: &self.head.method,
-            headers: &self.head.headers,
-            client: ClientKind::Trusting,
-            multipart: true,
-            can_restart: self.can_restart(digest).await,
-            deadline,
-            outlet: self.outlet,
-        };
-        respond(content, call, &blob, described).await
+    fn python_version(&self) -> Option<(u32, u32)> {
+        let (_, version) = self.python_agent()?.split_once("hf_hub/")?;
+        let mut numbers = version.split('.').map(str::parse::<u32>);
+        Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
     }
 
-    /// Whether the request resumes a download of the hub's Python client, which starts anew when it gets a whole file
-    /// (older versions fail, since the size is wrong). The same library's file system takes any response for the range that
-    /// it asked for. Only a download begins with `HEAD`, so that is remembered.
-    async fn can_restart(&self, file: &Digest) -> bool {
-        let text = |name| self.head.headers.get(name)?.to_str().ok();
-        let Some(agent) = text(header::USER_AGENT).filter(|agent| agent.contains("hf_hub/")) else {
-            return false;
-        };
-        let (announced, key) = (
-            &self.models.announced,
-            (*file, Digest::sha256(agent.as_bytes())),
-        );
-        if self.head.method == Method::HEAD {
-            announced.insert(key, ()).await;
-        }
-        text(header::RANGE).is_some_and(|range| range.ends_with('-'))
-            && announced.contains_key(&key)
-    }
-
-    /// The hub's own refusal of a file, if it has one. The file's bytes are never passed on, since
-    /// they would not be verified.
-    async fn explain_failure(&self) -> Result<Response<Body>, FileRefusal> {
-        let head = FileRequest {
-            method: &Method::HEAD,
-            ..self.file_request()
-        };
-        let mut response = self.models.files.forward(&head, None).await;
-        if response.status().is_client_error() || response.status().is_server_error() {
-            response.headers_mut().remove(header::CONTENT_LENGTH);
-            return Ok(self.with_local_links(response));
-        }
-        let message = "no source delivered this file with the hash that the hub lists for it; \
-            see the mirror's log";
-        Err(FileRefusal::new(StatusCode::BAD_GATEWAY, message))
+    /// The client's endpoint, with a final slash; `None` if its scheme is not known.
+    fn here(&self) -> Option<String> {
+        let host = self.head.headers.get(header::HOST)?.to_str().ok()?;
+        self.models
+            .is_plain
+            .then(|| format!("http://{host}{PATH}/"))
     }
 
     /// Passes the request on to the hub.
@@ -422,9 +381,10 @@ impl ModelCall<'_> {
                     .answer(&outgoing, RouteTo::Swarm, None, self.outlet)
                     .await
             }
+            false if self.expects_repository_url() => self.forward_write(body).await,
             false => files.forward(&outgoing, body).await,
         };
-        accounted.finish_file(self.with_local_links(answer))
+        accounted.finish_file(self.relocated(answer))
     }
 
     fn file_request(&self) -> FileRequest<'_> {
@@ -438,31 +398,33 @@ impl ModelCall<'_> {
         }
     }
 
-    /// The hub's response, with links changed so that they lead to this mirror.
-    fn with_local_links(&self, mut answer: Response<Body>) -> Response<Body> {
-        let host = self.head.headers.get(header::HOST);
-        let host = host.and_then(|host| host.to_str().ok());
-        let here = host.filter(|_| self.models.is_plain);
-        let here = here.map(|host| format!("http://{host}{PATH}/"));
+    /// The hub's response, for a client of this mirror.
+    fn relocated(&self, mut answer: Response<Body>) -> Response<Body> {
         if let Some(hub) = self.hub.at_hub("") {
-            answers::rewrite_hub_links(answer.headers_mut(), &hub, here.as_deref());
+            relocate::links(answer.headers_mut(), &hub, self.here().as_deref());
         }
+        let (status, path) = (answer.status(), self.head.uri.path().strip_prefix(PATH));
+        relocate::error_code(answer.headers_mut(), status, path.unwrap_or_default());
         answer
     }
 }
 
-impl KnownRevision {
-    fn read(repository: &Repository, found: &Descriptor) -> Option<Self> {
-        let manifest = found.manifest_bytes();
-        let listing: HubListing = serde_json::from_slice(&manifest).ok()?;
-        Some(Self {
-            repository: repository.clone(),
-            commit: listing.commit()?.into(),
-            files: Arc::new(listing.files()),
-            manifest,
-            is_public: !found.is_private(),
-        })
-    }
+fn blocked() -> Response<Body> {
+    let mut response = FileRefusal::from(OpenError::Blocked).into_response();
+    // The hub's clients show this, also for a `HEAD`.
+    answers::insert(
+        response.headers_mut(),
+        answers::MESSAGE,
+        &OpenError::Blocked.to_string(),
+    );
+    response
+}
+
+/// The same for all revisions of a repository, and for its name in any case.
+fn repository_key(revision: &Revision) -> Revision {
+    let mut key = revision.at(DEFAULT);
+    key.repository.make_ascii_lowercase();
+    key
 }
 
 /// A client with this token, if it has one.

@@ -107,6 +107,9 @@ impl ContentService {
             REFUSE_PARTS_FOR
         };
         let since = self.store_of(content).since_wrong_bytes(&content.digest);
+        // A download that began as public may continue with the client's credentials.
+        let public = &self.0.public.parts().store;
+        let since = since.or_else(|| public.since_wrong_bytes(&content.digest));
         match since.filter(|_| client == ClientKind::Trusting && !is_whole) {
             Some(since) if since < refuse_for => Err(OpenError::CannotResume),
             _ => opened,

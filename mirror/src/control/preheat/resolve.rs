@@ -7,7 +7,7 @@ use darner_proto::digest::Digest;
 use darner_proto::file::FileUrl;
 use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
-use darner_proto::name::{Reference, Tag};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::{ImageName, IndexWalk, Manifest, Platform};
 use darner_proto::peer::ResolveTarget;
 use darner_proto::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress};
@@ -19,6 +19,7 @@ use super::failure::PreheatError;
 use crate::content::file_version::FileVersion;
 use crate::content::service::{ContentService, Descriptor};
 use crate::sources::bandwidth::BandwidthLimit;
+use crate::sources::upstream::hub::listing::{HubEntry, HubListing};
 
 #[derive(Debug, Default)]
 pub(super) struct PreheatContent {
@@ -59,6 +60,9 @@ impl Preheater {
         }
         let mut manifests = vec![found.clone()];
         let mut manifest = Manifest::parse(&found.manifest_bytes())?;
+        if manifest.is_index && Revision::of_repository(repository).is_some() {
+            return self.long_list(repository, found, &manifest).await;
+        }
         let wanted = platform.cloned().unwrap_or_else(Platform::host);
         let mut walk = IndexWalk::for_platform(wanted.clone());
         while manifest.lists_manifests() {
@@ -95,6 +99,32 @@ impl Preheater {
             manifests,
             blobs,
         })
+    }
+
+    /// Resolves a commit of the hub whose files are listed in the parts of an index.
+    async fn long_list(
+        &self,
+        repository: &Repository,
+        index: Descriptor,
+        parts: &Manifest,
+    ) -> Result<PreheatContent, PreheatError> {
+        let mut wanted = PreheatContent::default();
+        for part in &parts.entries {
+            let target = ResolveTarget::Manifest(Reference::Digest(part.digest));
+            let operator = self.content.operator(repository);
+            let part = self
+                .content
+                .resolve_listed(&index, &target, operator)
+                .await?;
+            let listing = HubListing::parse(&part.manifest_bytes());
+            let listing = listing.ok_or_else(|| Invalid::new("manifest", "it lists no files"))?;
+            for (digest, size) in listing.tree.iter().filter_map(HubEntry::blob) {
+                wanted.blobs.insert(digest, index.listed_blob(digest, size));
+            }
+            wanted.manifests.push(part);
+        }
+        wanted.manifests.insert(0, index);
+        Ok(wanted)
     }
 
     /// Resolves the current version of a file.

@@ -196,7 +196,8 @@ impl Upstream {
 
     /// Records that the request sent at `then` was abandoned.
     pub fn record_abandoned(&self, then: Instant) {
-        if then.elapsed() >= ABANDONED_AFTER {
+        let hub = self.inner.registry.requester.transport.hub.as_ref();
+        if then.elapsed() >= ABANDONED_AFTER && !hub.is_some_and(|hub| hub.has_listed_since(then)) {
             self.inner.registry.given_up(then);
         }
     }

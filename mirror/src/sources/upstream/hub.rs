@@ -10,74 +10,58 @@
 //! /v2/<repository>/blobs/<digest>       --> /team/model/resolve/<commit>/<path>, redirects included
 //! ```
 //! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is made of the hub's own
-//! responses, see [`listing`].
-//!
-//! Any client may list the files of a gated model, and read its card and licence. The hub also redirects an old or
-//! differently capitalised name before it checks access. So none of these proves access: [`Hub::check`] says what does.
+//! responses, see [`listing`]. [`revisions`] checks access, and [`trees`] reads the lists of files.
 
 pub(crate) mod listing;
+mod revisions;
+mod trees;
 
-use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_service::settings::UpstreamSettings;
+use futures_util::FutureExt as _;
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LINK, LOCATION, RANGE,
-    WWW_AUTHENTICATE,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RANGE, WWW_AUTHENTICATE,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
 use reqwest::{Request, Response};
-use serde_json::Value;
-use tokio::sync::Mutex;
-use tokio::time::Instant;
+use serde::de::DeserializeOwned;
 use url::Url;
 
+use super::Upstream;
 use super::connect::DialingClient;
 use super::origin::redirected;
 use super::sign_in::RegistryAccount;
 use super::validate::CONTENT_DIGEST;
-use super::{MAX_MANIFEST, Upstream};
 use crate::cache::LazyCache;
-use listing::{HubListing, MANIFEST};
+use listing::HubManifest;
+use revisions::HubRevisions;
+use trees::HubTrees;
 
 /// The size of a file that is redirected to.
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
 /// The hash of a file that is redirected to.
 const LINKED_ETAG: HeaderName = HeaderName::from_static("x-linked-etag");
 const MAX_REDIRECTS: usize = 3;
-/// Pages of a listing: the hub puts a thousand files on each.
-const MAX_PAGES: usize = 50;
+/// A response of the API. A revision's description names all its files.
+const MAX_DOCUMENT: usize = 32 << 20;
 
 /// A client sends `HEAD` and then `GET` for a manifest: one lookup at the hub serves both.
 const MANIFEST_FRESH_FOR: Duration = Duration::from_secs(10);
-/// How long the file paths of a commit are cached. They never change.
-const PATHS_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
-/// How many manifests are cached. Each is at most 4 MiB, and usually a few KiB.
-const MAX_CACHED_MANIFESTS: u64 = 32;
+const MAX_PUBLIC_PATH_BYTES: u64 = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Hub {
     base: Url,
     /// How long a cached manifest stands for the hub's answer about a revision.
     revision_fresh_for: Duration,
-    /// Manifests by repository and credential, since access differs between clients. An entry is locked during the
-    /// lookup, which coalesces concurrent requests.
-    known: LazyCache<(String, Option<HeaderValue>), HubManifestSlot>,
-}
-
-type HubManifestSlot = Arc<Mutex<Option<HubManifest>>>;
-
-/// A manifest generated from the hub's responses.
-#[derive(Debug, Clone)]
-struct HubManifest {
-    bytes: Bytes,
-    /// The file path and size of each blob.
-    paths: Arc<HashMap<Digest, (String, u64)>>,
-    made: Instant,
+    revisions: HubRevisions,
+    trees: HubTrees,
+    /// The paths of public files that clients have requested.
+    public_paths: LazyCache<(Revision, Digest), String>,
 }
 
 /// Why there is no manifest.
@@ -85,6 +69,18 @@ enum HubFailure {
     /// An error response, from the hub or generated here.
     Answered(Box<Response>),
     Failed(reqwest::Error),
+    /// The revision has more files than are shared.
+    TooLong,
+}
+
+impl HubFailure {
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Answered(answer) => is_unavailable(answer.status()),
+            Self::Failed(_) => true,
+            Self::TooLong => false,
+        }
+    }
 }
 
 impl From<reqwest::Error> for HubFailure {
@@ -111,6 +107,24 @@ impl Upstream {
         let hub = self.inner.registry.requester.transport.hub.as_ref()?;
         Url::parse(&format!("{}{rest}", hub.base)).ok()
     }
+
+    /// Records the path of a public file. Reading it then costs no call of the API, also if the manifest came from the
+    /// store or from another node.
+    pub(crate) async fn learn_public_path(&self, commit: &Revision, digest: Digest, path: &str) {
+        for endpoint in self.inner.mirrors.iter().chain([&self.inner.registry]) {
+            if let Some(hub) = &endpoint.requester.transport.hub {
+                hub.public_paths
+                    .insert((commit.clone(), digest), path.to_owned())
+                    .await;
+            }
+        }
+    }
+
+    /// How long nodes may take a branch for unchanged.
+    pub(crate) fn branch_cached_for(&self) -> Duration {
+        self.tag_ttl()
+            .saturating_add(self.tag_ttl().min(MANIFEST_FRESH_FOR))
+    }
 }
 
 impl Hub {
@@ -123,7 +137,13 @@ impl Hub {
         Some(Self {
             base,
             revision_fresh_for: settings.tag_ttl.min(MANIFEST_FRESH_FOR),
-            known: LazyCache::expiring(MAX_CACHED_MANIFESTS, PATHS_CACHE_TTL),
+            revisions: HubRevisions::default(),
+            trees: HubTrees::default(),
+            public_paths: LazyCache::recently_used(
+                MAX_PUBLIC_PATH_BYTES,
+                |path: &String| size_of::<(Revision, Digest)>() + path.len(),
+                revisions::MAX_AGE,
+            ),
         })
     }
 
@@ -149,16 +169,19 @@ impl Hub {
         };
         let answered = match split_path(requested) {
             Some((name, "manifests", reference)) => {
-                let manifest = self.manifest(&caller, name, reference).await;
+                let manifest = self.manifest(&caller, name, reference).boxed().await;
                 manifest.map(|known| manifest_response(&known, request.method()))
             }
-            Some((name, "blobs", digest)) => self.blob(&caller, name, digest, &request).await,
+            Some((name, "blobs", digest)) => {
+                self.blob(&caller, name, digest, &request).boxed().await
+            }
             _ => self.probe(&caller, requested.is_empty()).await,
         };
         match answered {
             Ok(answer) => Ok(with_basic_challenge(answer)),
             Err(HubFailure::Answered(answer)) => Ok(with_basic_challenge(*answer)),
             Err(HubFailure::Failed(error)) => Err(error),
+            Err(HubFailure::TooLong) => Ok(made(StatusCode::NOT_FOUND, &[], Bytes::new())),
         }
     }
 
@@ -166,7 +189,7 @@ impl Hub {
     async fn probe(&self, caller: &HubCaller<'_>, is_ping: bool) -> Result<Response, HubFailure> {
         let answer = caller.get(self.at("api/whoami-v2")).await?;
         let status = answer.status();
-        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+        if is_unavailable(status) {
             return Err(answer.into());
         }
         if !is_ping {
@@ -186,11 +209,13 @@ impl Hub {
     ) -> Result<HubManifest, HubFailure> {
         let requested: Option<Digest> = reference.parse().ok();
         let limit = requested.map_or(self.revision_fresh_for, |_| MANIFEST_FRESH_FOR);
-        let known = self.known(caller, name, limit).await?;
-        match requested.is_some_and(|requested| !requested.matches(&known.bytes)) {
-            true => Err(missing()),
-            false => Ok(known),
-        }
+        let revision = Revision::of_name(name).ok_or_else(missing)?;
+        let known = self.known(caller, &revision, limit).await?;
+        let Some(part) = requested.filter(|requested| !requested.matches(&known.bytes)) else {
+            return Ok(known);
+        };
+        let tree = self.tree(caller, &revision).await?;
+        tree.part(&part).cloned().ok_or_else(missing)
     }
 
     /// A file by its digest. Where the hub redirects to its storage, the caller follows.
@@ -202,23 +227,28 @@ impl Hub {
         request: &Request,
     ) -> Result<Response, HubFailure> {
         let revision = Revision::of_name(name).ok_or_else(missing)?;
-        // A successful `HEAD` grants access to the whole repository, but some files of a gated one are public.
-        let limit = match *request.method() {
-            Method::HEAD => MANIFEST_FRESH_FOR,
-            _ => PATHS_CACHE_TTL,
-        };
-        let known = self.known(caller, name, limit).await?;
         let digest: Digest = digest.parse().map_err(|_| missing())?;
-        let (path, size) = known.paths.get(&digest).ok_or_else(missing)?;
-        let mut requested = caller.request(request.method(), self.file(&revision, path));
-        if let Some(range) = request.headers().get(RANGE) {
-            requested.headers_mut().insert(RANGE, range.clone());
+        let is_head = request.method() == Method::HEAD;
+        if !is_head
+            && caller.authorization.is_none()
+            && let Some(path) = self.public_paths.get(&(revision.clone(), digest)).await
+        {
+            return self
+                .read(caller, self.file(&revision, &path), request)
+                .await;
         }
-        let answer = self.follow(caller, requested).await?;
-        if is_denial(&answer) {
-            self.forget(caller);
-        }
-        if request.method() != Method::HEAD || !offers_file(&answer) {
+        // A successful `HEAD` grants access to the whole repository, but some files of a gated one are public.
+        let limit = match is_head {
+            true => MANIFEST_FRESH_FOR,
+            false => revisions::MAX_AGE,
+        };
+        self.known(caller, &revision, limit).await?;
+        let tree = self.tree(caller, &revision).await?;
+        let (path, size) = tree.paths.get(&digest).ok_or_else(missing)?;
+        let answer = self
+            .read(caller, self.file(&revision, path), request)
+            .await?;
+        if !is_head || !offers_file(&answer) {
             return Ok(answer);
         }
         // The storage signs addresses for `GET` alone.
@@ -226,114 +256,22 @@ impl Hub {
         Ok(made(StatusCode::OK, &size, Bytes::new()))
     }
 
-    /// The manifest of a repository, from the cache if it is younger than `limit`.
-    async fn known(
+    /// Requests a file with the method and the range of `request`.
+    async fn read(
         &self,
         caller: &HubCaller<'_>,
-        name: &str,
-        limit: Duration,
-    ) -> Result<HubManifest, HubFailure> {
-        let key = (name.to_owned(), caller.authorization.clone());
-        let place = self.known.get_or_default(key).await;
-        let mut place = place.lock().await;
-        let known = place.as_ref();
-        if let Some(known) = known.filter(|known| known.made.elapsed() < limit) {
-            return Ok(known.clone());
+        file: Url,
+        request: &Request,
+    ) -> Result<Response, HubFailure> {
+        let mut requested = caller.request(request.method(), file);
+        if let Some(range) = request.headers().get(RANGE) {
+            requested.headers_mut().insert(RANGE, range.clone());
         }
-        let revision = Revision::of_name(name).ok_or_else(missing)?;
-        let listing = self.listing(caller, &revision).await;
-        if let Err(HubFailure::Answered(answer)) = &listing
-            && (is_denial(answer) || answer.status() == StatusCode::NOT_FOUND)
-            && place.take().is_some()
-        {
+        let answer = self.follow(caller, requested).await?;
+        if is_denial(&answer) {
             self.forget(caller);
         }
-        let listing = listing?;
-        let bytes = Bytes::from(serde_json::to_vec(&listing).map_err(|_| missing())?);
-        let known = HubManifest {
-            bytes,
-            paths: Arc::new(listing.paths()),
-            made: Instant::now(),
-        };
-        *place = Some(known.clone());
-        Ok(known)
-    }
-
-    /// Drops a caller's manifests after the hub has contradicted one: others may be of the same model.
-    fn forget(&self, caller: &HubCaller<'_>) {
-        let authorization = caller.authorization.clone();
-        self.known
-            .invalidate_keys(move |(_, of)| *of == authorization);
-    }
-
-    async fn listing(
-        &self,
-        caller: &HubCaller<'_>,
-        revision: &Revision,
-    ) -> Result<HubListing, HubFailure> {
-        let info = self.at(&revision.api("revision"));
-        let (info, _) = self.json(caller, info).await?;
-        if !revision.is_commit() {
-            return Ok(HubListing::new(info, Vec::new()));
-        }
-        let mut tree = Vec::new();
-        let first = self.at(&format!("{}?recursive=true", revision.api("tree")));
-        let mut next = Some(first);
-        for _ in 0..MAX_PAGES {
-            let Some(url) = next else { break };
-            let (page, headers) = self.json(caller, url.clone()).await?;
-            let Value::Array(page) = page else {
-                return Err(invalid());
-            };
-            tree.extend(page);
-            next = next_page(&headers).and_then(|link| url.join(link).ok());
-        }
-        if next.is_some() {
-            return Err(missing());
-        }
-        let listing = HubListing::new(info, tree);
-        self.check(caller, revision, &listing).await?;
-        Ok(listing)
-    }
-
-    /// Checks that the caller may read all files, since a registry serves a manifest only to clients that may read its
-    /// content. The hub must show every hash, offer the largest large file and, for a gated repository, pass its
-    /// `auth-check`. Some proxies of the hub lack that route; then the large file decides.
-    async fn check(
-        &self,
-        caller: &HubCaller<'_>,
-        revision: &Revision,
-        listing: &HubListing,
-    ) -> Result<(), HubFailure> {
-        let guarded = listing.guarded();
-        if listing.is_gated() {
-            let (kind, repository) = (revision.kind.plural(), &revision.repository);
-            let url = self.at(&format!("api/{kind}/{repository}/auth-check"));
-            let answer = self
-                .follow(caller, caller.request(&Method::GET, url))
-                .await?;
-            match answer.status() {
-                status if status.is_success() => {}
-                StatusCode::NOT_FOUND if guarded.is_some() => {}
-                status if status.is_redirection() => return Err(caller.denied()),
-                _ => return Err(answer.into()),
-            }
-        }
-        if let Some(path) = guarded {
-            let request = caller.request(&Method::HEAD, self.file(revision, path));
-            let answer = self.follow(caller, request).await?;
-            match answer.status().is_redirection() {
-                _ if offers_file(&answer) => {}
-                // Another host has the file, and the repository has no gate that it could hide.
-                true if !listing.is_gated() => {}
-                true => return Err(caller.denied()),
-                false => return Err(answer.into()),
-            }
-        }
-        match listing.hides_hashes() {
-            true => Err(caller.denied()),
-            false => Ok(()),
-        }
+        Ok(answer)
     }
 
     /// Sends a request, and follows the redirects that lead to the repository's present name.
@@ -360,11 +298,11 @@ impl Hub {
     }
 
     /// Fetches a JSON document.
-    async fn json(
+    async fn json<T: DeserializeOwned>(
         &self,
         caller: &HubCaller<'_>,
         url: Url,
-    ) -> Result<(Value, HeaderMap), HubFailure> {
+    ) -> Result<(T, Response), HubFailure> {
         if url.origin() != self.base.origin() {
             return Err(missing());
         }
@@ -377,17 +315,15 @@ impl Hub {
         if !answer.status().is_success() {
             return Err(answer.into());
         }
-        let headers = std::mem::take(answer.headers_mut());
         let mut bytes = BytesMut::new();
         while let Some(chunk) = answer.chunk().await? {
             bytes.extend_from_slice(&chunk);
-            // Too large for a manifest.
-            if bytes.len() > MAX_MANIFEST {
-                return Err(missing());
+            if bytes.len() > MAX_DOCUMENT {
+                return Err(HubFailure::TooLong);
             }
         }
         let value = serde_json::from_slice(&bytes).map_err(|_| invalid())?;
-        Ok((value, headers))
+        Ok((value, answer))
     }
 
     fn at(&self, rest: &str) -> Url {
@@ -458,20 +394,11 @@ fn token(authorization: &HeaderValue) -> Option<HeaderValue> {
     Some(token)
 }
 
-fn next_page(headers: &HeaderMap) -> Option<&str> {
-    let mut links = headers.get_all(LINK).iter();
-    links.find_map(|link| {
-        let (before, _) = link.to_str().ok()?.split_once("rel=\"next\"")?;
-        let (_, target) = before.rsplit_once('<')?;
-        Some(target.split_once('>')?.0)
-    })
-}
-
 fn manifest_response(known: &HubManifest, method: &Method) -> Response {
-    let digest = Digest::sha256(&known.bytes).to_string();
+    let digest = known.digest.to_string();
     let digest = HeaderValue::try_from(digest).unwrap_or(HeaderValue::from_static(""));
     let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static(MANIFEST)),
+        (CONTENT_TYPE, HeaderValue::from_static(known.media_type)),
         (CONTENT_LENGTH, HeaderValue::from(known.bytes.len())),
         (CONTENT_DIGEST, digest),
     ];
@@ -486,6 +413,11 @@ fn manifest_response(known: &HubManifest, method: &Method) -> Response {
 fn offers_file(answer: &Response) -> bool {
     let describes = [LINKED_SIZE, LINKED_ETAG].map(|name| answer.headers().contains_key(name));
     answer.status().is_success() || (answer.status().is_redirection() && describes.contains(&true))
+}
+
+/// Whether the hub cannot answer now. That says nothing about the request.
+pub(crate) fn is_unavailable(status: StatusCode) -> bool {
+    status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }
 
 fn is_denial(answer: &Response) -> bool {

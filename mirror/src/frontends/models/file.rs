@@ -1,0 +1,239 @@
+//! Serves a file as a blob of its revision's repository.
+//!
+//! A public file is read anonymously, for all nodes. If the hub refuses or limits that, it is read with the client's token,
+//! like a file of a gated model. If no source delivers a file with its hash, the client gets the hub's refusal, or 502. It is
+//! not sent on to the hub's unverified copy.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, Method, Response, StatusCode, header};
+use darner_proto::digest::Digest;
+use darner_proto::peer::ResolveTarget;
+use darner_service::traces::TraceParent;
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, sleep};
+
+use super::lists::KnownRevision;
+use super::{ModelCall, NotShared, answers, blocked, caller};
+use crate::content::downloads::ClientKind;
+use crate::content::service::{Descriptor, OpenError, ResolveError};
+use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
+use crate::frontends::files::{FileRefusal, FileRequest};
+use crate::frontends::respond::{ContentCall, Reply, conditions, respond};
+use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
+use crate::sources::upstream::hub::listing::HubFile;
+
+/// `huggingface_hub` reads larger files only by Xet, the hub's own transfer protocol.
+const MAX_PYTHON_DOWNLOAD: u64 = 50_000_000_000;
+/// Its first version with Xet.
+const FIRST_WITH_XET: (u32, u32) = (0, 30);
+/// After this wait for the first byte, the mirror checks whether the hub refuses anonymous clients.
+const CHECK_REFUSAL_AFTER: Duration = Duration::from_secs(2);
+
+/// One client's request for a file that has content.
+struct ModelFileCall<'a> {
+    call: &'a ModelCall<'a>,
+    known: &'a KnownRevision,
+    /// As the list has it.
+    listed: Descriptor,
+    described: HeaderMap,
+}
+
+impl ModelCall<'_> {
+    pub(super) async fn file(
+        &self,
+        known: &KnownRevision,
+        path: &str,
+        file: &HubFile,
+    ) -> Result<Response<Body>, NotShared> {
+        let described = answers::of_file(&known.commit.revision, file);
+        if conditions::is_known(&self.head.headers, &described) {
+            return Ok(conditions::not_modified(answers::empty(described)));
+        }
+        if file.size == 0 {
+            return Ok(answers::empty(described));
+        }
+        let digest = file.digest.ok_or(NotShared::Unknown)?;
+        if self.needs_xet(file) && !self.models.content.is_blocked(&digest) {
+            return Err(NotShared::Unknown);
+        }
+        if !known.manifest.is_private() {
+            self.hub
+                .learn_public_path(&known.commit, digest, path)
+                .await;
+        }
+        let call = ModelFileCall {
+            call: self,
+            known,
+            listed: known.manifest.listed_blob(digest, file.size),
+            described,
+        };
+        Ok(Box::pin(call.serve()).await)
+    }
+
+    /// Whether the request begins a download that the client would refuse without the hub's own headers.
+    fn needs_xet(&self, file: &HubFile) -> bool {
+        file.size > MAX_PYTHON_DOWNLOAD
+            && self.head.method == Method::HEAD
+            && self.python_version() >= Some(FIRST_WITH_XET)
+    }
+
+    /// Whether the request resumes a download of the hub's Python client, which starts anew when it gets a whole file
+    /// (older versions fail, since the size is wrong). The same library's file system takes any response for the range that
+    /// it asked for. Only a download begins with `HEAD`, so that is remembered.
+    async fn can_restart(&self, file: &Digest) -> bool {
+        let Some(agent) = self.python_agent() else {
+            return false;
+        };
+        let (announced, key) = (
+            &self.models.announced,
+            (*file, Digest::sha256(agent.as_bytes())),
+        );
+        if self.head.method == Method::HEAD {
+            announced.insert(key, ()).await;
+        }
+        let range = self.head.headers.get(header::RANGE);
+        range.is_some_and(|range| range.as_bytes().ends_with(b"-")) && announced.contains_key(&key)
+    }
+
+    /// The hub's response to a `HEAD` with these headers.
+    async fn head_at_hub(&self, headers: &HeaderMap) -> Response<Body> {
+        let head = FileRequest {
+            method: &Method::HEAD,
+            headers,
+            ..self.file_request()
+        };
+        self.models.files.forward(&head, None).await
+    }
+
+    /// The hub's own refusal of a file, if it has one. The file's bytes are never passed on, since
+    /// they would not be verified.
+    async fn explain_failure(&self) -> Response<Body> {
+        let mut response = self.head_at_hub(&self.head.headers).await;
+        if response.status().is_client_error() || response.status().is_server_error() {
+            response.headers_mut().remove(header::CONTENT_LENGTH);
+            return self.relocated(response);
+        }
+        let message = "no source delivered this file with the hash that the hub lists for it; \
+            see the mirror's log";
+        FileRefusal::new(StatusCode::BAD_GATEWAY, message).into_response()
+    }
+}
+
+impl ModelFileCall<'_> {
+    async fn serve(&self) -> Response<Body> {
+        let (accounting, repository) = (&self.call.models.accounting, &self.known.repository);
+        let object = format!("blobs/{}", self.listed.digest);
+        TraceParent::current().text("darner.repository", repository);
+        TraceParent::current().text("darner.object", &object);
+        let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
+        loop {
+            let mut accounted = accounting.begin(self.call.outlet);
+            let deadline = accounted.deadline();
+            let sent = match accounted.admit().await {
+                true => self.attempt(deadline).await,
+                false => Err(OpenError::TimedOut),
+            };
+            let reply = match sent {
+                Ok(reply) => reply,
+                Err(OpenError::Blocked) => {
+                    accounting.metrics.failed(RequestFailure::Blocked);
+                    blocked().into()
+                }
+                // A container runtime would now try the registry. These clients have no other source,
+                // so they keep waiting for a slow one.
+                Err(_) if (deadline..last_attempt).contains(&Instant::now()) => continue,
+                Err(error) => {
+                    accounting.metrics.failed(RequestFailure::Source);
+                    Reply::from(match error {
+                        OpenError::CannotResume => FileRefusal::from(error).into_response(),
+                        _ => self.call.explain_failure().await,
+                    })
+                }
+            };
+            let requested = format_args!("{repository}/{object}");
+            return accounted.finish(self.call.head, RequestKind::Blob, &requested, reply);
+        }
+    }
+
+    async fn attempt(&self, deadline: Instant) -> Result<Reply, OpenError> {
+        let (content, repository) = (&self.call.models.content, &self.known.repository);
+        let send = |is_private| self.send(is_private, deadline).boxed();
+        if self.listed.is_private() || self.call.authorization().is_none() {
+            return send(self.listed.is_private()).await;
+        }
+        // The last file needed a token.
+        if content.is_known_private(repository) && !content.is_stored(&self.listed) {
+            match send(true).await {
+                Err(OpenError::NoSource) => {}
+                sent => return sent,
+            }
+        }
+        let is_refused = async {
+            sleep(CHECK_REFUSAL_AFTER).await;
+            self.is_refused_anonymously().await
+        };
+        let error = tokio::select! {
+            sent = send(false) => match sent {
+                Err(error @ (OpenError::NoSource | OpenError::Upstream(_))) => Some(error),
+                sent => return sent,
+            },
+            true = is_refused => None,
+        };
+        if error == Some(OpenError::NoSource)
+            && !content.is_withdrawn(repository, None)
+            && !self.is_refused_anonymously().await
+        {
+            return Err(OpenError::NoSource);
+        }
+        send(true).await
+    }
+
+    async fn is_refused_anonymously(&self) -> bool {
+        let status = self.call.head_at_hub(&HeaderMap::new()).await.status();
+        matches!(status.as_u16(), 401 | 403 | 429)
+    }
+
+    async fn send(&self, is_private: bool, deadline: Instant) -> Result<Reply, OpenError> {
+        let (call, digest) = (self.call, &self.listed.digest);
+        let blob = match self.resolve(is_private, deadline).await {
+            Ok(blob) => blob,
+            Err(ResolveError::Blocked) => return Err(OpenError::Blocked),
+            Err(error) => {
+                tracing::warn!(source = %self.known.repository, %digest, ?error, "cannot resolve a file of a model");
+                return Err(OpenError::NoSource);
+            }
+        };
+        let request = ContentCall {
+            method: &call.head.method,
+            headers: &call.head.headers,
+            client: ClientKind::Trusting,
+            multipart: true,
+            can_restart: call.can_restart(digest).await,
+            deadline,
+            outlet: call.outlet,
+        };
+        respond(&call.models.content, request, &blob, &self.described).await
+    }
+
+    async fn resolve(
+        &self,
+        is_private: bool,
+        deadline: Instant,
+    ) -> Result<Descriptor, ResolveError> {
+        let (content, listed) = (&self.call.models.content, self.listed.clone());
+        let target = ResolveTarget::Blob(listed.digest);
+        let (listed, token) = match is_private {
+            true => (listed.into_private(), self.call.authorization()),
+            // The files of a long list have no links, so each look-up would ask the hub.
+            false if self.known.listing.parts.is_some() && !content.is_blocked(&listed.digest) => {
+                return Ok(listed);
+            }
+            false => (listed, None),
+        };
+        content
+            .resolve_listed(&listed, &target, caller(token, deadline))
+            .await
+    }
+}
