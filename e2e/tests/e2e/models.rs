@@ -1,5 +1,7 @@
 //! Models and datasets of a hub that answers as the Hugging Face Hub does, read by its real clients through a cluster.
 
+mod like_the_hub;
+
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -22,7 +24,6 @@ use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
-use reqwest::Method;
 
 const SNAPSHOT: &str = "import sys, huggingface_hub as hub\n\
     print(hub.snapshot_download(sys.argv[1], **dict(pair.split('=') for pair in sys.argv[2:])))";
@@ -116,7 +117,7 @@ fn a_model_is_served_while_the_hub_hangs() {
         hub.hang();
         let before = hub.seen().len();
         let url = format!(
-            "{}{PATH}/api/models/{MODEL}",
+            "{}{PATH}/api/models/{MODEL}/revision/main",
             cluster.seeds[0].url("registry")?
         );
         // Once the branch is stale, the seed waits for the hub.
@@ -155,7 +156,10 @@ fn wrong_bytes_of_the_hub_reach_no_client() {
         hub.allow(0);
         let limited = client.get(format!("{base}/README.md")).send().await?;
         ensure!(limited.status() == 429, "{limited:?}");
-        ensure!(limited.headers()["retry-after"] == "30", "{limited:?}");
+        ensure!(
+            limited.headers()["ratelimit"] == "\"resolvers\";r=0;t=30",
+            "{limited:?}"
+        );
         limited.bytes().await?;
         Ok(())
     });
@@ -372,18 +376,6 @@ fn datasets_ranges_and_other_hub_requests_work() {
         ensure!(part.bytes().await? == content[5..10], "another part");
         let image = client.get(format!("{for_pods}/v2/")).send().await?;
         ensure!(image.status() == 404, "{image:?}");
-        // Requests other than downloads are forwarded to the hub.
-        let commit = format!("{base}/api/models/{MODEL}/commit/main");
-        let commit = client
-            .request(Method::POST, commit)
-            .body("{}")
-            .send()
-            .await?;
-        ensure!(commit.status() == 404, "{commit:?}");
-        ensure!(
-            commit.headers()["x-error-code"] == "RevisionNotFound",
-            "{commit:?}"
-        );
         Ok(())
     });
 }
