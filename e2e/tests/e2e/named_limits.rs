@@ -32,6 +32,8 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("size of a list of tags", "mirror/src/frontends/registry/tags.rs", "MAX_LIST"),
     ("size of a directory listing", "cli/src/get/tree.rs", "MAX_PAGE"),
     ("size of a page of a model's files", "cli/src/get/models.rs", "MAX_LIST"),
+    ("files and folders of a commit on the Hub", "mirror/src/sources/upstream/hub/trees.rs", "MAX_ENTRIES"),
+    ("size of a commit's list of files", "mirror/src/sources/upstream/hub/trees.rs", "MAX_LIST"),
     ("open files for each blob shared from containerd", "mirror/src/content/runtime.rs", "SHARE_OF_FILES"),
 ];
 
