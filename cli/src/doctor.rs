@@ -8,6 +8,7 @@
 //!        |--> runtimes    versions, mirror configuration
 //!        |     |--> fallback    what they do without the mirror
 //!        |     '--> proxies     proxies between them and the mirror
+//!        |--> snapshotters   those that read layers past the mirror
 //!        |--> tls         whether they can authenticate the mirror
 //!        '--> finding     one line
 //! ```
@@ -26,6 +27,7 @@ mod finding;
 mod machine;
 mod proxies;
 mod runtimes;
+mod snapshotters;
 mod state;
 mod tls;
 mod upstreams;
@@ -141,9 +143,15 @@ impl Doctor {
         match &settings.runtimes.host_root {
             Some(root) if host.is_running() => {
                 findings.push(runtimes::of_node(root, settings, &mirror).await);
+                findings.extend(snapshotters::of_node(root));
             }
             _ => {
                 findings.extend(runtimes::run_checks(&host, &mirror));
+                let proxy = settings
+                    .proxy
+                    .listen
+                    .filter(|_| settings.proxy.authority.is_some());
+                findings.extend(snapshotters::run_checks(&host, &mirror, proxy));
                 findings.extend(tls::run_checks(&host, settings, &mirror, is_up).await);
             }
         }

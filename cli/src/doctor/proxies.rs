@@ -59,6 +59,12 @@ pub(super) fn run_checks(
         .collect()
 }
 
+/// Whether a daemon sends HTTPS requests to the proxy at `proxy`, a `host:port`.
+pub(super) fn uses_proxy(host: &HostRoot, process: &str, unit: &str, proxy: &str) -> bool {
+    let environment = of_process(host, process).unwrap_or_else(|| of_unit(host, unit));
+    address(environment.get("HTTPS_PROXY")).replace("localhost", "127.0.0.1") == proxy
+}
+
 impl Environment {
     fn get(&self, name: &str) -> &str {
         self.variables.get(name).map_or("", String::as_str)

@@ -212,6 +212,19 @@ pub(crate) fn configured_root(host: &HostRoot) -> Option<PathBuf> {
     read_settings(host).ok()?.root().map(PathBuf::from)
 }
 
+/// The snapshotters that are programs of their own, by their names in `proxy_plugins`.
+pub(crate) fn remote_snapshotters(host: &HostRoot) -> Vec<String> {
+    let settings = read_settings(host).ok();
+    let files = settings.iter().flat_map(ContainerdSettings::tables);
+    let plugins = files
+        .filter_map(|file| file.get("proxy_plugins")?.as_table())
+        .flatten();
+    let names = plugins.filter_map(|(name, plugin)| {
+        (plugin.get("type")?.as_str()? == "snapshot").then(|| name.clone())
+    });
+    names.collect()
+}
+
 fn read_settings(host: &HostRoot) -> Result<ContainerdSettings, PlanError> {
     ContainerdSettings::read(host, None, |path| {
         Ok(host.read_text(path)?.map(|text| line_endings::plain(&text)))
