@@ -117,8 +117,8 @@ impl StoreCapacity {
     pub(super) fn evict_for(&self, size: u64) {
         let capacity = self.bytes();
         let level = capacity.saturating_sub(footprint(size));
-        self.evict_down_to(level, usize::MAX);
-        self.evict_down_to(level.saturating_sub(capacity / 10), MAX_EXTRA_VICTIMS);
+        while self.used() > level && self.stores.evict_next().is_some() {}
+        self.evict_ahead(level.saturating_sub(capacity / 10));
     }
 
     /// Raises a default capacity if the disk has gained room, and evicts what is above the capacity.
@@ -132,9 +132,9 @@ impl StoreCapacity {
         self.used() > self.bytes()
     }
 
-    fn evict_down_to(&self, level: u64, max_victims: usize) {
-        for _ in 0..max_victims {
-            if self.used() <= level || self.stores.evict_next().is_none() {
+    fn evict_ahead(&self, level: u64) {
+        for _ in 0..MAX_EXTRA_VICTIMS {
+            if self.used() <= level || self.stores.evict_ahead().is_none() {
                 return;
             }
         }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::inner::StoreInner;
-use super::ledger::{Ledger, Victim};
+use super::ledger::{EVICTED_LAST, Ledger, Victim};
 
 /// Keeps no store open. Its methods lock one ledger at a time, so the caller must hold none.
 #[derive(Debug, Default)]
@@ -31,10 +31,20 @@ impl StoreGroup {
 
     /// Evicts the least recently used content of all stores. Returns its size.
     pub(super) fn evict_next(&self) -> Option<u64> {
+        self.evict_used_until(EVICTED_LAST)
+    }
+
+    /// Like [`Self::evict_next`], for room that is not needed yet: spares content that is evicted last.
+    pub(super) fn evict_ahead(&self) -> Option<u64> {
+        self.evict_used_until(EVICTED_LAST - 1)
+    }
+
+    fn evict_used_until(&self, latest: u64) -> Option<u64> {
         let stores = self.all();
         let uses = stores
             .iter()
-            .filter_map(|store| Some((store.ledger.lock().oldest_use()?, store)));
+            .filter_map(|store| Some((store.ledger.lock().oldest_use()?, store)))
+            .filter(|(last_use, _)| *last_use <= latest);
         let (_, store) = uses.min_by_key(|(last_use, _)| *last_use)?;
         store.evict_one(Ledger::next_victim)
     }

@@ -8,7 +8,7 @@
 //!
 //! [`super::capacity`] and [`super::shared_disk`] decide how much is evicted.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +22,8 @@ use super::retention::RetentionTerms;
 
 /// Files take whole blocks of this size on the file systems in use.
 const BLOCK: u64 = 4096;
+/// Stands for the last use of a blob that is evicted last.
+pub(super) const EVICTED_LAST: u64 = u64::MAX;
 
 /// The time of the latest use, in Unix milliseconds. It runs ahead of the clock under load, so ledgers whose uses are
 /// compared must share it.
@@ -156,6 +158,8 @@ pub(super) struct Ledger {
     unverified: HashMap<Digest, u64>,
     partials: HashMap<Digest, LedgerDownload>,
     terms: RetentionTerms,
+    /// Blobs that go only when no other can.
+    evicted_last: HashSet<Digest>,
     used: u64,
     of_runtime: u64,
     /// The part of `used` that is reserved but not yet allocated on the disk.
@@ -177,6 +181,7 @@ impl Ledger {
             unverified: HashMap::new(),
             partials: HashMap::new(),
             terms: RetentionTerms::default(),
+            evicted_last: HashSet::new(),
             used: 0,
             of_runtime: 0,
             unallocated: 0,

@@ -1,4 +1,6 @@
-//! Pins content for a time, after which it is removed.
+//! Pins content for a time, after which it is removed, or has it evicted last.
+
+use std::collections::HashSet;
 
 use darner_proto::digest::Digest;
 
@@ -24,6 +26,12 @@ impl ContentStore {
         let change = ledger.terms().set(*digest, term, TermClock::now());
         // Locked, so that the index gets changes in their order.
         self.inner.submit(vec![change])
+    }
+
+    /// Replaces the blobs that are evicted only when no other can be, whether they are held yet or not. A restart
+    /// forgets them.
+    pub fn evict_last(&self, blobs: HashSet<Digest>) {
+        self.inner.ledger.lock().evict_last(blobs);
     }
 
     /// The term for which content is kept, if there is one.

@@ -185,3 +185,18 @@ async fn until_held(
         events.recv().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn content_that_is_evicted_last_goes_only_when_its_room_is_needed() {
+    let fixture = fixture(1 << 20);
+    let store = &fixture.store;
+    let kept = put(store, 500 << 10, 0).await;
+    store.evict_last([kept].into());
+    // Each fills the store to more than nine tenths.
+    for seed in 1..4 {
+        put(store, 500 << 10, seed).await;
+        assert!(store.size_of(&kept).is_some());
+    }
+    put(store, 600 << 10, 4).await;
+    assert_eq!(store.size_of(&kept), None);
+}

@@ -1,6 +1,8 @@
+use std::collections::HashSet;
+
 use darner_proto::digest::Digest;
 
-use super::{Ledger, footprint};
+use super::{EVICTED_LAST, Ledger, footprint};
 use crate::content::store::retention::RetentionTerms;
 
 impl Ledger {
@@ -14,6 +16,10 @@ impl Ledger {
             None => self.unverified(digest).map(footprint),
         };
         self.terms.pinned().filter_map(room).sum()
+    }
+
+    pub(in crate::content::store) fn evict_last(&mut self, blobs: HashSet<Digest>) {
+        self.evicted_last = blobs;
     }
 
     /// Whether the blob must not be evicted.
@@ -35,16 +41,17 @@ impl Ledger {
         self.pinned_bytes() + more <= limit
     }
 
-    /// The least recently used blob that may be evicted, with its last use. Pinned blobs that are
+    /// The least recently used blob that may be evicted, with its last use. Blobs that are
     /// passed over are moved to the end, so that they are not looked at each time.
     pub(super) fn least_recently_used(&mut self) -> Option<(u64, Digest)> {
         for _ in 0..self.by_use.len() {
             let (last_use, digest) = *self.by_use.first()?;
-            if !self.terms.is_pinned(&digest) {
+            if !self.is_pinned(&digest) && !self.evicted_last.contains(&digest) {
                 return Some((last_use, digest));
             }
             self.touch(&digest, 0);
         }
-        None
+        let mut rest = self.by_use.iter().map(|(_, digest)| *digest);
+        Some((EVICTED_LAST, rest.find(|digest| !self.is_pinned(digest))?))
     }
 }
