@@ -7,6 +7,6 @@ if ! darner teardown; then
     exit 1
 fi
 if [ -d /run/systemd/system ]; then
-    systemctl stop 'darner@*'
-    systemctl disable darner@.service
+    systemctl stop 'darner@*' 'darner-unpacker@*'
+    systemctl disable darner@.service darner-unpacker@.service
 fi

@@ -8,5 +8,5 @@ install -d -m 0750 -g darner /etc/darner
 install -d -m 0700 -o darner -g darner /var/lib/darner
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    systemctl try-restart 'darner@*' || echo "darner: a service does not start again; journalctl -u 'darner@*' says why" >&2
+    systemctl try-restart 'darner@*' 'darner-unpacker@*' || echo "darner: a service does not start again; journalctl -u 'darner@*' says why" >&2
 fi

@@ -22,9 +22,11 @@ mod job_target;
 mod jobs;
 pub(crate) mod live_names;
 mod login;
+mod name_list;
 mod nodes;
 mod output;
 mod paths;
+mod pins;
 mod rules;
 mod status;
 mod table;
@@ -86,6 +88,8 @@ pub(crate) enum ClusterCommand {
     /// Show, cancel and retry preheat jobs
     #[command(visible_alias = "jobs")]
     Job(ApiCommandGroup<jobs::JobSubcommand>),
+    /// Keep images and models on nodes, also on those that join later
+    Pin(ApiCommandGroup<pins::PinSubcommand>),
     /// Start preheat jobs on a cron schedule
     Schedule(ApiCommandGroup<triggers::ScheduleSubcommand>),
     /// Start preheat jobs when a registry reports a push
@@ -112,6 +116,7 @@ impl ClusterCommand {
             Self::Images(it) => it.command.run(&it.flags.session()?).await?,
             Self::Tasks(it) => it.command.run(&it.flags.session()?).await?,
             Self::Top(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Pin(it) => it.command.run(&it.flags.session()?).await?,
             Self::Schedule(it) => it.command.run(&it.flags.session()?).await?,
             Self::Webhook(it) => it.command.run(&it.flags.session()?).await?,
             Self::Cluster(it) => it.command.run(&it.flags.session()?).await?,

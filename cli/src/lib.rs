@@ -30,6 +30,7 @@ mod scheduler;
 mod setup;
 mod simulate;
 mod transfer;
+mod unpacker;
 mod up;
 mod verify;
 
@@ -78,6 +79,8 @@ enum DarnerCommand {
     Setup(Box<setup::SetupArgs>),
     /// Undo `darner setup`
     Teardown(setup::TeardownArgs),
+    /// Have this host's container runtime pull for `darner preheat --unpack`
+    Unpacker(unpacker::UnpackerArgs),
     /// Find out why pulls on this host fail or bypass the mirror
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
@@ -172,6 +175,7 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Manual(manual) => manual.run(),
             DarnerCommand::Simulate(args) => simulate::run(&args),
             DarnerCommand::Doctor(args) => doctor::run(*args).await,
+            DarnerCommand::Unpacker(args) => unpacker::run(args).await,
             DarnerCommand::Setup(args) => setup::setup(*args).await,
             DarnerCommand::Teardown(args) => setup::teardown(&args),
         }

@@ -25,6 +25,7 @@ use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
 use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
+use crate::jobs::pins::Pins;
 use crate::jobs::schedules::Schedules;
 use crate::members::Members;
 use crate::oidc::OidcLogin;
@@ -51,6 +52,7 @@ pub(crate) mod named;
 pub(crate) mod overview;
 pub(crate) mod page;
 pub(crate) mod people;
+pub(crate) mod pins;
 pub(crate) mod problem;
 pub(crate) mod removals;
 pub(crate) mod schedules;
@@ -89,6 +91,7 @@ pub struct Api {
     pub jobs: Jobs,
     /// Schedules that create jobs.
     pub schedules: Schedules,
+    pub pins: Pins,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
     pub counters: NodeCounterTracker,
@@ -117,6 +120,7 @@ pub struct ApiParts {
     pub clusters: Clusters,
     /// Jobs that load content ahead of time.
     pub jobs: Jobs,
+    pub pins: Pins,
     /// Webhooks that create jobs.
     pub hooks: Hooks,
     pub counters: NodeCounterTracker,
@@ -139,6 +143,7 @@ impl Api {
             members,
             clusters,
             jobs,
+            pins,
             hooks,
             counters,
             images,
@@ -154,6 +159,7 @@ impl Api {
             clusters,
             schedules: Schedules::new(database.clone(), jobs.clone()),
             jobs,
+            pins,
             hooks,
             counters,
             images,
@@ -242,6 +248,8 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(get, "/jobs", jobs::list),
         route!(get, "/jobs/{id}", jobs::show),
         route!(get, "/jobs/{id}/events", jobs::events),
+        route!(get, "/pins", pins::list),
+        route!(get, "/pins/{name}", pins::show),
         route!(get, "/schedules", schedules::list),
         route!(get, "/schedules/{name}", schedules::show),
         route!(get, "/webhooks", webhooks::list),
@@ -262,6 +270,9 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(post, "/jobs", jobs::create),
         route!(post, "/jobs/{id}/cancel", jobs::cancel),
         route!(post, "/jobs/{id}/retry", jobs::retry),
+        route!(post, "/pins", pins::create),
+        route!(put, "/pins/{name}", pins::replace),
+        route!(delete, "/pins/{name}", pins::remove),
         route!(post, "/schedules", schedules::create),
         route!(put, "/schedules/{name}", schedules::replace),
         route!(delete, "/schedules/{name}", schedules::remove),

@@ -22,6 +22,7 @@ use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::jobs::plan::JobPlan;
+use crate::jobs::unpack::{PullPodSettings, audit_detail};
 use crate::jobs::{IdempotencyKey, JobError, Jobs, MAX_IMAGES, Requester};
 use crate::random;
 use crate::users::Name;
@@ -80,6 +81,12 @@ pub struct WebhookSettings {
     #[cfg_attr(test, schema(minimum = 1048576))]
     #[serde(default)]
     pub bytes_per_second: Option<u64>,
+    /// After the download, each node's container runtime pulls the images, so that containers start at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unpack: bool,
+    /// With `unpack` on Kubernetes: the pods that make kubelets pull.
+    #[serde(default, skip_serializing_if = "PullPodSettings::is_default")]
+    pub pod: PullPodSettings,
 }
 
 /// A webhook.
@@ -163,6 +170,8 @@ impl WebhookSettings {
             to: self.to.clone(),
             at_once: self.at_once,
             bytes_per_second: self.bytes_per_second,
+            unpack: self.unpack,
+            pod: self.pod.clone(),
         }
     }
 
@@ -342,7 +351,12 @@ impl std::fmt::Display for WebhookSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let repositories = self.repositories.join(" ");
         let (kind, registry) = (self.kind.as_str(), &self.registry);
-        write!(f, "{kind}, {registry}: {repositories} to {}", self.to)
+        let unpacked = audit_detail(self.unpack, &self.pod);
+        write!(
+            f,
+            "{kind}, {registry}: {repositories} to {}{unpacked}",
+            self.to
+        )
     }
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use darner_proto::id::{Host, Role};
 use darner_proto::invalid::Invalid;
-use darner_proto::preheat::{Order, OrderReport};
+use darner_proto::preheat::{MAX_ORDERS, Order, OrderReport};
 use darner_service::clock::now_ms;
 use parking_lot::Mutex;
 
@@ -24,6 +24,8 @@ use crate::random;
 pub mod board;
 pub mod cron;
 pub mod job;
+pub mod kubelet;
+pub mod pins;
 pub mod plan;
 mod request;
 mod rows;
@@ -32,17 +34,20 @@ mod sync;
 mod targets;
 #[cfg(test)]
 mod tests;
+pub mod unpack;
 
 use board::{BoardAction, BoardEvent, JobBoard};
-use job::{Job, JobItem, JobPhase, JobSummary};
+use job::{Job, JobPhase, JobSummary};
+use pins::board::PinBoard;
 pub use request::{CreatedJob, IdempotencyKey, JobRequest, Requester};
 use rows::JobAuditEntry;
+use targets::NodeObjectLabels;
 pub use targets::TargetNodes;
 
 /// Maximum number of unfinished jobs; more are refused.
 pub const MAX_RUNNING: usize = 64;
 /// Maximum number of images and files of one job.
-pub const MAX_IMAGES: usize = 32;
+pub const MAX_IMAGES: usize = 256;
 /// Maximum number of items (images times nodes) of one job: its document has a few megabytes then.
 pub const MAX_ITEMS: usize = 20_000;
 
@@ -55,6 +60,9 @@ pub struct Jobs {
 #[derive(Debug)]
 struct JobsShared {
     board: Mutex<JobBoard>,
+    pins: Mutex<PinBoard>,
+    /// Locked before the members and the pins.
+    node_labels: Mutex<NodeObjectLabels>,
     /// Jobs that have changed since the last write.
     changed: Mutex<BTreeSet<String>>,
     /// Jobs whose write has begun or failed.
@@ -110,6 +118,8 @@ impl Jobs {
         Self {
             shared: Arc::new(JobsShared {
                 board: Mutex::default(),
+                pins: Mutex::default(),
+                node_labels: Mutex::default(),
                 changed: Mutex::default(),
                 unwritten: Mutex::default(),
                 database,
@@ -123,9 +133,39 @@ impl Jobs {
         if key.role == Role::Scheduler {
             return Vec::new();
         }
+        let (of_pins, reports): (Vec<_>, Vec<_>) = reports
+            .into_iter()
+            .partition(|report| report.id.job.starts_with(pins::ID_PREFIX));
         self.load_reported_jobs(&reports).await;
         let node = key.id.to_string();
-        self.apply(BoardEvent::KeepAlive { node, reports })
+        let mut orders = self.apply(BoardEvent::KeepAlive { node, reports });
+        // Jobs take precedence: a person may be waiting for them.
+        orders.extend(self.pin_orders(key, of_pins));
+        orders.truncate(MAX_ORDERS);
+        orders
+    }
+
+    fn pin_orders(&self, key: &MemberKey, reports: Vec<OrderReport>) -> Vec<Order> {
+        let host = self
+            .shared
+            .members
+            .with_state(|members| Some(members.get(key)?.host.clone()));
+        let Some(host) = host else {
+            return Vec::new();
+        };
+        let labels = self.shared.node_labels.lock();
+        let mut pins = self.shared.pins.lock();
+        pins.keep_alive(now_ms(), key, |to| to.includes(&host, &labels), reports)
+    }
+
+    /// The ids of the pins that selected a node at its last keep-alive.
+    pub fn pins_of(&self, key: &MemberKey) -> Vec<String> {
+        self.shared.pins.lock().pins_of(key)
+    }
+
+    /// Repeats the orders of all pins for a node that registers: it may have restarted, or lost its store.
+    pub fn registered(&self, key: &MemberKey) {
+        self.shared.pins.lock().forget(key);
     }
 
     /// Creates a job, or returns the one that the same request has created before.
@@ -204,7 +244,7 @@ impl Jobs {
         let created_ms = now_ms();
         let of_image = |image| {
             let nodes = nodes.iter();
-            nodes.map(move |(node, seed)| JobItem::new(image, node.clone(), *seed))
+            nodes.map(move |(node, seed)| job_request.item(image, node.clone(), *seed))
         };
         Ok(Job {
             id: format!("{created_ms:011x}{}", random::hexadecimal::<4>()),
@@ -217,6 +257,8 @@ impl Jobs {
             platform: job_request.platform.as_ref().map(ToString::to_string),
             to: job_request.to.to_string(),
             limits: job_request.limits,
+            unpack: job_request.unpack,
+            pod: job_request.pod.clone(),
         })
     }
 
@@ -290,10 +332,11 @@ impl Jobs {
 
     /// Whether some node has the target label; `true` for other targets.
     fn is_known(&self, to: &TargetNodes) -> bool {
-        let TargetNodes::Label(key, value) = to else {
+        let TargetNodes::Labels(_) = to else {
             return true;
         };
-        let has = |host: &Arc<Host>| host.labels.get(key) == Some(value);
+        let labels = self.shared.node_labels.lock();
+        let has = |host: &Arc<Host>| to.matches(host, &labels);
         self.shared
             .members
             .with_state(|members| hosts(members).any(has))
@@ -301,8 +344,9 @@ impl Jobs {
 
     /// The current target nodes: names, and whether each is a seed.
     fn nodes(&self, to: &TargetNodes) -> Vec<(String, bool)> {
+        let labels = self.shared.node_labels.lock();
         self.shared.members.with_state(|members| {
-            let targets = hosts(members).filter(|host| to.includes(host));
+            let targets = hosts(members).filter(|host| to.includes(host, &labels));
             // A seed and a mirror with the same name are one node here.
             let targets = targets.map(|host| (host.id.to_string(), host.role == Role::Seed));
             targets.collect::<BTreeMap<_, _>>().into_iter().collect()

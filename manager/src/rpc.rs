@@ -169,6 +169,7 @@ impl Manager for ManagerService {
         let host = Host::try_from(host)?;
         caller.require_host(&host)?;
         tracing::info!(host = %host.id, role = %host.role, address = host.address, "registered");
+        self.jobs.registered(&MemberKey::of(&host));
         let interval = self.members.register(host).map_err(refused)?;
         Ok(Response::new(wire::RegisterReply {
             protocol: PROTOCOL,
@@ -208,6 +209,7 @@ impl Manager for ManagerService {
         Ok(Response::new(wire::KeepAliveReply {
             known,
             orders: orders.iter().map(Into::into).collect(),
+            pins: self.jobs.pins_of(&key),
             holdings: self.images.sequence(&key),
             removals: removals.iter().map(Into::into).collect(),
             keep_alive_ms: interval.map_or(0, ms),

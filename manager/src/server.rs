@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_proto::invalid::Invalid;
 use darner_service::access::check_file;
 use darner_service::config::StartFault;
 use darner_service::health::{HealthPart, ProcessHealth};
@@ -29,6 +30,7 @@ use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
 use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
+use crate::jobs::pins::{ConfiguredPins, Pins};
 use crate::members::Members;
 use crate::membership::Timing;
 use crate::metrics::ManagerMetrics;
@@ -73,6 +75,8 @@ pub enum ManagerStartError {
     /// The clusters cannot be read from the database.
     #[error("clusters cannot be read")]
     Clusters(#[source] ClusterError),
+    #[error("[[pin]] cannot be used")]
+    Pins(#[source] Invalid),
     /// The certificate authority cannot be opened.
     #[error("the cluster's certificate authority cannot be used")]
     Authority(#[source] ClusterAuthorityError),
@@ -157,7 +161,11 @@ impl ManagerInstance {
         let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
         let (counters, images) = (NodeCounterTracker::default(), ImageCatalogHandle::default());
         let removals = Removals::new(database.clone(), members.clone());
+        let configured = ConfiguredPins::new(&settings.pins).map_err(ManagerStartError::Pins)?;
+        let pins = Pins::new(database.clone(), jobs.clone(), configured);
+        pins.reload().await.map_err(ManagerStartError::Database)?;
         let parts = ApiParts {
+            pins,
             members: members.clone(),
             clusters,
             jobs: jobs.clone(),
@@ -260,6 +268,7 @@ impl ManagerInstance {
             drop(guard);
         });
         shutdown.spawn(served.schedules.clone().run(shutdown.clone()));
+        shutdown.spawn(served.pins.clone().run(shutdown.clone()));
         shutdown.spawn(served.clusters.clone().run(shutdown.clone()));
         let api = match tls {
             Some(tls) => ApiListener::Tls(tls.listen(api, &shutdown)),
@@ -318,6 +327,7 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let faults = [
         database,
         own,
+        StartFault::of("pin", ConfiguredPins::new(&settings.pins)),
         StartFault::of("manager.seal_key_file", seal(manager)),
         StartFault::of("manager.api_certificate", tls(manager)),
     ];

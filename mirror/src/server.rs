@@ -211,7 +211,7 @@ impl MirrorServer {
             store,
             private,
             swarm,
-            preheat: Preheater { content, upstreams },
+            preheat: Preheater::new(content, upstreams, settings.runtimes.unpacker.clone()),
             rules,
             repair,
             listening: ListenMetrics::new(metrics),

@@ -10,9 +10,10 @@ use std::num::NonZeroU64;
 use crate::digest::Digest;
 use crate::file::FileUrl;
 use crate::invalid::Invalid;
-use crate::name::Tag;
+use crate::name::{Reference, Tag};
 use crate::oci::{ImageName, Platform};
 use crate::wire;
+pub use crate::wire::OrderStage;
 
 /// Orders of one host at the same time: their reports fit into a keep-alive.
 pub const MAX_ORDERS: usize = 8;
@@ -20,6 +21,8 @@ pub const MAX_ORDERS: usize = 8;
 pub const MAX_WHY: usize = 256;
 /// Blobs in transfer that a report lists: as many as a node downloads at the same time.
 pub const MAX_IN_TRANSFER: usize = 3;
+/// Pins of a cluster: each keep-alive reply names those of its host.
+pub const MAX_PINS: usize = 128;
 const MAX_JOB: usize = 32;
 
 /// Identifies one attempt at an order.
@@ -54,6 +57,8 @@ pub struct Order {
     /// The host's limit in bytes per second for all orders of the job together; `None` for no
     /// limit.
     pub bytes_per_second: Option<NonZeroU64>,
+    /// After the download, the host's container runtime pulls the image.
+    pub unpack: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +81,7 @@ pub struct OrderProgress {
     /// The digest of the image's manifest; `None` until it is known, for files, and from nodes of
     /// earlier versions.
     pub manifest: Option<Digest>,
+    pub stage: OrderStage,
 }
 
 /// A blob or file in transfer.
@@ -97,6 +103,21 @@ pub enum OrderOutcome {
         /// A retry would not help.
         permanent: bool,
     },
+}
+
+impl OrderTarget {
+    /// The name that containers use: a runtime that has pulled an image by digest does not find it by tag. `None` for
+    /// files and models, which no runtime unpacks.
+    pub fn runtime_name(&self) -> Option<ImageName> {
+        let Self::Image { image, tag, .. } = self else {
+            return None;
+        };
+        let reference = tag
+            .clone()
+            .map_or_else(|| image.reference.clone(), Reference::Tag);
+        let is_model = image.repository.registry.as_str() == crate::hub::REGISTRY;
+        (!is_model).then(|| ImageName::new(image.repository.clone(), reference))
+    }
 }
 
 impl fmt::Display for OrderTarget {
@@ -140,6 +161,7 @@ impl From<&Order> for wire::Order {
         let mut converted = Self {
             id: Some((&order.id).into()),
             bytes_per_second: order.bytes_per_second.map_or(0, NonZeroU64::get),
+            unpack: order.unpack,
             ..Self::default()
         };
         match &order.target {
@@ -177,6 +199,7 @@ impl TryFrom<wire::Order> for Order {
             id: order.id.try_into()?,
             target,
             bytes_per_second: NonZeroU64::new(order.bytes_per_second),
+            unpack: order.unpack,
         })
     }
 }
@@ -207,6 +230,7 @@ impl From<&OrderReport> for wire::OrderReport {
             blobs: progress.blobs,
             total_blobs: progress.total_blobs,
             outcome: outcome.into(),
+            stage: progress.stage.into(),
             why: truncated(why),
         }
     }
@@ -229,6 +253,7 @@ impl TryFrom<wire::OrderReport> for OrderReport {
                 permanent: true,
             },
         };
+        let stage = report.stage();
         let coming = report.coming.into_iter().take(MAX_IN_TRANSFER);
         let manifest = Some(report.manifest).filter(|digest| !digest.is_empty());
         let manifest = manifest.map(|digest| Digest::from_wire(&digest));
@@ -240,6 +265,7 @@ impl TryFrom<wire::OrderReport> for OrderReport {
                 total_blobs: report.total_blobs,
                 in_transfer: coming.map(TryInto::try_into).collect::<Result<_, _>>()?,
                 manifest: manifest.transpose()?,
+                stage,
             },
             id: report.id.try_into()?,
             outcome,
@@ -296,6 +322,7 @@ mod tests {
                 id: id.clone(),
                 target,
                 bytes_per_second: NonZeroU64::new(1 << 20),
+                unpack: true,
             };
             assert_eq!(Order::try_from(wire::Order::from(&order)), Ok(order));
         }
@@ -313,6 +340,7 @@ mod tests {
                     total_bytes: 4,
                 }],
                 manifest: Some(Digest::sha256(b"m")),
+                stage: OrderStage::Unpack,
             },
             outcome: OrderOutcome::Failed {
                 why,

@@ -1554,6 +1554,9 @@ pub struct KeepAliveReply {
     /// The interval between keep-alives from now on; 0 for no change.
     #[prost(uint32, tag = "5")]
     pub keep_alive_ms: u32,
+    /// The pins that select the host, as the job in their orders' ids. It evicts the content of these orders last.
+    #[prost(string, repeated, tag = "6")]
+    pub pins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Removes content that was held when the removal was requested.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1599,6 +1602,9 @@ pub struct Order {
     /// For an image by digest: the tag that resolves to it now, if the job names one.
     #[prost(string, tag = "6")]
     pub tag: ::prost::alloc::string::String,
+    /// After the download, the host's container runtime pulls the image.
+    #[prost(bool, tag = "7")]
+    pub unpack: bool,
 }
 /// The state of an order; bytes and blobs are those held and verified.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1623,6 +1629,8 @@ pub struct OrderReport {
     /// The digest of the image's manifest, once it is known.
     #[prost(bytes = "bytes", tag = "9")]
     pub manifest: ::prost::bytes::Bytes,
+    #[prost(enumeration = "OrderStage", tag = "10")]
+    pub stage: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Coming {
@@ -1671,6 +1679,38 @@ pub struct Configuration {
     pub trust: ::core::option::Option<Trust>,
     #[prost(message, optional, tag = "5")]
     pub rules: ::core::option::Option<Rules>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OrderStage {
+    /// The order does not unpack, the download has not ended, or the host is of an earlier version.
+    Download = 0,
+    /// The runtime could pull now, but the host has no unpacker. The outcome is that of the download.
+    NoUnpacker = 1,
+    /// The unpacker has the image. The outcome is that of the runtime's pull.
+    Unpack = 2,
+}
+impl OrderStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Download => "ORDER_STAGE_DOWNLOAD",
+            Self::NoUnpacker => "ORDER_STAGE_NO_UNPACKER",
+            Self::Unpack => "ORDER_STAGE_UNPACK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ORDER_STAGE_DOWNLOAD" => Some(Self::Download),
+            "ORDER_STAGE_NO_UNPACKER" => Some(Self::NoUnpacker),
+            "ORDER_STAGE_UNPACK" => Some(Self::Unpack),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

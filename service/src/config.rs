@@ -14,6 +14,7 @@ mod layers;
 mod listeners;
 mod oidc;
 mod parse;
+mod pins;
 mod read;
 mod routes;
 mod rules;

@@ -27,3 +27,4 @@ pub mod shutdown;
 pub mod telemetry;
 pub mod text_file;
 pub mod traces;
+pub mod unpacker;

@@ -35,6 +35,8 @@ pub struct Settings {
     pub upstreams: Vec<UpstreamSettings>,
     /// What happens to requests for files at certain URLs.
     pub routes: Vec<RouteSettings>,
+    /// Images and models that nodes should always have.
+    pub pins: Vec<PinSettings>,
     /// The forward proxy.
     pub proxy: ProxySettings,
     /// Models for programs of other machines.
@@ -227,6 +229,34 @@ pub enum RouteTo {
     Refuse,
 }
 
+/// `[[pin]]`: for the manager, images and models that nodes should always have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PinSettings {
+    /// Name of the pin: letters, digits and `._@-`.
+    pub name: String,
+    /// Images such as `debian:12`, and models such as `hf://team/model`; at least one.
+    pub images: Vec<String>,
+    /// `seeds`, `nodes`, or labels such as `zone=a,gpu=true` for the seeds and the mirrors that have all of them.
+    /// Default: `"nodes"`.
+    pub to: String,
+    /// Platform to pick from an index; not with `unpack`. Default: each node's own.
+    pub platform: Option<String>,
+    /// The nodes' container runtimes pull the images too. Default: `false`.
+    pub unpack: bool,
+    /// With `unpack` on Kubernetes: the namespace of the pods that pull.
+    pub namespace: Option<String>,
+    /// Pull secrets of these pods.
+    pub pull_secrets: Vec<String>,
+    /// Service account of these pods.
+    pub service_account: Option<String>,
+    /// How often a node checks whether a tag has moved. Default: `"5m"`.
+    pub check_every: Duration,
+}
+
+impl PinSettings {
+    pub const CHECK_EVERY: Duration = Duration::from_secs(5 * 60);
+}
+
 /// `[proxy]`
 #[derive(Debug, Clone)]
 pub struct ProxySettings {
@@ -382,6 +412,9 @@ pub struct RuntimesSettings {
     /// A service account with the rights to get `nodes` and create `events` helps. Default: none; only what
     /// `darner setup` wrote on this host is checked, and by a mirror that root runs written again if it is removed.
     pub host_root: Option<PathBuf>,
+    /// Socket of `darner unpacker`, which has the runtime pull for `darner preheat --unpack`. Default:
+    /// `"/run/darner-unpacker/socket"`.
+    pub unpacker: PathBuf,
 }
 
 /// `[store]`

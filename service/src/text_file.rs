@@ -41,8 +41,15 @@ pub fn read(path: &Path) -> Result<String, TextFileError> {
 
 /// Like [`read`], but replaces invalid characters with U+FFFD, for files with comments in any encoding.
 pub(crate) fn read_lossy(path: &Path) -> Result<String, TextFileError> {
+    read_from(File::open(path)?)
+}
+
+/// Reads an open file or a pipe, and replaces invalid characters with U+FFFD.
+///
+/// # Errors
+/// It cannot be read, or is too large.
+pub fn read_from(file: impl io::Read) -> Result<String, TextFileError> {
     let mut bytes = Vec::new();
-    let file = File::open(path)?;
     file.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 > MAX_BYTES {
         true => Err(TextFileError::TooLarge),

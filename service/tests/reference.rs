@@ -282,6 +282,11 @@ fn every_key_of_a_route_is_read() {
     every_key_of_a_list_is_read("[[route]]");
 }
 
+#[test]
+fn every_key_of_a_pin_is_read() {
+    every_key_of_a_list_is_read("[[pin]]");
+}
+
 fn every_key_of_a_list_is_read(title: &str) {
     let sections = sections();
     let list = sections.iter().find(|section| section.title == title);
@@ -330,6 +335,7 @@ fn defaults_on_the_page_are_those_that_are_used() {
             "" => String::new(),
             "[[upstream]]" => "[[upstream]]\nname = \"*.registry.example\"\n".to_owned(),
             "[[route]]" => "[[route]]\nhost = \"*\"\nto = \"swarm\"\n".to_owned(),
+            "[[pin]]" => "[[pin]]\nname = \"base\"\nimages = [\"debian\"]\n".to_owned(),
             "[oidc]" => "[oidc]\nissuer = \"https://id.example\"\nclient_id = \"darner\"\n\
                          public_url = \"https://darner.example\"\n"
                 .to_owned(),

@@ -72,6 +72,16 @@ pub(super) fn content_cell(job: &Value) -> String {
     content_names(job).join(" ")
 }
 
+/// The target nodes of a plan, and whether they unpack.
+pub(super) fn target(plan: &Value) -> String {
+    let unpacks = if plan["unpack"] == true {
+        "+unpack"
+    } else {
+        ""
+    };
+    format!("{}{unpacks}", text(&plan["to"]))
+}
+
 /// A model's name as `hf://…`. Other names are unchanged.
 fn familiar(name: &str) -> String {
     let image = name.parse::<ImageName>().ok();

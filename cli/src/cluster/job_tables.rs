@@ -28,7 +28,7 @@ const JOB_ITEMS: CliTable = CliTable {
     id: "node",
     columns: &[
         column("NODE", "/node").or(Shorten),
-        column("STATE", "/state"),
+        formatted("STATE", "", item_state),
         formatted("BYTES", "", |it| fraction(it, "bytes", "total_bytes")),
         formatted("BLOBS", "", |it| fraction(it, "blobs", "total_blobs")).or(Omit),
         formatted("ON THEIR WAY", "/coming", running_layers).or(Below),
@@ -39,7 +39,11 @@ const JOB_ITEMS: CliTable = CliTable {
 };
 
 pub(super) fn print_job(api: &ApiSession, job: &Value) {
-    let names = content_names(job);
+    print_items(api, job, "id", &content_names(job));
+}
+
+/// Prints the items of a job or pin, which index `names`. `-q` prints its field `id`.
+pub(super) fn print_items(api: &ApiSession, job: &Value, id: &str, names: &[String]) {
     let with_name = |mut item: Value| {
         let index = item["image"].as_u64();
         let index = index.and_then(|index| usize::try_from(index).ok());
@@ -48,14 +52,25 @@ pub(super) fn print_job(api: &ApiSession, job: &Value) {
         item
     };
     let items = elements(&job["items"]);
-    api.output.custom(job, "id", || {
+    api.output.custom(job, id, || {
         JOB_ITEMS.print(&items.iter().cloned().map(with_name).collect::<Vec<_>>());
         // A job can fail before it has any item.
-        let is_repeated = items.iter().any(|item| item["why"] == job["why"]);
+        let is_repeated = items.iter().any(|item| item["why"].is_string());
         if let Some(why) = job["why"].as_str().filter(|_| !is_repeated) {
             say(format_args!("{}: {why}", text(&job["phase"])));
         }
     });
+}
+
+/// The state of an item, which tells downloading from unpacking.
+pub(super) fn item_state(item: &Value) -> String {
+    match (item["state"].as_str(), item["unpack"].as_str()) {
+        (Some("running"), Some("unpacker" | "kubelet")) => "unpacking".to_owned(),
+        (Some("done"), Some("unpacked")) => "unpacked".to_owned(),
+        (Some("done"), Some("skipped")) if item["blobs"] == 0 => "skipped".to_owned(),
+        (Some("done"), Some("skipped")) => "downloaded".to_owned(),
+        _ => text(&item["state"]),
+    }
 }
 
 /// The layers being downloaded, with the progress of each.

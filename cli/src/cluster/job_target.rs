@@ -1,4 +1,4 @@
-//! The options that preheat jobs, schedules and webhooks have in common.
+//! The options that preheat jobs, schedules, webhooks and pins have in common.
 
 use clap::Args;
 use darner_proto::oci::{ImageName, is_file_url};
@@ -10,7 +10,7 @@ pub(crate) struct JobTargetArgs {
     /// One platform of the images, as OS/ARCH[/VARIANT] [default: each node's own]
     #[arg(long)]
     platform: Option<String>,
-    /// Target nodes: seeds, nodes (seeds and mirrors), or label=KEY=VALUE (seeds, and mirrors with this label)
+    /// Target nodes: seeds, nodes (seeds and mirrors), or label=KEY=VALUE,… (seeds, and mirrors with these labels)
     #[arg(long, default_value = "nodes")]
     to: String,
     /// How many mirrors download at the same time [default: 64]
@@ -19,6 +19,18 @@ pub(crate) struct JobTargetArgs {
     /// Download limit of each node in bytes per second, such as 20MiB [default: none]
     #[arg(long, value_name = "BYTES")]
     rate: Option<bytesize::ByteSize>,
+    /// Have each node's container runtime pull the images too, so that containers start at once
+    #[arg(long, conflicts_with = "platform")]
+    unpack: bool,
+    /// On Kubernetes: the namespace of the pods that pull [default: Darner's]
+    #[arg(long, value_name = "NAME", requires = "unpack")]
+    namespace: Option<String>,
+    /// A pull secret of these pods; may be repeated
+    #[arg(long, value_name = "NAME", requires = "unpack")]
+    pull_secret: Vec<String>,
+    /// The service account of these pods
+    #[arg(long, value_name = "NAME", requires = "unpack")]
+    service_account: Option<String>,
 }
 
 impl JobTargetArgs {
@@ -42,6 +54,14 @@ impl JobTargetArgs {
         }
         if let Some(rate) = self.rate {
             body["bytes_per_second"] = json!(rate.as_u64());
+        }
+        if self.unpack {
+            body["unpack"] = json!(true);
+            body["pod"] = json!({
+                "namespace": self.namespace,
+                "pull_secrets": self.pull_secret,
+                "service_account": self.service_account,
+            });
         }
         body
     }

@@ -13,16 +13,15 @@ use super::collection::ApiSession;
 use super::job_tables::{JOBS, print_job};
 use super::job_target::JobTargetArgs;
 use super::live_names;
+use super::name_list::NameListArgs;
 use super::triggers::create_schedule;
 use super::users::USERS;
 use super::waiting::wait;
 
 #[derive(Debug, Args)]
 pub(crate) struct PreheatArgs {
-    /// Images such as debian:12, files by URLs such as
-    /// https://files.example.com/model.bin, and models such as hf://team/model@revision
-    #[arg(required = true, value_name = "IMAGE|URL", add = live_names::images())]
-    names: Vec<String>,
+    #[command(flatten)]
+    names: NameListArgs,
     #[command(flatten)]
     target: JobTargetArgs,
     /// Wait until the job has ended; exit status 1 unless all of it is done
@@ -79,7 +78,7 @@ pub(crate) enum JobSubcommand {
 
 impl PreheatArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<ExitCode, ClientError> {
-        let body = self.target.job_body(&self.names);
+        let body = self.target.job_body(&self.names.read()?);
         if let (Some(cron), Some(name)) = (&self.cron, &self.name) {
             create_schedule(api, name, cron, body).await?;
             return Ok(ExitCode::SUCCESS);

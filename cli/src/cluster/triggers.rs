@@ -9,6 +9,7 @@ use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
 use super::job_target::JobTargetArgs;
 use super::live_names;
+use super::name_list::NameListArgs;
 use super::table::ColumnFit::{Below, Omit, Shorten};
 use super::table::{CliTable, column, formatted};
 
@@ -20,7 +21,7 @@ const SCHEDULES: ApiCollection = ApiCollection {
             column("NAME", "/name"),
             column("CRON", "/cron"),
             formatted("NEXT", "/next_ms", cells::time),
-            column("TO", "/job/to").or(Omit),
+            formatted("TO", "/job", cells::target).or(Omit),
             column("LAST JOB", "/last_job"),
             column("TROUBLE", "/trouble").or(Below),
             formatted("IMAGES AND FILES", "/job", cells::content_cell).or(Below),
@@ -45,7 +46,7 @@ const WEBHOOKS: ApiCollection = ApiCollection {
             column("NAME", "/name"),
             column("KIND", "/kind"),
             column("REGISTRY", "/registry").or(Shorten),
-            column("TO", "/to").or(Omit),
+            formatted("TO", "", cells::target).or(Omit),
             formatted("REPOSITORIES", "/repositories", cells::with_spaces).or(Below),
         ],
     },
@@ -69,11 +70,10 @@ pub(crate) enum ScheduleSubcommand {
         /// Minute, hour, day of the month, month and day of the week, in UTC
         #[arg(long, value_name = "EXPRESSION")]
         cron: String,
-        /// Images such as debian:12, models such as hf://team/model, and files by their URLs
-        #[arg(required = true, value_name = "IMAGE|URL", add = live_names::images())]
-        names: Vec<String>,
         #[command(flatten)]
-        target: JobTargetArgs,
+        names: NameListArgs,
+        #[command(flatten)]
+        target: Box<JobTargetArgs>,
     },
     /// Remove a schedule; the jobs that it has started stay
     #[command(alias = "rm")]
@@ -114,7 +114,7 @@ pub(crate) enum WebhookSubcommand {
         #[arg(required = true, value_name = "REPOSITORY")]
         repositories: Vec<String>,
         #[command(flatten)]
-        target: JobTargetArgs,
+        target: Box<JobTargetArgs>,
     },
     /// Remove a webhook; the jobs that it has started stay
     #[command(alias = "rm")]
@@ -135,7 +135,7 @@ impl ScheduleSubcommand {
                 cron,
                 names,
                 target,
-            } => create_schedule(api, &name, &cron, target.job_body(&names)).await,
+            } => create_schedule(api, &name, &cron, target.job_body(&names.read()?)).await,
         }
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::cells::elements;
 use super::client::ClientError;
 use super::collection::ApiSession;
-use super::job_tables::{JOBS, print_job};
+use super::job_tables::{JOBS, item_state, print_job};
 use crate::run::{INTERRUPTED, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -104,7 +104,20 @@ impl JobProgress {
         let bytes = items.iter().filter_map(|item| item["bytes"].as_u64()).sum();
         let percent = self.position * 100 / FULL_PROGRESS;
         let bytes = ByteSize::b(bytes);
-        let line = format!("{percent} %, {done} of {count} done, {bytes} on nodes");
+        let mut line = format!("{percent} %, {done} of {count} done, {bytes} on nodes");
+        if job["unpack"] == true {
+            let are = |state: &str| {
+                items
+                    .iter()
+                    .filter(|item| item_state(item) == state)
+                    .count()
+            };
+            line += &format!(
+                ", {} unpacking, {} unpacked",
+                are("unpacking"),
+                are("unpacked")
+            );
+        }
         if let Some(bar) = &self.bar {
             bar.set_position(self.position);
             bar.set_message(line);
@@ -134,10 +147,16 @@ fn part(item: &Value) -> u64 {
         return FULL_PROGRESS;
     }
     let number = |key: &str| item[key].as_u64().unwrap_or(0);
-    let part = number("bytes").saturating_mul(FULL_PROGRESS);
+    // Runtimes report no progress, so unpacking counts as the second half.
+    let download = if item["unpack"].is_null() {
+        FULL_PROGRESS
+    } else {
+        FULL_PROGRESS / 2
+    };
+    let part = number("bytes").saturating_mul(download);
     part.checked_div(number("total_bytes"))
         .unwrap_or(0)
-        .min(FULL_PROGRESS)
+        .min(download)
 }
 
 #[cfg(test)]
@@ -170,6 +189,18 @@ mod tests {
         assert!(line.starts_with("25 %"), "{line}");
         let line = update(json!([item("done", 5, 5), item("done", 0, 0)]));
         assert!(line.starts_with("100 %, 2 of 2 done"), "{line}");
+    }
+
+    #[test]
+    fn a_downloaded_image_is_not_unpacked_yet() {
+        let downloaded =
+            json!({ "state": "running", "unpack": "kubelet", "bytes": 5, "total_bytes": 5 });
+        let job = json!({ "unpack": true, "items": [downloaded] });
+        let line = JobProgress::new(false).update(&job).unwrap();
+        assert_eq!(
+            line,
+            "50 %, 0 of 1 done, 5 B on nodes, 1 unpacking, 0 unpacked"
+        );
     }
 
     #[test]

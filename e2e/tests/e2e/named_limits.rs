@@ -28,6 +28,8 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("redirects of a file's server", "mirror/src/sources/upstream/files.rs", "MAX_REDIRECTS"),
     ("headers of a registry's response", "mirror/src/sources/upstream/clients.rs", "MAX_HEADERS"),
     ("size of a token service's response", "mirror/src/sources/upstream/token.rs", "MAX_REPLY"),
+    ("images and files of a job or pin", "manager/src/jobs.rs", "MAX_IMAGES"),
+    ("pins", "proto/src/preheat.rs", "MAX_PINS"),
     ("tags in a list", "mirror/src/frontends/registry/tags.rs", "MAX_TAGS"),
     ("size of a list of tags", "mirror/src/frontends/registry/tags.rs", "MAX_LIST"),
     ("size of a directory listing", "cli/src/get/tree.rs", "MAX_PAGE"),

@@ -39,6 +39,7 @@ pub(crate) struct ApiFixture {
 fn api(members: Members, database: ManagerDatabase, passwords: PasswordHasher) -> Api {
     let jobs = Jobs::new(database.clone(), members.clone());
     let parts = ApiParts {
+        pins: Pins::new(database.clone(), jobs.clone(), Default::default()),
         hooks: Hooks::new(database.clone(), jobs.clone(), None),
         jobs,
         counters: NodeCounterTracker::default(),

@@ -22,6 +22,7 @@ use crate::api::jobs::{self as api_jobs, IDEMPOTENCY_KEY, JobQuery, ShownJob};
 use crate::api::problem::Problem;
 use crate::jobs::job::{ItemState, JobItem, JobPhase, JobSummary};
 use crate::jobs::plan::JobPlan;
+use crate::jobs::unpack::{PullPodSettings, UnpackStage};
 use crate::random;
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
@@ -146,8 +147,8 @@ pub(super) fn content() -> FormField {
         .hint("an image such as debian:12 or name@digest, a model such as hf://team/model, or the https:// URL of a file")
 }
 
-/// The fields for the target nodes, the platform and the limits of a job.
-pub(super) fn target_fields() -> [FormField; 4] {
+/// The fields for the target nodes, the platform, the limits and the unpacking of a job.
+pub(super) fn target_fields() -> [FormField; 8] {
     [
         FormField::text("to", "To")
             .value("nodes")
@@ -162,6 +163,12 @@ pub(super) fn target_fields() -> [FormField; 4] {
             "1000000",
         )
         .hint("empty for no limit"),
+        FormField::checkbox("unpack", "Unpack")
+            .hint("container runtimes pull the images too, so containers start at once"),
+        FormField::text("namespace", "Namespace")
+            .hint("to unpack on Kubernetes: that of the pods that pull"),
+        FormField::text("pull_secrets", "Pull secrets").hint("of these pods"),
+        FormField::text("service_account", "Service account").hint("of these pods"),
     ]
 }
 
@@ -179,7 +186,8 @@ pub(super) async fn create(
 
 /// Parses the job in a form.
 pub(super) fn plan(submitted: &SubmittedForm) -> Result<JobPlan, Problem> {
-    let platform = submitted.get("platform");
+    let filled = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let secrets = submitted.get("pull_secrets").split([',', ' ']);
     let named = submitted.get("images").split_whitespace();
     let (files, images) = named
         .map(str::to_owned)
@@ -187,10 +195,16 @@ pub(super) fn plan(submitted: &SubmittedForm) -> Result<JobPlan, Problem> {
     Ok(JobPlan {
         images,
         files,
-        platform: (!platform.is_empty()).then(|| platform.to_owned()),
+        platform: filled(submitted.get("platform")),
         to: submitted.get("to").to_owned(),
         at_once: submitted.optional("at_once")?,
         bytes_per_second: rate(submitted)?,
+        unpack: submitted.sent("unpack").is_some(),
+        pod: PullPodSettings {
+            namespace: filled(submitted.get("namespace")),
+            pull_secrets: secrets.filter_map(filled).collect(),
+            service_account: filled(submitted.get("service_account")),
+        },
     })
 }
 
@@ -242,6 +256,8 @@ fn job_details(visit: &PageVisit, details: &ShownJob) -> Markup {
         dl.facts {
             div { dt { "State" } dd { (phase(details.phase)) } }
             div { dt { "Done" } dd { (summary.done) " of " (summary.items) } }
+            @if let Some(count) = summary.downloaded { div { dt { "Downloaded" } dd { (count) } } }
+            @if let Some(count) = summary.unpacked { div { dt { "Unpacked" } dd { (count) } } }
             div { dt { "Failed" } dd { (summary.failed) } }
             div { dt { "Bytes" } dd { (progress(&summary)) } }
             div { dt { "To" } dd { (job.to) } }
@@ -280,7 +296,7 @@ fn squares(details: &ShownJob) -> Vec<(String, Vec<Square>)> {
     let mut rows: BTreeMap<u32, Vec<Square>> = BTreeMap::new();
     for item in details.job.items.iter().take(SQUARES) {
         rows.entry(item.image).or_default().push(Square {
-            name: format!("{}: {}", item.node, state_name(item)),
+            name: format!("{}: {}", item.node, stage_name(item)),
             state: state_name(item),
             filled: match item.state {
                 ItemState::Done => 100,
@@ -315,7 +331,7 @@ fn items(details: &ShownJob) -> Markup {
     let rows = items.iter().take(ITEMS).map(|item| {
         [
             html! { a href={ "/nodes/" (item.node) } { (item.node) } @if item.seed { " (seed)" } },
-            badge(tone(item), state_name(item)),
+            badge(tone(item), stage_name(item)),
             html! {
                 (text::bytes(item.held.bytes)) " of " (text::bytes(item.held.total_bytes))
                 @if !item.coming.is_empty() { (layer_progress(item)) }
@@ -356,6 +372,15 @@ fn image_of(details: &ShownJob, image: u32) -> String {
 fn item_name(details: &ShownJob, image: u32) -> Markup {
     let digest = usize::try_from(image).map(|at| details.job.digests.get(at));
     named(details.job.name(image), digest.ok().flatten())
+}
+
+/// The state, which tells downloading from unpacking.
+fn stage_name(item: &JobItem) -> &'static str {
+    match item.state {
+        ItemState::Running if item.is_past_download() => "unpacking",
+        ItemState::Done if item.unpack == Some(UnpackStage::Unpacked) => "unpacked",
+        _ => state_name(item),
+    }
 }
 
 fn state_name(item: &JobItem) -> &'static str {

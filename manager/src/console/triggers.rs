@@ -22,6 +22,7 @@ use crate::api::problem::Problem;
 use crate::api::schedules::{self as api_schedules, NewSchedule};
 use crate::api::webhooks::{self as api_webhooks, NewHook};
 use crate::hooks::{Hook, WebhookSettings};
+use crate::jobs::pins::ImagePin;
 use crate::jobs::schedules::Schedule;
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
@@ -41,16 +42,16 @@ pub(super) async fn show(
         let all = || Query(PageQuery::default());
         let schedules = api_schedules::list(State(api.clone()), all()).await?.0;
         let hooks = api_webhooks::list(State(api.clone()), all()).await?.0;
-        Ok::<_, Problem>((schedules.items, hooks.items))
+        Ok::<_, Problem>((schedules.items, hooks.items, api.pins.list("").await?))
     };
     match listed.await {
-        Ok((schedules, hooks)) => visit.page(&ConsolePage {
+        Ok((schedules, hooks, pins)) => visit.page(&ConsolePage {
             title: "Schedules and webhooks".to_owned(),
             actions: html! {
                 @if visit.has_role(UserRole::Admin) { (secondary_action("/new/webhook", "Create a webhook")) }
                 @if visit.has_role(UserRole::Operator) { (action("/new/schedule", "Create a schedule")) }
             },
-            main: html! { (schedule_table(&visit, &schedules)) (webhook_table(&visit, &hooks)) },
+            main: html! { (schedule_table(&visit, &schedules)) (webhook_table(&visit, &hooks)) (pin_table(&pins)) },
             ..ConsolePage::default()
         }),
         Err(problem) => visit.problem(&problem),
@@ -77,7 +78,7 @@ fn schedule_table(visit: &PageVisit, schedules: &[Schedule]) -> Markup {
                 @if let Some(job) = &schedule.last_job { a href={ "/jobs/" (job) } { (job) } }
                 @if let Some(trouble) = &schedule.trouble { p.reason { (trouble) } }
             },
-            html! { (schedule.job.to) },
+            html! { (schedule.job.to) @if schedule.job.unpack { ", unpacked" } },
             html! { @for name in schedule.job.names() { (name) br; } },
             html! { (schedule.by) },
             remove_button(visit, UserRole::Operator, "/schedules", &schedule.name),
@@ -103,13 +104,28 @@ fn webhook_table(visit: &PageVisit, hooks: &[Hook]) -> Markup {
             html! { (hook.settings.kind.as_str()) },
             html! { (hook.settings.registry) },
             html! { @for repository in &hook.settings.repositories { (repository) br; } },
-            html! { (hook.settings.to) },
+            html! { (hook.settings.to) @if hook.settings.unpack { ", unpacked" } },
             html! { (hook.by) },
             remove_button(visit, UserRole::Admin, "/webhooks", &hook.name),
         ]
     });
     let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once. " a href="/new/webhook" { "Create one" } "." };
     table("Webhooks", columns, rows, &empty)
+}
+
+fn pin_table(pins: &[ImagePin]) -> Markup {
+    let columns = ["Name", "Done", "To", "Images and models", "By"].map(ConsoleColumn::Text);
+    let rows = pins.iter().map(|pin| {
+        [
+            html! { (pin.name) },
+            html! { (pin.done) " of " (pin.total) @if let Some(why) = &pin.why { p.reason { (why) } } },
+            html! { (pin.job.to) @if pin.job.unpack { ", unpacked on " (pin.unpacked) } },
+            html! { @for name in pin.job.names() { (name) br; } },
+            html! { (pin.by) },
+        ]
+    });
+    let empty = html! { "A pin keeps images on nodes, also on those that join later: " code { "darner pin create" } "." };
+    table("Pins", columns, rows, &empty)
 }
 
 fn remove_button(visit: &PageVisit, needs: UserRole, path: &str, name: &str) -> Markup {
@@ -207,6 +223,8 @@ pub(super) async fn create_hook(
                 to: job.to,
                 at_once: job.at_once,
                 bytes_per_second: rate(&submitted)?,
+                unpack: job.unpack,
+                pod: job.pod,
             },
         };
         api_webhooks::create_webhook(&api, &visit.caller, new).await

@@ -24,6 +24,7 @@ macro_rules! embedded {
             42 "0042_cluster_passwords",
             43 "0043_filters",
             44 "0044_default_cluster",
+            45 "0045_pins",
         )
     };
     ($directory:literal: $($version:literal $file:literal,)*) => {

@@ -43,6 +43,8 @@ fn settings(kind: RegistryKind) -> WebhookSettings {
         to: "seeds".to_owned(),
         at_once: Some(8),
         bytes_per_second: None,
+        unpack: false,
+        pod: Default::default(),
     }
 }
 

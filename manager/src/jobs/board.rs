@@ -11,9 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use darner_proto::preheat::{MAX_ORDERS, Order, OrderId, OrderOutcome, OrderReport};
+use darner_proto::preheat::{MAX_ORDERS, Order, OrderId, OrderReport};
 
+use super::TargetNodes;
 use super::job::{ItemState, Job, JobItem};
+use super::kubelet::{KubeletOutcome, KubeletPull};
+use super::unpack::WithoutUnpacker;
 
 /// Default number of mirrors that load a job at the same time: enough to fill every seed's upload
 /// slots, few enough that the pulls of a cluster's pods get through.
@@ -23,8 +26,6 @@ pub const ABSENT_MS: u64 = 30_000;
 /// After a silence this long a node may have been with another manager. It is longer than two
 /// keep-alives, or one of the slowest.
 pub const SILENT_MS: u64 = 5_000;
-/// Back-off after the first failed attempt; later ones take twice as long.
-pub const BACKOFF_MS: u64 = 1000;
 
 /// Why a node retries that found another digest for a tag than the first node.
 const TAG_MOVED: &str = "the tag has moved in the meantime, and all nodes must load the same image";
@@ -38,6 +39,7 @@ pub enum BoardEvent {
         node: String,
         reports: Vec<OrderReport>,
     },
+    KubeletEnded(KubeletPull, KubeletOutcome),
     /// Checks for absent nodes.
     Tick {
         /// The names of the nodes in the cluster; empty while there are no jobs.
@@ -61,6 +63,7 @@ pub struct JobBoard {
     jobs: BTreeMap<String, BoardJob>,
     contacts: BTreeMap<String, NodeContact>,
     synced_ms: u64,
+    has_kubelets: bool,
 }
 
 #[derive(Debug)]
@@ -68,6 +71,8 @@ struct BoardJob {
     job: Job,
     /// When each node was last in the cluster, Unix time in ms.
     seen_ms: BTreeMap<String, u64>,
+    /// When this manager last got a keep-alive of each node.
+    heard_ms: BTreeMap<String, u64>,
     /// Ended orders that are not in the database yet, by node and image.
     unstored_ends: BTreeMap<(String, u32), EndedOrder>,
 }
@@ -101,6 +106,14 @@ impl JobBoard {
                 let orders = self.orders(now, &node, &mut changed);
                 actions.push(BoardAction::Order(orders));
             }
+            BoardEvent::KubeletEnded(KubeletPull { id, node, .. }, outcome) => {
+                let known = self.jobs.get_mut(&id.job).into_iter();
+                let mut items = known.flat_map(|known| &mut known.job.items);
+                let item = items.find(|item| item.node == node && item.image == id.image);
+                if item.is_some_and(|item| item.kubelet_ended(now, id.attempt, &outcome)) {
+                    changed.insert(id.job);
+                }
+            }
             BoardEvent::Tick { present, synced_ms } => {
                 self.synced_ms = synced_ms;
                 // After a longer silence a node counts as new.
@@ -112,6 +125,17 @@ impl JobBoard {
         }
         actions.extend(changed.into_iter().map(BoardAction::Store));
         actions
+    }
+
+    pub fn use_kubelets(&mut self) {
+        self.has_kubelets = true;
+    }
+
+    pub fn kubelet_pulls(&self, now: u64) -> Vec<KubeletPull> {
+        self.jobs
+            .values()
+            .flat_map(|known| known.kubelet_pulls(now))
+            .collect()
     }
 
     /// A job as known here.
@@ -156,6 +180,7 @@ impl JobBoard {
             let nodes = job.items.iter().map(|item| (item.node.clone(), now));
             let known = BoardJob {
                 seen_ms: nodes.collect(),
+                heard_ms: BTreeMap::new(),
                 unstored_ends: BTreeMap::new(),
                 job,
             };
@@ -180,31 +205,21 @@ impl JobBoard {
             return;
         };
         let before = known.job.items[at].clone();
-        if before.state.is_ended() {
+        if before.state.is_ended() || before.is_with_kubelet() {
             return;
         }
         let manifest = report.progress.manifest.as_ref();
         let digest_matches =
             manifest.is_none_or(|digest| known.job.record_digest(before.image, digest));
+        let without = WithoutUnpacker::of(before.seed, known.is_for_mirrors(), self.has_kubelets);
         let item = &mut known.job.items[at];
-        // If the item is still waiting here, another manager gave the order and died before storing
-        // that.
-        item.state = ItemState::Running;
-        item.update(&report.progress);
-        match report.outcome {
-            _ if !digest_matches => fail(now, item, TAG_MOVED.to_owned(), false),
-            OrderOutcome::Running => {}
-            OrderOutcome::Done => item.state = ItemState::Done,
-            OrderOutcome::Failed {
-                why,
-                permanent: for_good,
-            } => fail(now, item, why, for_good),
-        }
-        if item.state != ItemState::Running {
-            item.coming.clear();
+        let id = report.id.job.clone();
+        match digest_matches {
+            true => item.node_reported(now, report, without),
+            false => item.fail(now, TAG_MOVED.to_owned(), false),
         }
         if *item != before {
-            changed.insert(report.id.job);
+            changed.insert(id);
         }
         if item.knows_end(before.attempt)
             && let Some(order) = order(&known.job, &before)
@@ -232,6 +247,7 @@ impl JobBoard {
         }
         for (id, known) in &mut self.jobs {
             known.seen_ms.insert(node.to_owned(), now);
+            known.heard_ms.insert(node.to_owned(), now);
             let started = known.begin(now, node, capacity);
             capacity -= started;
             if started > 0 {
@@ -286,11 +302,29 @@ impl JobBoard {
 }
 
 impl BoardJob {
+    /// A selector is for mirrors even while none matches.
+    fn is_for_mirrors(&self) -> bool {
+        self.job.items.iter().any(|item| !item.seed)
+            || matches!(self.job.to.parse(), Ok(TargetNodes::Labels(_)))
+    }
+
+    /// The pulls on this manager's nodes.
+    fn kubelet_pulls(&self, now: u64) -> impl Iterator<Item = KubeletPull> {
+        let job = &self.job;
+        let items = job.items.iter().filter(|item| item.is_with_kubelet());
+        items.filter_map(move |item| {
+            self.heard_ms
+                .get(&item.node)
+                .filter(|heard| now.saturating_sub(**heard) < ABSENT_MS)?;
+            let digest = job.digest(item.image.try_into().ok()?);
+            KubeletPull::of(order(job, item)?, &item.node, digest, &job.pod)
+        })
+    }
+
     /// The orders that `node` has to continue or to report on.
     fn active_orders(&self, node: &str) -> impl Iterator<Item = Order> {
         let items = self.job.items.iter();
-        let running =
-            items.filter(move |item| item.node == node && item.state == ItemState::Running);
+        let running = items.filter(move |item| item.node == node && item.is_with_node());
         let running = running.filter_map(|item| order(&self.job, item));
         let ended_order = self
             .unstored_ends
@@ -307,12 +341,13 @@ impl BoardJob {
         let mut free_slots = at_once(&self.job).saturating_sub(busy);
         let seeding: BTreeSet<u32> = {
             let items = self.job.items.iter();
-            let open = items.filter(|item| item.seed && !item.state.is_ended());
+            let open = items
+                .filter(|item| item.seed && !item.state.is_ended() && !item.is_past_download());
             open.map(|item| item.image).collect()
         };
         let mut started = 0;
         for item in self.job.items.iter_mut().filter(|item| item.node == node) {
-            let due = matches!(item.state, ItemState::Waiting { not_before_ms, .. } if not_before_ms <= now);
+            let due = item.is_due(now);
             let may_start = item.seed || (free_slots > 0 && !seeding.contains(&item.image));
             let end_unstored = self
                 .unstored_ends
@@ -356,19 +391,6 @@ impl BoardJob {
     }
 }
 
-fn fail(now: u64, item: &mut JobItem, why: String, for_good: bool) {
-    if for_good || item.attempt >= item.last_attempt {
-        item.state = ItemState::Failed { why, for_good };
-        return;
-    }
-    let left = item.last_attempt - item.attempt;
-    item.attempt += 1;
-    item.state = ItemState::Waiting {
-        not_before_ms: now + if left > 1 { BACKOFF_MS } else { 2 * BACKOFF_MS },
-        why: Some(why),
-    };
-}
-
 fn at_once(job: &Job) -> usize {
     let wanted = job
         .limits
@@ -387,5 +409,6 @@ fn order(job: &Job, item: &JobItem) -> Option<Order> {
         },
         target,
         bytes_per_second: job.limits.bytes_per_second.and_then(NonZeroU64::new),
+        unpack: item.unpack.is_some(),
     })
 }

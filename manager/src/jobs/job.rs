@@ -14,6 +14,8 @@ use darner_proto::oci::ImageName;
 use darner_proto::preheat::{BlobInTransfer, OrderProgress, OrderTarget};
 use serde::{Deserialize, Serialize};
 
+use super::unpack::{PullPodSettings, UnpackStage};
+
 /// The highest setting for concurrent mirrors; more would load all of a large cluster.
 pub const MAX_AT_ONCE: u32 = 1000;
 /// The lowest bandwidth limit of a job, in bytes per second on each node: with less, a large piece
@@ -21,6 +23,8 @@ pub const MAX_AT_ONCE: u32 = 1000;
 pub const MIN_RATE: u64 = 1 << 20;
 /// Attempts before an item fails; retrying a job adds as many.
 pub const ATTEMPTS: u32 = 3;
+/// Back-off after the first failed attempt; later ones take twice as long.
+pub const BACKOFF_MS: u64 = 1000;
 
 /// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +52,12 @@ pub struct Job {
     /// Its limits.
     #[serde(flatten)]
     pub limits: JobLimits,
+    /// After the download, each node's container runtime pulls the images, so that containers start at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unpack: bool,
+    /// With `unpack` on Kubernetes: the pods that make kubelets pull.
+    #[serde(default, skip_serializing_if = "PullPodSettings::is_default")]
+    pub pod: PullPodSettings,
     /// One item for each image or file and node.
     pub items: Vec<JobItem>,
 }
@@ -86,6 +96,9 @@ pub struct JobItem {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(test, schema(max_items = 3))]
     pub coming: Vec<LayerProgress>,
+    /// Missing unless the image is to be unpacked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unpack: Option<UnpackStage>,
     /// Its state.
     #[serde(flatten)]
     pub state: ItemState,
@@ -129,7 +142,7 @@ pub enum ItemState {
         /// Why the previous attempt failed.
         why: Option<String>,
     },
-    /// The node is downloading it.
+    /// The node is downloading or unpacking it.
     Running,
     /// It failed.
     Failed {
@@ -140,7 +153,7 @@ pub enum ItemState {
     },
     /// It was cancelled.
     Cancelled,
-    /// The node holds every blob, verified.
+    /// The node holds every blob, verified; with `unpack`, its runtime has the image.
     Done,
 }
 
@@ -185,6 +198,12 @@ pub struct JobSummary {
     pub items: usize,
     /// Items that are done.
     pub done: usize,
+    /// In a job that unpacks: items that are downloaded, whether they are unpacked or not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub downloaded: Option<usize>,
+    /// In a job that unpacks: items that the container runtime has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unpacked: Option<usize>,
     /// Items that have failed.
     pub failed: usize,
     /// Bytes that all nodes hold.
@@ -274,6 +293,7 @@ impl JobItem {
             last_attempt: ATTEMPTS,
             held: HeldContent::default(),
             coming: Vec::new(),
+            unpack: None,
             state: ItemState::Waiting {
                 not_before_ms: 0,
                 why: None,
@@ -290,8 +310,8 @@ impl JobItem {
         }
     }
 
-    fn progress(&self) -> (u32, u8, HeldContent) {
-        (self.attempt, self.state.rank(), self.held)
+    fn progress(&self) -> (u32, u8, Option<UnpackStage>, HeldContent) {
+        (self.attempt, self.state.rank(), self.unpack, self.held)
     }
 
     /// Whether this copy of the item knows the end of `attempt`.
@@ -299,8 +319,38 @@ impl JobItem {
         self.attempt > attempt || (self.attempt == attempt && self.state.is_ended())
     }
 
+    /// Ends the attempt, and the item unless a retry may help.
+    pub(super) fn fail(&mut self, now: u64, why: String, for_good: bool) {
+        self.coming.clear();
+        if for_good || self.attempt >= self.last_attempt {
+            self.state = ItemState::Failed { why, for_good };
+            return;
+        }
+        let left = self.last_attempt - self.attempt;
+        self.attempt += 1;
+        self.unpack = self.unpack.and(Some(UnpackStage::Pending));
+        self.state = ItemState::Waiting {
+            not_before_ms: now + if left > 1 { BACKOFF_MS } else { 2 * BACKOFF_MS },
+            why: Some(why),
+        };
+    }
+
+    /// Whether its next attempt may start.
+    pub(super) fn is_due(&self, now: u64) -> bool {
+        matches!(self.state, ItemState::Waiting { not_before_ms, .. } if not_before_ms <= now)
+    }
+
+    /// The node and its error, if the item has failed.
+    pub fn failure(&self) -> Option<String> {
+        match &self.state {
+            ItemState::Failed { why, .. } => Some(format!("{}: {why}", self.node)),
+            _ => None,
+        }
+    }
+
     /// Resets the item for a new series of attempts.
-    fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
+        self.unpack = self.unpack.and(Some(UnpackStage::Pending));
         self.attempt += 1;
         self.last_attempt = self.attempt + ATTEMPTS - 1;
         self.held = HeldContent::default();
@@ -439,10 +489,11 @@ impl Job {
             let items = self.items.iter();
             items.filter(|item| is(&item.state)).count()
         };
-        let why = self.items.iter().find_map(|item| match &item.state {
-            ItemState::Failed { why, .. } => Some(format!("{}: {why}", item.node)),
-            _ => None,
-        });
+        let if_unpacking = |is: fn(&JobItem) -> bool| {
+            self.unpack
+                .then(|| self.items.iter().filter(|item| is(item)).count())
+        };
+        let why = self.items.iter().find_map(JobItem::failure);
         JobSummary {
             id: self.id.clone(),
             created_ms: self.created_ms,
@@ -454,6 +505,8 @@ impl Job {
             phase: self.phase(),
             items: self.items.len(),
             done: count(|state| *state == ItemState::Done),
+            downloaded: if_unpacking(JobItem::is_downloaded),
+            unpacked: if_unpacking(|item| item.unpack == Some(UnpackStage::Unpacked)),
             failed: count(|state| matches!(state, ItemState::Failed { .. })),
             bytes: self.items.iter().map(|item| item.held.bytes).sum(),
             total_bytes: self.items.iter().map(|item| item.held.total_bytes).sum(),

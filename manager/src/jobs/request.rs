@@ -3,9 +3,11 @@
 use darner_proto::file::FileUrl;
 use darner_proto::name::Reference;
 use darner_proto::oci::{ImageName, Platform};
+use darner_proto::preheat::OrderTarget;
 
 use super::TargetNodes;
-use super::job::{Job, JobLimits};
+use super::job::{Job, JobItem, JobLimits};
+use super::unpack::{PullPodSettings, UnpackStage};
 use crate::random;
 use crate::users::{Name, hash_of};
 
@@ -17,6 +19,8 @@ pub struct JobRequest {
     pub platform: Option<Platform>,
     pub to: TargetNodes,
     pub limits: JobLimits,
+    pub unpack: bool,
+    pub pod: PullPodSettings,
 }
 
 /// The actor that creates a job.
@@ -68,6 +72,26 @@ impl CreatedJob {
 }
 
 impl JobRequest {
+    /// The image at this index, as it was named; `None` for a file.
+    pub(super) fn image_target(&self, image: u32) -> Option<OrderTarget> {
+        Some(OrderTarget::Image {
+            image: self.images.get(usize::try_from(image).ok()?)?.clone(),
+            platform: self.platform.clone(),
+            tag: None,
+        })
+    }
+
+    pub(super) fn item(&self, image: u32, node: String, seed: bool) -> JobItem {
+        let is_image = || {
+            self.image_target(image)
+                .is_some_and(|target| target.runtime_name().is_some())
+        };
+        JobItem {
+            unpack: (self.unpack && is_image()).then_some(UnpackStage::Pending),
+            ..JobItem::new(image, node, seed)
+        }
+    }
+
     pub(super) fn urls(&self) -> impl Iterator<Item = String> {
         self.files.iter().map(|file| file.url().to_string())
     }
@@ -89,5 +113,6 @@ impl JobRequest {
             && self.platform.as_ref().map(ToString::to_string) == job.platform
             && self.to.to_string() == job.to
             && self.limits == job.limits
+            && (self.unpack, &self.pod) == (job.unpack, &job.pod)
     }
 }

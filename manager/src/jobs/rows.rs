@@ -6,6 +6,7 @@ use sqlx::{AnyConnection, Row as _};
 
 use super::JobFilter;
 use super::job::{Job, JobPhase, JobSummary};
+use super::unpack::audit_detail;
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::audit;
@@ -56,7 +57,8 @@ pub(super) async fn create(
             .execute(&mut *tx)
             .await?;
         let named = [summary.images, summary.files].concat();
-        let detail = format!("{} to {}", named.join(" "), job.to);
+        let unpacked = audit_detail(job.unpack, &job.pod);
+        let detail = format!("{} to {}{unpacked}", named.join(" "), job.to);
         let JobAuditEntry { actor, action } = audited;
         audit::add(&mut tx, actor, action, &job.id, &detail).await
     };

@@ -311,9 +311,7 @@ impl ScheduleSettings {
 
 impl std::fmt::Display for ScheduleSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names: Vec<_> = self.plan.names().collect();
-        let (cron, names, to) = (&self.cron, names.join(" "), &self.plan.to);
-        write!(f, "{cron}: {names} to {to}")
+        write!(f, "{}: {}", self.cron, self.plan)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The target nodes of a job.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -11,20 +12,34 @@ pub enum TargetNodes {
     Seeds,
     /// Every seed and every mirror.
     Nodes,
-    /// Every seed, and the mirrors with this label.
-    Label(String, String),
+    /// Every seed, and the mirrors with all of these labels.
+    Labels(Vec<(String, String)>),
 }
+
+/// The labels of Kubernetes' Node objects, by node.
+pub(super) type NodeObjectLabels = BTreeMap<String, BTreeMap<String, String>>;
 
 impl TargetNodes {
     /// Whether this host is a target.
-    pub(super) fn includes(&self, host: &Host) -> bool {
-        match self {
-            _ if host.role == Role::Seed => true,
-            Self::Seeds => false,
-            Self::Nodes => true,
-            Self::Label(key, value) => host.labels.get(key) == Some(value),
-        }
+    pub(super) fn includes(&self, host: &Host, objects: &NodeObjectLabels) -> bool {
+        host.role == Role::Seed || (*self != Self::Seeds && self.matches(host, objects))
     }
+
+    /// Whether the host has all labels. Its own take precedence over those of its Node object.
+    pub(super) fn matches(&self, host: &Host, objects: &NodeObjectLabels) -> bool {
+        let Self::Labels(labels) = self else {
+            return true;
+        };
+        let object = objects.get(host.id.as_str());
+        labels
+            .iter()
+            .all(|(key, value)| host.labels.get(key).or_else(|| object?.get(key)) == Some(value))
+    }
+}
+
+fn label(text: &str) -> Option<(String, String)> {
+    let (key, value) = text.trim_start().split_once('=')?;
+    (!key.is_empty()).then(|| (key.to_owned(), value.to_owned()))
 }
 
 impl FromStr for TargetNodes {
@@ -36,11 +51,13 @@ impl FromStr for TargetNodes {
             .strip_prefix("label=")
             .filter(|rest| rest.contains('='));
         let text = named.unwrap_or(text);
-        match (text, text.split_once('=')) {
+        match (text, label(text)) {
             ("seeds", _) => Ok(Self::Seeds),
             ("nodes", _) => Ok(Self::Nodes),
-            (_, Some((key, value))) if !key.is_empty() && text.len() <= MAX_TO => {
-                Ok(Self::Label(key.to_owned(), value.to_owned()))
+            (_, Some(whole)) if text.len() <= MAX_TO => {
+                // The value of a single label may contain a comma.
+                let several: Option<_> = text.split(',').map(label).collect();
+                Ok(Self::Labels(several.unwrap_or_else(|| vec![whole])))
             }
             _ => Err(Self::Err::new(
                 "to",
@@ -50,7 +67,7 @@ impl FromStr for TargetNodes {
     }
 }
 
-/// Maximum length of a label, key and value together.
+/// Maximum length of all labels together.
 const MAX_TO: usize = 512;
 
 impl fmt::Display for TargetNodes {
@@ -58,7 +75,10 @@ impl fmt::Display for TargetNodes {
         match self {
             Self::Seeds => f.write_str("seeds"),
             Self::Nodes => f.write_str("nodes"),
-            Self::Label(key, value) => write!(f, "{key}={value}"),
+            Self::Labels(labels) => {
+                let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
+                f.write_str(&pairs.collect::<Vec<_>>().join(","))
+            }
         }
     }
 }

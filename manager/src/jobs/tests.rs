@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::preheat::{
-    BlobInTransfer, MAX_ORDERS, OrderId, OrderOutcome, OrderProgress, OrderTarget,
+    BlobInTransfer, MAX_ORDERS, OrderId, OrderOutcome, OrderProgress, OrderStage, OrderTarget,
 };
 use proptest::prelude::*;
 
-use super::board::{ABSENT_MS, BACKOFF_MS, DEFAULT_CONCURRENCY, SILENT_MS};
-use super::job::{ATTEMPTS, ItemState, JobLimits, MIN_RATE};
+use super::board::{ABSENT_MS, DEFAULT_CONCURRENCY, SILENT_MS};
+use super::job::{ATTEMPTS, BACKOFF_MS, ItemState, JobItem, JobLimits, MIN_RATE};
 use super::*;
 use crate::database::testing::{TestDatabase, wait_for_blocked_statement};
 use crate::membership::{MembershipSnapshot, Timing};
@@ -20,7 +20,9 @@ use crate::users::{Name, audit};
 mod digests;
 mod earlier;
 mod managers;
+mod pins;
 mod schedules;
+mod unpacking;
 
 use managers::*;
 
@@ -36,6 +38,8 @@ fn job(nodes: &[(&str, bool)]) -> Job {
         platform: None,
         to: "nodes".to_owned(),
         limits: JobLimits::default(),
+        unpack: false,
+        pod: Default::default(),
         items: nodes.iter().map(item).collect(),
     }
 }
@@ -73,6 +77,7 @@ fn report(id: &OrderId, bytes: u64, outcome: OrderOutcome) -> OrderReport {
             total_bytes: 10,
         }],
         manifest: None,
+        stage: OrderStage::Download,
     };
     OrderReport {
         id: id.clone(),
@@ -361,7 +366,10 @@ fn the_label_prefix_is_optional() {
     let plain: TargetNodes = "zone=a".parse().unwrap();
     assert_eq!("label=zone=a".parse::<TargetNodes>().unwrap(), plain);
     let own: TargetNodes = "label=a".parse().unwrap();
-    assert_eq!(own, TargetNodes::Label("label".to_owned(), "a".to_owned()));
+    assert_eq!(
+        own,
+        TargetNodes::Labels(vec![("label".to_owned(), "a".to_owned())])
+    );
     assert!("label".parse::<TargetNodes>().is_err());
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod pass_through;
 mod private;
 mod resolve;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -203,6 +204,14 @@ impl ContentService {
         }
         let problem = self.store_of(content).write_problem();
         Err(problem.map_or(FetchError::NoRoom(content.digest), FetchError::Store))
+    }
+
+    /// See [`ContentStore::evict_last`].
+    pub(crate) fn evict_last(&self, digests: HashSet<Digest>) {
+        if let Some(private) = &self.0.private {
+            private.downloads.parts().store.evict_last(digests.clone());
+        }
+        self.0.public.parts().store.evict_last(digests);
     }
 
     pub(crate) fn is_stored(&self, content: &Descriptor) -> bool {

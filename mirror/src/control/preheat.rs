@@ -6,24 +6,30 @@
 //! When an order is withdrawn, no new downloads start, but running ones continue. An order for an
 //! image is done when the store holds its manifest and all of its blobs, checked by digest; one for
 //! a file, when the store holds the version that its host had when the order began.
+//! An order that unpacks then hands the image to the host's unpacker.
 
 mod failure;
+mod pins;
 mod resolve;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::num::NonZeroU64;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::preheat::{
-    MAX_IN_TRANSFER, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderTarget,
+    MAX_IN_TRANSFER, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderStage,
+    OrderTarget,
 };
 use darner_service::directory::orders::Orders;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service::unpacker::UnpackerConnection;
 use failure::PreheatError;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use pins::PinnedContent;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -41,8 +47,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Preheater {
-    pub content: ContentService,
-    pub upstreams: Upstreams,
+    content: ContentService,
+    upstreams: Upstreams,
+    /// The socket of the unpacker.
+    unpacker: PathBuf,
+    pinned: Arc<Mutex<PinnedContent>>,
 }
 
 /// The reports on all orders, and the running ones.
@@ -55,18 +64,30 @@ struct OrderBoard {
 }
 
 impl Preheater {
+    pub(crate) fn new(content: ContentService, upstreams: Upstreams, unpacker: PathBuf) -> Self {
+        Self {
+            content,
+            upstreams,
+            unpacker,
+            pinned: Arc::default(),
+        }
+    }
+
     /// Follows the changes of `orders` until the process drains.
     pub(crate) async fn carry_out(self, orders: Orders, shutdown: ProcessShutdown) {
         let board = Arc::new(Mutex::new(OrderBoard::default()));
         let mut given = orders.watch();
+        let mut pins = orders.pins();
         // Handle the orders that are there already.
         given.mark_changed();
         loop {
             tokio::select! {
                 changed = given.changed() => if changed.is_err() { break },
+                changed = pins.changed() => if changed.is_err() { break },
                 () = shutdown.draining() => break,
             }
             let now = given.borrow_and_update().clone();
+            self.change_pins(|pinned| pinned.select(&pins.borrow_and_update()));
             let fresh = board.lock().retain_orders(&now);
             for order in fresh {
                 let id = order.id.clone();
@@ -109,27 +130,45 @@ impl Preheater {
         limit: Option<BandwidthLimit>,
         record: impl Fn(OrderProgress, OrderOutcome),
     ) {
-        let held = self.download_all(order, limit, |progress| {
-            record(progress, OrderOutcome::Running)
-        });
-        match held.await {
-            Ok(progress) => {
+        let running = |progress| record(progress, OrderOutcome::Running);
+        let (mut progress, mut result) = match self.download_all(order, limit, &running).await {
+            Ok(progress) => (progress, Ok(())),
+            Err(failure) => (OrderProgress::default(), Err(failure)),
+        };
+        if let Some(image) = order.target.runtime_name().filter(|_| order.unpack)
+            && result
+                .as_ref()
+                .err()
+                .is_none_or(PreheatError::spares_runtime)
+        {
+            progress.stage = OrderStage::Unpack;
+            match UnpackerConnection::connect(&self.unpacker).await {
+                Ok(Some(unpacker)) => {
+                    running(progress.clone());
+                    result = unpacker.request(&image).await.map_err(PreheatError::Unpack);
+                }
+                Ok(None) => progress.stage = OrderStage::NoUnpacker,
+                Err(error) => result = Err(PreheatError::Unpack(error)),
+            }
+        }
+        match result {
+            Ok(()) => {
                 tracing::info!(what = %order.target, bytes = progress.bytes, "preheated");
                 record(progress, OrderOutcome::Done);
             }
             Err(failure) => {
-                let why = with_causes(&failure);
+                let (why, permanent) = (with_causes(&failure), failure.is_permanent());
                 tracing::warn!(what = %order.target, why, "preheating failed");
-                let for_good = failure.is_permanent();
-                record(
-                    OrderProgress::default(),
-                    OrderOutcome::Failed {
-                        why,
-                        permanent: for_good,
-                    },
-                );
+                record(progress, OrderOutcome::Failed { why, permanent });
             }
         }
+    }
+
+    fn change_pins(&self, change: impl FnOnce(&mut PinnedContent)) {
+        // Locked throughout, so that the stores get changes in their order.
+        let mut pinned = self.pinned.lock();
+        change(&mut pinned);
+        self.content.evict_last(pinned.digests());
     }
 
     async fn download_all(
@@ -149,6 +188,9 @@ impl Preheater {
             }
             OrderTarget::File(url) => self.file(url).await?,
         };
+        let all = wanted.manifests.iter().chain(wanted.blobs.values());
+        let digests = all.map(|content| content.digest).collect();
+        self.change_pins(|pinned| pinned.resolved(&order.id, digests));
         let blobs = wanted.blobs.clone().into_values();
         let blobs = blobs.map(|blob| self.fetch_blob(blob, limit.clone()));
         let mut in_flight = stream::iter(blobs).buffer_unordered(MAX_CONCURRENT_BLOBS);
@@ -247,6 +289,7 @@ mod tests {
                 tag: None,
             },
             bytes_per_second: None,
+            unpack: false,
         };
         let mut board = OrderBoard::default();
         assert_eq!(board.retain_orders(&[order(1)]), [order(1)]);

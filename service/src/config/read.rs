@@ -269,8 +269,8 @@ fn split(name: &str) -> (&str, &str) {
 /// Writes `registry.listen` as in the file: `[registry] listen`.
 pub(super) fn title(name: &str) -> String {
     match split(name) {
-        (list @ ("upstream" | "route"), key) => format!("[[{list}]] {key}"),
-        ("", list @ ("upstream" | "route")) => format!("[[{list}]]"),
+        (list @ ("upstream" | "route" | "pin"), key) => format!("[[{list}]] {key}"),
+        ("", list @ ("upstream" | "route" | "pin")) => format!("[[{list}]]"),
         ("", key) => key.to_owned(),
         (section, key) => format!("[{section}] {key}"),
     }

@@ -9,7 +9,7 @@ use darner_proto::name::RegistryName;
 
 use super::read::{Section, SettingsReader};
 use super::value::SettingsTable;
-use super::{ProcessCommand, Sources, oidc, parse, routes, upstreams};
+use super::{ProcessCommand, Sources, oidc, parse, pins, routes, upstreams};
 use crate::settings::{
     AdminSettings, GossipSettings, IdentityFiles, IdentitySettings, LimitsSettings, LogSettings,
     ManagerSettings, MirrorSettings, ModelsSettings, NodeSettings, PiecesSettings, ProxyAuthority,
@@ -59,6 +59,7 @@ pub(super) fn read(
     let registry = registry(top.section("registry"));
     let upstreams = upstreams::read(top.take("upstream"), mirror.role, sources, reader);
     let routes = routes::read(top.take("route"), reader);
+    let pins = pins::read(top.take("pin"), reader);
     let proxy = proxy(top.section("proxy"), sources.file.as_deref(), reader);
     let models = models(top.section("models"));
     let pieces = pieces(top.section("pieces"), command);
@@ -81,6 +82,7 @@ pub(super) fn read(
         registry: registry?,
         upstreams,
         routes,
+        pins,
         proxy,
         models,
         pieces,
@@ -253,8 +255,12 @@ fn pod_api(sources: &Sources) -> Option<String> {
 
 fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
     let host_root = section.read("host_root", parse::path);
+    let unpacker = section.read("unpacker", parse::path);
     section.close();
-    RuntimesSettings { host_root }
+    RuntimesSettings {
+        host_root,
+        unpacker: unpacker.unwrap_or_else(|| crate::unpacker::SOCKET.into()),
+    }
 }
 
 fn store(mut section: Section<'_>) -> StoreSettings {

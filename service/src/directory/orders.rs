@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use darner_proto::figures::Figures;
-use darner_proto::preheat::{MAX_ORDERS, Order, OrderReport};
+use darner_proto::preheat::{MAX_ORDERS, MAX_PINS, Order, OrderReport};
 use darner_proto::removal::{MAX_REMOVALS, Removal};
 use darner_proto::shortcoming::{self, Shortcoming};
 use darner_proto::wire;
@@ -16,6 +16,7 @@ use crate::health::ProcessHealth;
 #[derive(Debug, Clone)]
 pub struct Orders {
     orders: Arc<watch::Sender<Arc<Vec<Order>>>>,
+    pins: Arc<watch::Sender<Vec<String>>>,
     reports: Arc<watch::Sender<Vec<OrderReport>>>,
     figures: ReportSource<Option<Figures>>,
     shortcomings: ReportSource<Vec<Shortcoming>>,
@@ -58,6 +59,7 @@ impl Default for Orders {
     fn default() -> Self {
         Self {
             orders: Arc::new(watch::Sender::new(Arc::default())),
+            pins: Arc::new(watch::Sender::new(Vec::new())),
             reports: Arc::new(watch::Sender::new(Vec::new())),
             figures: ReportSource::default(),
             shortcomings: ReportSource::default(),
@@ -71,6 +73,17 @@ impl Orders {
     /// All orders of this host, and every change of them.
     pub fn watch(&self) -> watch::Receiver<Arc<Vec<Order>>> {
         self.orders.subscribe()
+    }
+
+    /// The pins that select this host, as the job in their orders' ids, and every change of them.
+    pub fn pins(&self) -> watch::Receiver<Vec<String>> {
+        self.pins.subscribe()
+    }
+
+    pub(super) fn set_pins(&self, mut pins: Vec<String>) {
+        pins.truncate(MAX_PINS);
+        self.pins
+            .send_if_modified(|known| std::mem::replace(known, pins) != *known);
     }
 
     /// Replaces the reports on all orders, which the next keep-alive sends.

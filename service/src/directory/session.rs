@@ -192,6 +192,7 @@ async fn keep_alive(
                 if reply.keep_alive_ms > 0 {
                     interval = clamped_interval(reply.keep_alive_ms);
                 }
+                orders.set_pins(reply.pins);
                 orders.set_orders(reply.orders);
                 orders.remove(reply.removals);
             }

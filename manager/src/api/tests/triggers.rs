@@ -123,3 +123,31 @@ async fn a_push_notification_needs_only_the_webhook_secret() {
     assert_eq!(head.status(), StatusCode::OK);
     assert_eq!(head.headers()[header::ETAG], "\"2\"");
 }
+
+#[tokio::test]
+async fn pins_and_unpacking_refuse_what_they_cannot_do() {
+    let fixture = ApiFixture::with(&[]).await;
+    for (mut job, fault) in [
+        (json!({ "files": ["https://f.test/a"] }), "files:"),
+        (json!({ "at_once": 2 }), "at_once:"),
+        (
+            json!({ "unpack": true, "platform": "linux/arm64" }),
+            "platform:",
+        ),
+        (json!({ "pod": { "namespace": "a" } }), "unpack:"),
+        (
+            json!({ "unpack": true, "pod": { "namespace": "a/b" } }),
+            "namespace:",
+        ),
+    ] {
+        (job["images"], job["to"]) = (json!(["a"]), json!("nodes"));
+        let pin = json!({ "name": "base", "job": job });
+        let (_, problem) = fixture
+            .request_as(UserRole::Operator, "POST", "/api/v1/pins", pin)
+            .await;
+        assert!(
+            problem["detail"].as_str().unwrap().starts_with(fault),
+            "{problem}"
+        );
+    }
+}

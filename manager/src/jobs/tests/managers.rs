@@ -42,6 +42,8 @@ pub(super) fn job_request(to: &str) -> JobRequest {
         platform: None,
         to: to.parse().unwrap(),
         limits: JobLimits::default(),
+        unpack: false,
+        pod: Default::default(),
     }
 }
 

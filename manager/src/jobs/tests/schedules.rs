@@ -21,6 +21,8 @@ fn schedule_settings(cron: &str) -> ScheduleSettings {
         to: "seeds".to_owned(),
         at_once: None,
         bytes_per_second: None,
+        unpack: false,
+        pod: Default::default(),
     };
     ScheduleSettings {
         cron: cron.parse().unwrap(),

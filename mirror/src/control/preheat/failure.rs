@@ -52,9 +52,22 @@ pub(super) enum PreheatError {
     Fetch(#[from] FetchError),
     #[error("nothing was received for two minutes")]
     Stalled,
+    #[error("unpacking failed")]
+    Unpack(#[source] std::io::Error),
 }
 
 impl PreheatError {
+    /// Whether the container runtime may get the image nevertheless: it has credentials and a disk of its own.
+    pub(super) fn spares_runtime(&self) -> bool {
+        matches!(
+            self,
+            Self::Unknown(_)
+                | Self::NotPublic
+                | Self::Denied
+                | Self::Fetch(FetchError::NoRoom(_) | FetchError::Store(_))
+        )
+    }
+
     /// Whether the cause does not go away by itself.
     pub(super) fn is_permanent(&self) -> bool {
         matches!(

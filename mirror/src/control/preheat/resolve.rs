@@ -10,7 +10,7 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::oci::{ImageName, IndexWalk, Manifest, Platform};
 use darner_proto::peer::ResolveTarget;
-use darner_proto::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress};
+use darner_proto::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress, OrderStage};
 use darner_service::settings::RouteTo;
 use http::StatusCode;
 
@@ -207,6 +207,7 @@ impl PreheatContent {
             blobs: count(completed.len()),
             total_blobs: count(self.blobs.len()),
             in_transfer,
+            stage: OrderStage::Download,
             manifest: self
                 .branch
                 .or(self.manifests.first().map(|manifest| manifest.digest)),

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use darner_proto::name::Repository;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules;
 use darner_service::secret::Secret;
@@ -38,7 +39,7 @@ const HUB_HOSTS: [&str; 3] = ["index.docker.io", "docker.io", "registry-1.docker
 const HUB_SERVER: &str = "https://index.docker.io/v1/";
 
 /// Where the credentials of one registry come from.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Keyring {
     from_manager: Option<rules::Login>,
     given: Option<settings::Credentials>,
@@ -141,6 +142,34 @@ impl Keyring {
             Some(name) => ask(name, &self.server).await,
             None => Ok(None),
         }
+    }
+}
+
+/// The user name and password for a repository in Docker's `config.json`, or from the helper that it names.
+///
+/// # Errors
+/// The file or the helper cannot be used, or has a token instead.
+pub async fn password_in(
+    file: &Path,
+    repository: &Repository,
+) -> std::io::Result<Option<(String, Secret)>> {
+    let (hosts, server) = match repository.registry.as_str() {
+        HUB => (HUB_HOSTS.map(str::to_owned).to_vec(), HUB_SERVER),
+        host => (vec![host.to_owned()], host),
+    };
+    let keyring = Keyring {
+        file: Some(file.to_owned()),
+        hosts,
+        server: server.to_owned(),
+        ..Keyring::default()
+    };
+    let login = keyring.stored_login(repository.name.as_str()).await;
+    match login.map_err(std::io::Error::other)? {
+        Some(RegistryCredential::Password { username, password }) => Ok(Some((username, password))),
+        Some(_) => Err(std::io::Error::other(
+            "the login is a token: log in with a password",
+        )),
+        None => Ok(None),
     }
 }
 

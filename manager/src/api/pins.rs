@@ -1,0 +1,120 @@
+//! Pins: images and models that nodes should always have.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use axum::{Extension, Json as JsonResponse};
+use serde::Deserialize;
+
+use super::Api;
+use super::body::{Json, Query, versioned};
+use super::named::{ResourceChange, name_in_path};
+use super::page::{List, Page};
+use super::problem::Problem;
+use crate::jobs::pins::{ImagePin, PinPlan};
+use crate::jobs::plan::JobPlan;
+use crate::users::Name;
+use crate::users::credentials::ApiCaller;
+
+/// A new pin.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct NewPin {
+    /// Its name.
+    name: Name,
+    /// As for a job, without `files` and `at_once`.
+    job: JobPlan,
+    /// How often a node checks whether a tag has moved; by default 300.
+    #[serde(default)]
+    #[cfg_attr(test, schema(minimum = 1))]
+    check_every_seconds: Option<u64>,
+}
+
+/// Pins, each with its state on the nodes of this manager
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins", tag = "jobs", params(Page),
+    responses((status = 200, body = List<ImagePin>))))]
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(page): Query<Page>,
+) -> Result<JsonResponse<List<ImagePin>>, Problem> {
+    let found = api.pins.list(page.after()).await?;
+    Ok(JsonResponse(List::of(found, page.limit()?, |pin| {
+        pin.name.clone()
+    })))
+}
+
+/// Create a pin: nodes keep its images, also those that join later, and follow its tags
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/pins", tag = "jobs", request_body = NewPin,
+    responses((status = 201, body = ImagePin))))]
+pub(crate) async fn create(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Json(new): Json<NewPin>,
+) -> Result<Response, Problem> {
+    let plan = PinPlan {
+        job: new.job,
+        check_every_seconds: new.check_every_seconds,
+    };
+    let change = ResourceChange::new(&caller, new.name);
+    check(&api, &change, Some(&plan))?;
+    change.check("pin", api.pins.create(change.for_database(), &plan).await?)?;
+    respond(&api, &change.name, StatusCode::CREATED).await
+}
+
+/// A pin with its state on every node of this manager
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins/{name}", tag = "jobs",
+    params(("name" = String, Path, description = "The pin's name")),
+    responses((status = 200, body = ImagePin))))]
+pub(crate) async fn show(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Response, Problem> {
+    respond(&api, &name_in_path(&name)?, StatusCode::OK).await
+}
+
+/// Change a pin
+#[cfg_attr(test, utoipa::path(put, path = "/api/v1/pins/{name}", tag = "jobs", request_body = PinPlan,
+    params(("name" = String, Path, description = "The pin's name"),
+        ("If-Match" = String, Header, description = "The pin's ETag, or * for any")),
+    responses((status = 200, body = ImagePin))))]
+pub(crate) async fn replace(
+    State(api): State<Api>,
+    change: ResourceChange,
+    Json(plan): Json<PinPlan>,
+) -> Result<Response, Problem> {
+    check(&api, &change, Some(&plan))?;
+    change.check("pin", api.pins.change(change.for_database(), &plan).await?)?;
+    respond(&api, &change.name, StatusCode::OK).await
+}
+
+/// Remove a pin; nodes keep its images until they need the room
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/pins/{name}", tag = "jobs",
+    params(("name" = String, Path, description = "The pin's name"),
+        ("If-Match" = Option<String>, Header, description = "The pin's ETag")),
+    responses((status = 204))))]
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    change: ResourceChange,
+) -> Result<StatusCode, Problem> {
+    check(&api, &change, None)?;
+    change.check("pin", api.pins.remove(change.for_database()).await?)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn check(api: &Api, change: &ResourceChange, plan: Option<&PinPlan>) -> Result<(), Problem> {
+    let name = &change.name;
+    if api.pins.is_configured(name) {
+        let why = format!("the pin {name} comes from the manager's settings: change it there");
+        return Err(Problem::conflict(why));
+    }
+    let checked = plan.map_or(Ok(()), PinPlan::check);
+    checked.map_err(|error| Problem::bad_request(error.to_string()))
+}
+
+async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
+    let found = api.pins.get(name).await?;
+    let found = found.ok_or_else(|| Problem::not_found(name.as_str()))?;
+    let version = found.version;
+    Ok(versioned(status, found, version))
+}

@@ -1,0 +1,351 @@
+//! Pins: images and models that nodes should always have.
+//!
+//! A pin comes from the manager's settings or is a row in the database. Each manager carries out all pins for the nodes
+//! whose keep-alives it gets (`board`), and shows the state of those nodes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use darner_proto::invalid::Invalid;
+use darner_proto::preheat::MAX_PINS;
+use darner_service::clock::now_ms;
+use darner_service::settings::PinSettings;
+use darner_service::shutdown::ProcessShutdown;
+use serde::{Deserialize, Serialize};
+use sqlx::Row as _;
+use sqlx::any::AnyRow;
+
+use super::job::{ItemState, JobItem};
+use super::plan::JobPlan;
+use super::unpack::{PullPodSettings, UnpackStage};
+use super::{Jobs, MAX_IMAGES};
+use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
+use crate::database::poll::poll_every;
+use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::random;
+use crate::users::accounts::decode;
+use crate::users::{Name, hash_of};
+
+pub(super) mod board;
+
+use board::BoardPin;
+
+/// Begins the job in the ids of a pin's orders. Real jobs have hexadecimal ids.
+pub(super) const ID_PREFIX: &str = "pin";
+/// The actor of pins from the settings. No account name contains a slash.
+const BY_SETTINGS: &str = "manager/settings";
+/// The settings may have half of all pins, and the database the other.
+const MAX_OF_EACH: usize = MAX_PINS / 2;
+const TABLE: NamedTable = NamedTable {
+    name: "pin",
+    max_rows: MAX_OF_EACH as i64,
+};
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pins. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Pins {
+    database: ManagerDatabase,
+    jobs: Jobs,
+    configured: Arc<ConfiguredPins>,
+    /// Counts this manager's changes of the table.
+    writes: Arc<AtomicU64>,
+}
+
+/// The checked `[[pin]]` of the settings, by name.
+#[derive(Debug, Default)]
+pub struct ConfiguredPins(BTreeMap<String, ImagePin>);
+
+/// What a pin keeps on which nodes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct PinPlan {
+    /// As for a job, without `files` and `at_once`.
+    pub job: JobPlan,
+    /// How often a node checks whether a tag has moved; by default 300.
+    #[serde(default)]
+    #[cfg_attr(test, schema(minimum = 1))]
+    pub check_every_seconds: Option<u64>,
+}
+
+/// A pin, and its state on the nodes of the manager that answers.
+#[derive(Debug, Clone, Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Pin))]
+pub struct ImagePin {
+    /// Its name.
+    pub name: String,
+    /// What it keeps on which nodes.
+    pub job: JobPlan,
+    /// How often a node checks whether a tag has moved.
+    pub check_every_seconds: u64,
+    /// The actor that created it; `manager/settings` for one that the API cannot change.
+    pub by: String,
+    /// The latest digest of each image, or `null` while it is not known.
+    pub digests: Vec<Option<String>>,
+    /// Number of items: images times selected nodes.
+    pub total: usize,
+    /// Items that are done.
+    pub done: usize,
+    /// Items that the container runtime has.
+    pub unpacked: usize,
+    /// The error of one failed item.
+    pub why: Option<String>,
+    /// Each image on each node; not in lists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub items: Option<Vec<JobItem>>,
+    /// Counts changes; it is the `ETag`.
+    #[serde(skip)]
+    pub version: i64,
+}
+
+impl PinPlan {
+    /// # Errors
+    /// A part of it is invalid.
+    pub fn check(&self) -> Result<(), Invalid> {
+        let (what, why) = if !self.job.files.is_empty() {
+            ("files", "cannot be pinned: use a schedule".to_owned())
+        } else if self.job.at_once.is_some() {
+            (
+                "at_once",
+                "is not for pins: limit the rate instead".to_owned(),
+            )
+        } else if self.job.images.len() > MAX_IMAGES {
+            ("images", format!("are more than {MAX_IMAGES}"))
+        } else if self.check_every_seconds == Some(0) {
+            ("check_every", "is less than a second".to_owned())
+        } else {
+            return self.job.request().map(drop);
+        };
+        Err(Invalid::new(what, why))
+    }
+
+    fn named(self, name: String, by: String, version: i64) -> ImagePin {
+        let default = PinSettings::CHECK_EVERY.as_secs();
+        ImagePin {
+            name,
+            job: self.job,
+            check_every_seconds: self.check_every_seconds.unwrap_or(default),
+            by,
+            version,
+            ..ImagePin::default()
+        }
+    }
+}
+
+impl From<PinSettings> for PinPlan {
+    fn from(pin: PinSettings) -> Self {
+        let pod = PullPodSettings {
+            namespace: pin.namespace,
+            pull_secrets: pin.pull_secrets,
+            service_account: pin.service_account,
+        };
+        Self {
+            job: JobPlan {
+                images: pin.images,
+                platform: pin.platform,
+                to: pin.to,
+                unpack: pin.unpack,
+                pod,
+                ..JobPlan::default()
+            },
+            check_every_seconds: Some(pin.check_every.as_secs()),
+        }
+    }
+}
+
+impl ConfiguredPins {
+    /// # Errors
+    /// A pin is invalid, two have one name, or there are too many.
+    pub fn new(settings: &[PinSettings]) -> Result<Self, Invalid> {
+        if settings.len() > MAX_OF_EACH {
+            return Err(Invalid::new("pins", format!("are more than {MAX_OF_EACH}")));
+        }
+        let mut pins = BTreeMap::new();
+        for pin in settings {
+            let (name, plan) = (&pin.name, PinPlan::from(pin.clone()));
+            let checked = name.parse::<Name>().and_then(|_| plan.check());
+            checked.map_err(|error| {
+                Invalid::new(error.what, format!("{} (in {name:?})", error.why))
+            })?;
+            let pin = plan.named(name.clone(), BY_SETTINGS.to_owned(), 1);
+            if pins.insert(name.clone(), pin).is_some() {
+                return Err(Invalid::new("name", format!("{name:?} is used twice")));
+            }
+        }
+        Ok(Self(pins))
+    }
+}
+
+impl ImagePin {
+    /// The same on all managers, and another after a change.
+    fn id(&self) -> String {
+        let content = serde_json::json!([self.name, self.job, self.check_every_seconds]);
+        format!(
+            "{ID_PREFIX}{}",
+            &random::hex(&hash_of(&content.to_string()))[..16]
+        )
+    }
+}
+
+impl Pins {
+    /// Nodes get no orders before [`Pins::reload`].
+    pub fn new(database: ManagerDatabase, jobs: Jobs, configured: ConfiguredPins) -> Self {
+        Self {
+            database,
+            jobs,
+            configured: Arc::new(configured),
+            writes: Arc::default(),
+        }
+    }
+
+    /// Whether the settings have a pin of this name. It hides one in the database.
+    pub fn is_configured(&self, name: &Name) -> bool {
+        self.configured.0.contains_key(name.as_str())
+    }
+
+    /// The pins whose names come behind `after`.
+    ///
+    /// # Errors
+    /// The database cannot be read.
+    pub async fn list(&self, after: &str) -> Result<Vec<ImagePin>, DatabaseError> {
+        let pins = self
+            .all()
+            .await?
+            .into_values()
+            .filter(|pin| pin.name.as_str() > after);
+        Ok(pins.map(|pin| self.with_state(pin, false)).collect())
+    }
+
+    /// # Errors
+    /// The database cannot be read.
+    pub async fn get(&self, name: &Name) -> Result<Option<ImagePin>, DatabaseError> {
+        let pin = self.all().await?.remove(name.as_str());
+        Ok(pin.map(|pin| self.with_state(pin, true)))
+    }
+
+    /// # Errors
+    /// The database fails, and nothing is changed.
+    pub async fn create(
+        &self,
+        change: NamedChange<'_>,
+        plan: &PinPlan,
+    ) -> Result<ChangeOutcome, DatabaseError> {
+        let insert = async |tx: &mut WriteTransaction| {
+            let query = sqlx::query(
+                "INSERT INTO pin (name, plan, version, made_by) VALUES ($1, $2, 1, $3)",
+            )
+            .bind(change.name.as_str().to_owned())
+            .bind(serde_json::to_string(plan).map_err(invalid_pin)?)
+            .bind(change.actor.to_owned());
+            query.execute(&mut **tx).await.map(drop)
+        };
+        let detail = plan.job.to_string();
+        self.written(TABLE.create(&self.database, change, &detail, insert).await)
+    }
+
+    /// # Errors
+    /// The database fails, and nothing is changed.
+    pub async fn change(
+        &self,
+        change: NamedChange<'_>,
+        plan: &PinPlan,
+    ) -> Result<ChangeOutcome, DatabaseError> {
+        let update = async |tx: &mut WriteTransaction| {
+            let query = sqlx::query("UPDATE pin SET plan = $1 WHERE name = $2")
+                .bind(serde_json::to_string(plan).map_err(invalid_pin)?)
+                .bind(change.name.as_str().to_owned());
+            query.execute(&mut **tx).await.map(drop)
+        };
+        let detail = plan.job.to_string();
+        self.written(TABLE.change(&self.database, change, &detail, update).await)
+    }
+
+    /// # Errors
+    /// The database fails, and nothing is changed.
+    pub async fn remove(&self, change: NamedChange<'_>) -> Result<ChangeOutcome, DatabaseError> {
+        self.written(TABLE.remove(&self.database, change).await)
+    }
+
+    /// Hands the current pins to the board.
+    ///
+    /// # Errors
+    /// The database cannot be read.
+    pub async fn reload(&self) -> Result<(), DatabaseError> {
+        // A later version may have written a plan that this one cannot parse.
+        let pins = self.all().await?.into_values().filter_map(|pin| {
+            let interval_ms = pin.check_every_seconds.saturating_mul(1000);
+            Some((
+                pin.id(),
+                BoardPin::new(pin.job.request().ok()?, interval_ms),
+            ))
+        });
+        let pins = pins.collect();
+        self.jobs.shared.pins.lock().set(pins);
+        Ok(())
+    }
+
+    /// Follows changes until the process drains.
+    pub async fn run(self, shutdown: ProcessShutdown) {
+        let trouble = "pins cannot be read; nodes keep those that were read last";
+        let loaded = AtomicU64::new(0);
+        poll_every(&self.database, POLL_INTERVAL, &shutdown, trouble, || {
+            self.step(&loaded)
+        })
+        .await;
+    }
+
+    async fn step(&self, loaded: &AtomicU64) -> Result<(), DatabaseError> {
+        self.jobs.shared.pins.lock().forget_absent(now_ms());
+        let writes = self.writes.load(Ordering::Relaxed);
+        if writes != loaded.load(Ordering::Relaxed) || self.database.is_shared() {
+            self.reload().await?;
+            loaded.store(writes, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn written<T>(&self, outcome: T) -> T {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        outcome
+    }
+
+    async fn all(&self) -> Result<BTreeMap<String, ImagePin>, DatabaseError> {
+        let stored = TABLE
+            .list(&self.database, "", TABLE.max_rows, stored_pin)
+            .await?;
+        let stored = stored.into_iter().map(|pin| (pin.name.clone(), pin));
+        Ok(stored.chain(self.configured.0.clone()).collect())
+    }
+
+    fn with_state(&self, pin: ImagePin, with_items: bool) -> ImagePin {
+        let id = pin.id();
+        let board = self.jobs.shared.pins.lock();
+        let count = |is: fn(&JobItem) -> bool| board.items(&id).filter(|item| is(item)).count();
+        ImagePin {
+            digests: board.digests(&id),
+            total: count(|_| true),
+            done: count(|item| item.state == ItemState::Done),
+            unpacked: count(|item| item.unpack == Some(UnpackStage::Unpacked)),
+            why: board.items(&id).find_map(JobItem::failure),
+            items: with_items.then(|| board.items(&id).cloned().collect()),
+            ..pin
+        }
+    }
+}
+
+fn stored_pin(row: &AnyRow) -> Result<ImagePin, sqlx::Error> {
+    let plan: String = row.try_get("plan")?;
+    let plan: PinPlan = serde_json::from_str(&plan).map_err(invalid_pin)?;
+    Ok(plan.named(
+        row.try_get("name")?,
+        row.try_get("made_by")?,
+        row.try_get("version")?,
+    ))
+}
+
+fn invalid_pin(error: serde_json::Error) -> sqlx::Error {
+    decode(Invalid::new("pin", error.to_string()))
+}
