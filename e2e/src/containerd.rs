@@ -357,9 +357,15 @@ impl Containerd {
         Ok(count)
     }
 
-    fn ctr(&self) -> Result<Command> {
+    /// Its directory of host files.
+    pub fn hosts(&self) -> &Path {
+        &self.hosts
+    }
+
+    pub fn ctr(&self) -> Result<Command> {
         let mut command = self.system.command("ctr")?;
         trust(&mut command, self.authority.as_deref());
+        command.env("CONTAINERD_SNAPSHOTTER", self.snapshotter);
         command.arg("--address").arg(&self.socket);
         Ok(command)
     }

@@ -294,18 +294,24 @@ impl Dockerd {
         Ok(())
     }
 
+    /// Debian's client, for this daemon.
+    pub fn client(&self) -> Command {
+        let mut command = Command::new("/usr/bin/docker");
+        let socket = self.directory.path().join("socket");
+        command.arg(format!("--host=unix://{}", socket.display()));
+        command
+    }
+
     /// Builds an image on top of another with BuildKit, which is part of dockerd.
     pub async fn build_on(&self, base: &str) -> Result<()> {
         let context = tempfile::tempdir()?;
         let lines = format!("FROM {base}\nCOPY Dockerfile /\n");
         fs::write(context.path().join("Dockerfile"), lines)?;
         // Debian's client of the same version. Later versions need a separate program for this.
-        let mut command = Command::new("/usr/bin/docker");
-        let socket = self.directory.path().join("socket");
+        let mut command = self.client();
         command
             .env("DOCKER_BUILDKIT", "1")
             .env("HOME", context.path());
-        command.arg(format!("--host=unix://{}", socket.display()));
         command.arg("build").arg(context.path());
         process::run(command).await.map(drop)
     }

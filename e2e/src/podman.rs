@@ -70,7 +70,7 @@ impl Podman {
         })
     }
 
-    fn command(&self) -> Result<Command> {
+    pub fn command(&self) -> Result<Command> {
         let mut command = self.system.command(self.program.name())?;
         command.env("HOME", &self.directory);
         command.env("TMPDIR", &self.directory);

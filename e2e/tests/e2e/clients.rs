@@ -26,6 +26,7 @@
 mod cases;
 mod fixture;
 mod table;
+mod unpacking;
 mod versions;
 
 use std::time::{Duration, Instant};

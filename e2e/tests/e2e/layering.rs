@@ -150,7 +150,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
 ];
 
 /// Parts that decide and do nothing else.
-const PURE: [&str; 12] = [
+const PURE: [&str; 14] = [
     "proto/src",
     "scheduler/src/swarm",
     "mirror/src/content/downloads/state",
@@ -162,6 +162,8 @@ const PURE: [&str; 12] = [
     "mirror/src/control/rules/merge",
     "manager/src/jobs/board",
     "manager/src/jobs/job",
+    "manager/src/jobs/pins/board",
+    "manager/src/jobs/unpack",
     "manager/src/images/catalog",
 ];
 

@@ -1,5 +1,7 @@
 //! Preheating puts images and files on nodes before clients request them.
 
+mod pins;
+
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::SOURCE;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};

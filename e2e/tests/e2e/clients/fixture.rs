@@ -22,6 +22,8 @@ pub(super) struct ClientsFixture {
     pub(super) elsewhere: RedirectingRegistry,
     pub(super) hub: DockerHub,
     pub(super) mirror: Darner,
+    /// Where the mirror looks for an unpacker's `socket`.
+    pub(super) sockets: tempfile::TempDir,
     _behind: (DistributionRegistry, TokenServer),
 }
 
@@ -49,9 +51,15 @@ impl ClientsFixture {
         let behind = registry("registry-behind", RegistryAccess::Open).await?;
         let elsewhere = RedirectingRegistry::start(scene, behind.address()).await?;
         let hub = DockerHub::start(scene, &token.url()).await?;
+        // The paths of sockets must be short.
+        let sockets = tempfile::Builder::new().prefix("e2e-").tempdir()?;
         let settings = up_settings(scene, &open)?
             .set("registry.default_upstream", "docker.io")
             .set("log.filter", "trace")
+            .set(
+                "runtimes.unpacker",
+                sockets.path().join("socket").display().to_string(),
+            )
             .upstream(BASIC, &basic.url())
             .upstream(TOKEN, &token.url())
             .upstream(ELSEWHERE, &elsewhere.url())
@@ -64,6 +72,7 @@ impl ClientsFixture {
             elsewhere,
             hub,
             mirror,
+            sockets,
             _behind: (behind, tokens),
         })
     }

@@ -1,0 +1,111 @@
+//! Pins keep images on nodes.
+
+use anyhow::{Result, ensure};
+use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::cluster::{TestCluster, join_with, manager_settings, mirror_settings, seeds};
+use darner_e2e::operator::{run_darner, run_json};
+use darner_e2e::preheating::log_in_and_wait_for_nodes;
+use darner_e2e::registry::DistributionRegistry;
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::wait;
+use darner_proto::digest::Digest;
+
+use super::push;
+
+async fn wait_until_done(scene: &Scene, pin: &str, nodes: usize) -> Result<()> {
+    wait::until_true("the pin to be on its nodes", || {
+        run_json(scene, &["pin", "show", pin])
+            .is_ok_and(|pin| pin["done"] == nodes && pin["total"] == nodes)
+    })
+    .await
+}
+
+#[test]
+fn a_pin_reaches_late_nodes_follows_its_tag_and_is_evicted_last() {
+    scene::run("pins", async |scene| {
+        let registry =
+            DistributionRegistry::start(&scene.path(""), &scene.path("storage"), false).await?;
+        let pusher = registry.pusher();
+        let upstream = TestUpstream::in_front_of(scene, registry).await?;
+        push(&pusher, "team/app", "one").await?;
+        push(&pusher, "team/tool", "tool").await?;
+        let pin = format!(
+            "name = 'app'\nimages = ['{NAME}/team/app']\nto = 'gpu=yes'\ncheck_every = '1s'"
+        );
+        let settings = manager_settings(scene)?.set("pin", vec![pin.parse::<toml::Table>()?]);
+        let cluster =
+            TestCluster::start_with(scene, &upstream, seeds(1).mirrors(1), &settings).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
+        wait_until_done(scene, "app", 1).await?;
+        let refused = run_darner(scene, &["pin", "remove", "app"], "")?;
+        ensure!(
+            String::from_utf8_lossy(&refused.stderr).contains("settings"),
+            "{refused:?}"
+        );
+        // Not checked again during the test, so only the pin keeps it in a store.
+        push(&pusher, "team/base", "base").await?;
+        run_json(
+            scene,
+            &["pin", "create", "base", &format!("{NAME}/team/base")],
+        )?;
+        let list = format!("\u{feff}# tools\r\n{NAME}/team/tool\r\n");
+        let created = run_darner(scene, &["pin", "create", "tool", "--from", "-"], &list)?;
+        ensure!(created.status.success(), "{created:?}");
+
+        let settings = mirror_settings(scene, &upstream, "late")?
+            .set("node.labels", "gpu = 'yes'".parse::<toml::Table>()?)
+            .set("store.capacity", "4 MiB");
+        let late = join_with(scene, &cluster.manager, settings, "mirror", "late").await?;
+        wait_until_done(scene, "app", 2).await?;
+        wait_until_done(scene, "tool", 3).await?;
+        wait_until_done(scene, "base", 3).await?;
+        let client = TestClient::new(&late, NAME)?;
+        let holds = async |repository: &str, layer: &str| {
+            let path = format!(
+                "team/{repository}/blobs/{}",
+                Digest::sha256(layer.as_bytes())
+            );
+            let response = client.head(&path).await.ok()?;
+            Some(
+                response
+                    .header(SOURCE)
+                    .is_ok_and(|source| source == "store"),
+            )
+        };
+        ensure!(
+            holds("app", "one").await == Some(true) && holds("tool", "tool").await == Some(true)
+        );
+
+        ensure!(
+            run_darner(scene, &["pin", "remove", "tool"], "")?
+                .status
+                .success()
+        );
+        push(&pusher, "team/app", "two").await?;
+        wait::until("the moved tag", async || {
+            holds("app", "two").await?.then_some(())
+        })
+        .await?;
+
+        // The node learns of the removal with a keep-alive, so one round may not be enough.
+        for round in 0..20 {
+            for number in 0..6 {
+                let digest = pusher
+                    .blob("team/other", vec![6 * round + number; 1 << 20].into())
+                    .await?;
+                client.get(&format!("team/other/blobs/{digest}")).await?;
+            }
+            ensure!(
+                holds("base", "base").await == Some(true),
+                "the pinned layer was evicted"
+            );
+            if holds("app", "one").await == Some(false)
+                && holds("tool", "tool").await == Some(false)
+            {
+                return Ok(());
+            }
+        }
+        anyhow::bail!("layers that are no longer pinned are not evicted")
+    });
+}
