@@ -352,7 +352,7 @@ impl Containerd {
         let count = fs::read_dir(&snapshots)
             .with_context(|| snapshots.display().to_string())?
             .count();
-        let layers = image.blobs.len() - 1;
+        let layers = image.own_layers()?.len();
         ensure!(count >= layers, "{count} snapshots of {layers} layers");
         Ok(count)
     }
