@@ -174,7 +174,7 @@ impl FormField {
         if matches!(self.input, FormInput::Checkbox) {
             // Browsers do not send unchecked checkboxes.
             return html! {
-                label.tick {
+                label.tick for=(name) {
                     input id=(name) name=(name) type="checkbox" checked[submitted.sent(name).is_some()] aria-describedby=[hint];
                     " " (label)
                 }
