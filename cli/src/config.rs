@@ -51,6 +51,7 @@ enum ConfigRoleArg {
     Mirror,
     Scheduler,
     Manager,
+    Controller,
 }
 
 impl ConfigCommand {
@@ -66,6 +67,7 @@ impl ConfigCommand {
             ConfigRoleArg::Mirror => ProcessCommand::Mirror,
             ConfigRoleArg::Scheduler => ProcessCommand::Scheduler,
             ConfigRoleArg::Manager => ProcessCommand::Manager,
+            ConfigRoleArg::Controller => ProcessCommand::Controller,
         };
         let checked = run::check_start(command, args);
         let warnings = match (command, &checked) {
@@ -135,7 +137,7 @@ pub(crate) fn start_faults(command: ProcessCommand, settings: &Settings) -> Vec<
     let member = match command {
         ProcessCommand::Scheduler => Some(Member::Scheduler),
         ProcessCommand::Mirror => Some(settings.mirror.role),
-        ProcessCommand::Manager | ProcessCommand::Up => None,
+        ProcessCommand::Manager | ProcessCommand::Controller | ProcessCommand::Up => None,
     };
     if let Some(role) = member {
         faults.extend(StartFault::of(

@@ -15,6 +15,7 @@ use darner_proto::timeouts;
 mod cluster;
 mod completion;
 mod config;
+mod controller;
 mod created;
 mod demo;
 mod doctor;
@@ -63,6 +64,8 @@ enum DarnerCommand {
     Scheduler(run::RoleArgs),
     /// Run the manager, which admits nodes and serves the console
     Manager(manager::Manage),
+    /// Run the Kubernetes controller, which removes the startup taint of nodes
+    Controller(run::RoleArgs),
     /// Show how a small cluster on this machine pulls an image
     Demo(demo::DemoArgs),
     /// Pull an image through a mirror into an OCI image layout
@@ -162,6 +165,7 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Mirror(args) => mirror::run(args).await,
             DarnerCommand::Scheduler(args) => scheduler::run(args).await,
             DarnerCommand::Manager(args) => manager::run(args).await,
+            DarnerCommand::Controller(args) => controller::run(args).await,
             DarnerCommand::Demo(args) => demo::run(args).await,
             DarnerCommand::Pull(args) => run::interruptible(pull::run(args)).await,
             DarnerCommand::Get(args) => run::interruptible(get::run(*args)).await,

@@ -7,6 +7,7 @@ use darner_mirror::server::MirrorServer;
 use darner_scheduler::server::BoundScheduler;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
+use darner_service::kubernetes::add_topology_labels;
 
 use crate::run::{self, RoleArgs, RoleProcess};
 use crate::setup::watch;
@@ -23,6 +24,7 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
             shutdown,
             ..
         } = process;
+        add_topology_labels(settings).await;
         let identity =
             ProcessIdentity::open(settings, settings.mirror.role, identity, shutdown).await?;
         let mut bound = Vec::new();

@@ -23,6 +23,7 @@ pub mod figures;
 pub mod hooks;
 pub mod images;
 pub mod jobs;
+pub mod kubernetes;
 pub mod members;
 pub mod membership;
 pub mod metrics;

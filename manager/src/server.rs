@@ -10,6 +10,7 @@ use darner_service::access::check_file;
 use darner_service::config::StartFault;
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity};
+use darner_service::kubernetes::KubernetesError;
 use darner_service::listener::Listener;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::secret::Secret;
@@ -39,7 +40,7 @@ use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
 use crate::users::credentials;
 use crate::users::password::{PasswordError, PasswordHasher};
-use crate::{api, rpc};
+use crate::{api, kubernetes, rpc};
 
 #[cfg(test)]
 mod tests;
@@ -99,6 +100,8 @@ pub enum ManagerStartError {
     /// The OpenID Connect provider cannot be set up.
     #[error("[oidc] cannot be used")]
     Oidc(#[source] ProviderError),
+    #[error("[kubernetes] cannot be used")]
+    Kubernetes(#[from] KubernetesError),
     /// The listener of the API cannot be bound.
     #[error(
         "the manager's API cannot listen on {listen}; set [manager] api_listen to a free address"
@@ -181,6 +184,7 @@ impl ManagerInstance {
         };
         let served = Api::new(parts, shutdown.clone());
         let tls = tls(manager)?;
+        kubernetes::start_in_manager(settings, &jobs, health, shutdown)?;
         Ok(Self {
             served,
             invitation,

@@ -35,6 +35,8 @@ pub enum ProcessCommand {
     Manager,
     /// `darner scheduler`
     Scheduler,
+    /// `darner controller`
+    Controller,
     /// `darner mirror`
     Mirror,
     /// `darner up`: all roles in one process

@@ -22,11 +22,13 @@ mod secret;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod topology;
 
 pub use daemon_set::DaemonSet;
-pub use events::{NodeEvents, NodeStatus, node_status};
+pub use events::{KubernetesEvent, NodeEvents, NodeStatus, node_reference, node_status};
 pub(crate) use secret::is_key;
 pub use secret::{KubernetesSecret, cluster_key};
+pub use topology::add_topology_labels;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a request with all its retries.
@@ -91,7 +93,8 @@ pub enum KubernetesError {
 }
 
 impl KubernetesError {
-    fn new(error: kube::Error, permission: &'static str) -> Self {
+    /// The failure of a request for which the service account needs `permission`.
+    pub fn new(error: kube::Error, permission: &'static str) -> Self {
         let kube::Error::Api(status) = &error else {
             return Self::Request(Box::new(error));
         };
@@ -136,8 +139,23 @@ impl KubernetesApi {
         Ok((Api::namespaced(self.client()?, namespace.trim()), name))
     }
 
-    /// A client for a few requests. The kubelet renews token and authority in place, so each client reads them again.
-    fn client(&self) -> Result<Client, KubernetesError> {
+    /// A client for the life of the process, which reads token and authority again by itself. Its responses have no
+    /// size limit, because a watch is one response.
+    ///
+    /// # Errors
+    /// The service account cannot be read.
+    pub fn lasting_client(&self) -> Result<Client, KubernetesError> {
+        let mut config = self.config()?;
+        config.auth_info.token = None;
+        config.auth_info.token_file = Some(self.account.join("token").display().to_string());
+        config.root_cert_file = self
+            .url
+            .starts_with("https:")
+            .then(|| self.account.join("ca.crt"));
+        Client::try_from(config).map_err(|error| KubernetesError::Request(Box::new(error)))
+    }
+
+    fn config(&self) -> Result<Config, KubernetesError> {
         let mut config = Config::new(self.url.parse()?);
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.auth_info.token = Some(self.read("token")?.trim().to_owned().into());
@@ -146,10 +164,15 @@ impl KubernetesApi {
             false => Vec::new(),
         };
         config.root_cert = Some(authorities.iter().map(|der| der.to_vec()).collect());
+        Ok(config)
+    }
+
+    /// A client for a few requests. The kubelet renews token and authority in place, so each client reads them again.
+    fn client(&self) -> Result<Client, KubernetesError> {
         let bounded = MapResponseLayer::new(|response: Response<Box<DynBody>>| {
             response.map(|body| Limited::new(body, MAX_BODY))
         });
-        let builder = ClientBuilder::try_from(config);
+        let builder = ClientBuilder::try_from(self.config()?);
         let builder = builder.map_err(|error| KubernetesError::Request(Box::new(error)))?;
         Ok(builder.with_layer(&bounded).build())
     }
@@ -161,7 +184,7 @@ impl KubernetesApi {
 }
 
 /// Waits for a request, for which the service account needs `permission`, such as `list endpointslices`.
-pub(crate) async fn call<T>(
+pub async fn call<T>(
     permission: &'static str,
     request: impl Future<Output = kube::Result<T>>,
 ) -> Result<T, KubernetesError> {

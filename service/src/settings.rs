@@ -49,6 +49,8 @@ pub struct Settings {
     pub manager: ManagerSettings,
     /// Login with OpenID Connect, if it is set up.
     pub oidc: Option<OidcSettings>,
+    /// What the process does with the Kubernetes API.
+    pub kubernetes: KubernetesSettings,
     /// Membership without servers.
     pub gossip: GossipSettings,
     /// The container runtimes that pull through this mirror.
@@ -380,6 +382,27 @@ pub struct OidcSettings {
     pub operator_groups: Vec<String>,
     /// Groups whose members are viewers; `*` for all users of the provider.
     pub viewer_groups: Vec<String>,
+}
+
+/// `[kubernetes]`: for a process in a pod. The Helm chart sets these, and grants the rights that they need.
+#[derive(Debug, Clone)]
+pub struct KubernetesSettings {
+    /// For a mirror or seed: its Node. The labels `zone` and `region` come from that, unless `[node] labels` has them.
+    pub node: Option<String>,
+    /// For the manager: jobs and pins also select nodes by the labels of their Node. Default: `false`.
+    pub node_labels: bool,
+    /// For the manager: namespaces in which jobs may create the pods that unpack images. The first is for jobs
+    /// that name none.
+    pub unpack_namespaces: Vec<String>,
+    /// For the manager or the controller: unpacks the new images of annotated workloads ahead of their pods.
+    /// Default: `false`.
+    pub follow_rollouts: bool,
+    /// For the controller: the key of a taint that it removes from a node when the node's mirror is ready.
+    pub startup_taint: Option<String>,
+    /// The taint is removed from a ready node after this time, whatever the state of its mirror. Default: `"2m"`.
+    pub startup_timeout: Duration,
+    /// The port of the mirrors' `[admin] listen`, where the controller checks them. Default: `7430`.
+    pub mirror_admin_port: u32,
 }
 
 /// `[gossip]`: mirrors find each other and act as schedulers, instead of schedulers or while none can be

@@ -30,8 +30,10 @@ use super::session::JOURNAL;
 use super::test_pull;
 use crate::up::reachable;
 
-/// The interval of the checks. A result is reported once two checks agree, since files are replaced in several steps.
+/// The interval of the checks. A result is reported once it has lasted so long, since files are replaced in several steps.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval until the first result, for which the startup taint of a node waits.
+const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval of requests to the Kubernetes API.
 const KUBERNETES_INTERVAL: Duration = Duration::from_secs(600);
 /// Registries that a message lists by name.
@@ -71,6 +73,8 @@ struct KubernetesNode {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct WatchFindings {
+    /// The runtime of a Kubernetes node has no result yet.
+    is_unchecked: bool,
     /// Why the runtime does not use the mirror.
     runtime: Option<String>,
     /// Registries of the node's images that the mirror is not configured for.
@@ -86,8 +90,17 @@ pub(crate) fn start(
 ) {
     let mut watch = RuntimeWatch::new(settings, registry);
     let findings: Arc<Mutex<WatchFindings>> = Arc::default();
+    findings.lock().is_unchecked = matches!(watch.target, WatchTarget::Pod(_));
     let shared = findings.clone();
-    health.add_check("runtime", move || shared.lock().runtime.clone());
+    health.add_check("runtime", move || {
+        let findings = shared.lock();
+        let unchecked = || {
+            findings
+                .is_unchecked
+                .then(|| "has not been checked yet".to_owned())
+        };
+        findings.runtime.clone().or_else(unchecked)
+    });
     let shared = findings.clone();
     health.add_check("registries", move || shared.lock().registries.clone());
     let ending = shutdown.clone();
@@ -119,7 +132,7 @@ impl RuntimeWatch {
     }
 
     async fn run(&mut self, findings: &Mutex<WatchFindings>) {
-        let mut before = None;
+        let (mut before, mut since) = (None, Instant::now());
         loop {
             if let WatchTarget::Pod(node) = &mut self.target
                 && node.refresh().await
@@ -135,8 +148,11 @@ impl RuntimeWatch {
                 findings.lock().registries = found;
             }
             let found = self.check_once();
+            if found != before {
+                since = Instant::now();
+            }
             let is_new = findings.lock().runtime != found;
-            if is_new && found == before {
+            if is_new && since.elapsed() >= CHECK_INTERVAL {
                 // First, so that `/readyz` agrees with the log.
                 findings.lock().runtime.clone_from(&found);
                 match &found {
@@ -147,7 +163,12 @@ impl RuntimeWatch {
                 }
             }
             before = found;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            findings.lock().is_unchecked &= is_new;
+            let interval = match findings.lock().is_unchecked {
+                true => FIRST_CHECK_INTERVAL,
+                false => CHECK_INTERVAL,
+            };
+            tokio::time::sleep(interval).await;
         }
     }
 

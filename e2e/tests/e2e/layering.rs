@@ -122,13 +122,18 @@ const OWNERS: [(&str, &[&str]); 9] = [
     ("foca", &["service/src/gossip"]),
     (
         "reqwest",
-        &["mirror/src/sources/upstream", "manager/src/oidc"],
+        &[
+            "mirror/src/sources/upstream",
+            "manager/src/oidc",
+            "manager/src/kubernetes/taint",
+        ],
     ),
     (
         "kube",
         &[
             "service/src/gossip/endpoint_slices",
             "service/src/kubernetes",
+            "manager/src/kubernetes",
         ],
     ),
     ("redb", &["mirror/src/content/store"]),

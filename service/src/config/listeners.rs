@@ -14,7 +14,7 @@ pub fn listeners(command: ProcessCommand, settings: &Settings) -> Vec<(&'static 
     let schedules = match command {
         ProcessCommand::Up | ProcessCommand::Scheduler => true,
         ProcessCommand::Mirror => settings.gossip.enabled,
-        ProcessCommand::Manager => false,
+        ProcessCommand::Manager | ProcessCommand::Controller => false,
     };
     let manager = &settings.manager;
     let all = [

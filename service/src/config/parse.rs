@@ -188,20 +188,40 @@ pub(super) fn kubernetes_secret(item: &SettingItem) -> Result<String, String> {
     )
 }
 
+pub(super) fn kubernetes_namespaces(item: &SettingItem) -> Result<Vec<String>, String> {
+    let namespace = |word: &str| match is_dns_label(word) {
+        true => Ok(word.to_owned()),
+        false => Err(format!("{word:?} is not a namespace such as \"darner\"")),
+    };
+    words(item)?.into_iter().map(namespace).collect()
+}
+
+pub(super) fn taint_key(item: &SettingItem) -> Result<String, String> {
+    let text = text(item)?;
+    let fits = |letter: char| letter.is_ascii_alphanumeric() || "-_./".contains(letter);
+    match !text.is_empty() && text.chars().all(fits) {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "{text:?} is not a taint's key such as \"example.com/darner\", without value and effect"
+        )),
+    }
+}
+
+fn is_dns_label(label: &str) -> bool {
+    let fits = |letter: char| matches!(letter, 'a'..='z' | '0'..='9' | '-');
+    let ends = [label.chars().next(), label.chars().next_back()];
+    (1..=63).contains(&label.len())
+        && label.chars().all(fits)
+        && ends.iter().all(|end| *end != Some('-'))
+}
+
 fn kubernetes_name(item: &SettingItem, what: &str) -> Result<String, String> {
     let text = text(item)?;
     let (namespace, name) = match text.split_once('/') {
         Some((namespace, name)) => (Some(namespace), name),
         None => (None, text),
     };
-    let is_label = |label: &str| {
-        let fits = |letter: char| matches!(letter, 'a'..='z' | '0'..='9' | '-');
-        let ends = [label.chars().next(), label.chars().next_back()];
-        (1..=63).contains(&label.len())
-            && label.chars().all(fits)
-            && ends.iter().all(|end| *end != Some('-'))
-    };
-    if !namespace.into_iter().chain([name]).all(is_label) {
+    if !namespace.into_iter().chain([name]).all(is_dns_label) {
         return Err(format!("{text:?} is not {what}"));
     }
     Ok(text.to_owned())

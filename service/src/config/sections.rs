@@ -11,10 +11,10 @@ use super::read::{Section, SettingsReader};
 use super::value::SettingsTable;
 use super::{ProcessCommand, Sources, oidc, parse, pins, routes, upstreams};
 use crate::settings::{
-    AdminSettings, GossipSettings, IdentityFiles, IdentitySettings, LimitsSettings, LogSettings,
-    ManagerSettings, MirrorSettings, ModelsSettings, NodeSettings, PiecesSettings, ProxyAuthority,
-    ProxySettings, RegistrySettings, RuntimesSettings, SchedulerSettings, Settings,
-    ShutdownSettings, StoreSettings,
+    AdminSettings, GossipSettings, IdentityFiles, IdentitySettings, KubernetesSettings,
+    LimitsSettings, LogSettings, ManagerSettings, MirrorSettings, ModelsSettings, NodeSettings,
+    PiecesSettings, ProxyAuthority, ProxySettings, RegistrySettings, RuntimesSettings,
+    SchedulerSettings, Settings, ShutdownSettings, StoreSettings,
 };
 
 const REGISTRY_PORT: u16 = 7420;
@@ -25,10 +25,13 @@ const API_PORT: u16 = 7424;
 const MIRROR_ADMIN_PORT: u16 = 7430;
 const SCHEDULER_ADMIN_PORT: u16 = 7431;
 const MANAGER_ADMIN_PORT: u16 = 7432;
+const CONTROLLER_ADMIN_PORT: u16 = 7433;
 
 /// The Kubernetes API and the service account, as pods find them.
 const KUBERNETES_API: &str = "https://kubernetes.default.svc:443";
 const KUBERNETES_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// Long enough for a new node to pull Darner's image and to join.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const SYSTEM_DATA_DIR: &str = "/var/lib/darner";
 const DEFAULT_UPSTREAM: &str = "docker.io";
@@ -66,6 +69,7 @@ pub(super) fn read(
     let scheduler = scheduler(top.section("scheduler"), command);
     let manager = manager(top.section("manager"), command);
     let oidc = oidc::read(top.section("oidc"), sources.file.as_deref(), reader);
+    let kubernetes = kubernetes(top.section("kubernetes"));
     let gossip = gossip(top.section("gossip"), sources);
     let runtimes = runtimes(top.section("runtimes"));
     let store = store(top.section("store"));
@@ -89,6 +93,7 @@ pub(super) fn read(
         scheduler,
         manager,
         oidc,
+        kubernetes,
         gossip,
         runtimes,
         store,
@@ -122,9 +127,7 @@ fn mirror(mut section: Section<'_>, command: ProcessCommand) -> MirrorSettings {
         weight: weight.unwrap_or(DEFAULT_WEIGHT),
         role: role.unwrap_or(match command {
             ProcessCommand::Up => Role::Seed,
-            ProcessCommand::Manager | ProcessCommand::Scheduler | ProcessCommand::Mirror => {
-                Role::Mirror
-            }
+            _ => Role::Mirror,
         }),
     }
 }
@@ -191,7 +194,7 @@ fn scheduler(mut section: Section<'_>, command: ProcessCommand) -> SchedulerSett
         addresses: addresses.unwrap_or_default(),
         settle: settle.unwrap_or(match command {
             ProcessCommand::Up => Duration::ZERO,
-            ProcessCommand::Manager | ProcessCommand::Scheduler | ProcessCommand::Mirror => SETTLE,
+            _ => SETTLE,
         }),
     }
 }
@@ -221,6 +224,26 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
         join_tokens_secret,
         seal_key,
         postgres_url,
+    }
+}
+
+fn kubernetes(mut section: Section<'_>) -> KubernetesSettings {
+    let node: Option<HostId> = section.read("node", parse::named);
+    let node_labels = section.read("node_labels", parse::boolean);
+    let unpack_namespaces = section.read("unpack_namespaces", parse::kubernetes_namespaces);
+    let follow_rollouts = section.read("follow_rollouts", parse::boolean);
+    let startup_taint = section.read("startup_taint", parse::taint_key);
+    let startup_timeout = section.read("startup_timeout", parse::nonzero_duration);
+    let port = section.read("mirror_admin_port", |item| parse::count(item, 1..=65_535));
+    section.close();
+    KubernetesSettings {
+        node: node.map(|node| node.to_string()),
+        node_labels: node_labels.unwrap_or(false),
+        unpack_namespaces: unpack_namespaces.unwrap_or_default(),
+        follow_rollouts: follow_rollouts.unwrap_or(false),
+        startup_taint,
+        startup_timeout: startup_timeout.unwrap_or(STARTUP_TIMEOUT),
+        mirror_admin_port: port.unwrap_or(MIRROR_ADMIN_PORT.into()),
     }
 }
 
@@ -306,6 +329,7 @@ fn admin(mut section: Section<'_>, command: ProcessCommand) -> AdminSettings {
         ProcessCommand::Mirror | ProcessCommand::Up => MIRROR_ADMIN_PORT,
         ProcessCommand::Scheduler => SCHEDULER_ADMIN_PORT,
         ProcessCommand::Manager => MANAGER_ADMIN_PORT,
+        ProcessCommand::Controller => CONTROLLER_ADMIN_PORT,
     };
     AdminSettings {
         listen: listen.unwrap_or(local(port)),
@@ -375,9 +399,7 @@ fn local(port: u16) -> SocketAddr {
 fn internal(command: ProcessCommand, port: u16) -> SocketAddr {
     match command {
         ProcessCommand::Up => local(port),
-        ProcessCommand::Manager | ProcessCommand::Scheduler | ProcessCommand::Mirror => {
-            SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port)
-        }
+        _ => SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port),
     }
 }
 

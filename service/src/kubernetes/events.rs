@@ -1,4 +1,4 @@
-//! Kubernetes events of the node that a mirror runs on, which `kubectl describe node` shows.
+//! Kubernetes events, which `kubectl describe` shows, and the status of the node that a mirror runs on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use darner_proto::id::Role;
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::Api;
 use kube::api::{GetParams, ObjectMeta, PostParams};
+use kube::{Api, Client};
 use tokio::time::Instant;
 
 use super::{KubernetesApi, KubernetesError, call};
@@ -23,6 +23,15 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(50 * 60);
 const NAMESPACE: &str = "default";
 /// The limit of Kubernetes, in characters.
 const MAX_MESSAGE: usize = 1000;
+
+#[derive(Debug)]
+pub struct KubernetesEvent {
+    pub about: ObjectReference,
+    pub is_warning: bool,
+    /// One word in camel case, by which people filter.
+    pub reason: &'static str,
+    pub message: String,
+}
 
 /// Creates an event for each degraded part of a mirror.
 #[derive(Debug)]
@@ -91,38 +100,66 @@ impl NodeEvents {
     }
 
     async fn send(&self, part: &str, reason: &str) -> Result<(), KubernetesError> {
-        let (node, now) = (&self.node, Timestamp::now());
-        let message = format!("{part}: {reason}");
+        let event = KubernetesEvent {
+            about: node_reference(&self.node),
+            is_warning: true,
+            reason: "MirrorDegraded",
+            message: format!("{part}: {reason}"),
+        };
+        event.create(self.api.client()?).await
+    }
+}
+
+impl KubernetesEvent {
+    /// # Errors
+    /// The request failed.
+    pub async fn create(self, client: Client) -> Result<(), KubernetesError> {
+        let (about, now) = (self.about, Timestamp::now());
+        let events = Api::namespaced(client, about.namespace.as_deref().unwrap_or(NAMESPACE));
+        let name = about.name.clone().unwrap_or_default();
         let event = Event {
             metadata: ObjectMeta {
-                name: Some(format!("{node}.darner-{:x}", now.as_nanosecond())),
+                name: Some(format!("{name}.darner-{:x}", now.as_nanosecond())),
                 ..ObjectMeta::default()
             },
-            involved_object: ObjectReference {
-                api_version: Some("v1".to_owned()),
-                kind: Some("Node".to_owned()),
-                name: Some(node.clone()),
-                // The kubelet's events of a node have its name as the uid too, and `kubectl describe` looks for that.
-                uid: Some(node.clone()),
-                ..ObjectReference::default()
-            },
-            type_: Some("Warning".to_owned()),
-            reason: Some("MirrorDegraded".to_owned()),
-            message: Some(message.chars().take(MAX_MESSAGE).collect()),
+            type_: Some(if self.is_warning { "Warning" } else { "Normal" }.to_owned()),
+            reason: Some(self.reason.to_owned()),
+            message: Some(self.message.chars().take(MAX_MESSAGE).collect()),
             source: Some(EventSource {
                 component: Some("darner".to_owned()),
-                host: Some(node.clone()),
+                host: (about.kind.as_deref() == Some("Node")).then_some(name),
             }),
+            involved_object: about,
             first_timestamp: Some(Time(now)),
             last_timestamp: Some(Time(now)),
             count: Some(1),
             ..Event::default()
         };
-        let events = Api::namespaced(self.api.client()?, NAMESPACE);
-        let permission = "create events in the namespace default";
-        call(permission, events.create(&PostParams::default(), &event)).await?;
+        call(
+            "create events",
+            events.create(&PostParams::default(), &event),
+        )
+        .await?;
         Ok(())
     }
+}
+
+/// A node as the subject of an event.
+pub fn node_reference(node: &str) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Node".to_owned()),
+        name: Some(node.to_owned()),
+        // The kubelet's events of a node have its name as the uid too, and `kubectl describe` looks for that.
+        uid: Some(node.to_owned()),
+        ..ObjectReference::default()
+    }
+}
+
+pub(super) async fn read_node(api: &KubernetesApi, node: &str) -> Result<Node, KubernetesError> {
+    let nodes = Api::<Node>::all(api.client()?);
+    // Lets the API server answer from its cache.
+    call("get nodes", nodes.get_with(node, &GetParams::any())).await
 }
 
 /// Requests the status of a node.
@@ -130,11 +167,7 @@ impl NodeEvents {
 /// # Errors
 /// The request failed.
 pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, KubernetesError> {
-    let nodes = Api::<Node>::all(api.client()?);
-    // Lets the API server answer from its cache.
-    let cached = GetParams::any();
-    let node = call("get nodes", nodes.get_with(node, &cached)).await?;
-    let status = node.status.unwrap_or_default();
+    let status = read_node(api, node).await?.status.unwrap_or_default();
     let images = status.images.into_iter().flatten();
     Ok(NodeStatus {
         runtime: status

@@ -1,0 +1,131 @@
+//! Makes nodes of Kubernetes ready before their pods come: has kubelets unpack images, and removes the startup taint.
+//!
+//! [`watch`] keeps a copy of the few fields that matter ([`objects`]). [`rollouts`] derives from it which images are
+//! needed soon, and [`queue`] when each [`pull`] may run; both are pure, and [`driver`] carries out their decisions.
+//!
+//! Nothing is stored and no leader is elected. A pull's pod is named after the pull, so several processes, and one that
+//! has restarted, arrive at the same pods.
+//!
+//! [`taint`] runs only in `darner controller`: a node must not wait for the manager's volume or database, and the manager
+//! needs no right to edit nodes.
+
+use darner_service::health::ProcessHealth;
+use darner_service::kubernetes::{KubernetesApi, KubernetesError, KubernetesEvent};
+use darner_service::settings::Settings;
+use darner_service::shutdown::ProcessShutdown;
+use darner_service::telemetry::with_causes;
+use futures_util::{StreamExt as _, stream};
+use kube::Client;
+
+use crate::jobs::Jobs;
+
+mod driver;
+mod objects;
+mod pull;
+mod queue;
+mod rollouts;
+mod taint;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+use driver::PullDriver;
+use taint::TaintRemover;
+use watch::ClusterWatch;
+
+/// Requests in progress at once, to the API server or to mirrors.
+const MAX_REQUESTS: usize = 32;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ControllerStartError {
+    #[error(transparent)]
+    Kubernetes(#[from] KubernetesError),
+    #[error("the client that checks mirrors cannot be created")]
+    Client(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
+
+/// Starts what `[kubernetes]` asks of the manager.
+pub(crate) fn start_in_manager(
+    settings: &Settings,
+    jobs: &Jobs,
+    health: &ProcessHealth,
+    shutdown: &ProcessShutdown,
+) -> Result<(), KubernetesError> {
+    let kubernetes = &settings.kubernetes;
+    let unpacks = !kubernetes.unpack_namespaces.is_empty();
+    if unpacks {
+        jobs.use_kubelets();
+    }
+    if unpacks || kubernetes.follow_rollouts || kubernetes.node_labels {
+        let watch = start_watch(settings, health, shutdown)?;
+        let driver = PullDriver::new(watch, kubernetes, Some(jobs.clone()));
+        spawn(shutdown, driver.run());
+    }
+    Ok(())
+}
+
+/// Starts what `[kubernetes]` asks of `darner controller`.
+///
+/// # Errors
+/// The process has no usable service account.
+pub fn start_controller(
+    settings: &Settings,
+    health: &ProcessHealth,
+    shutdown: &ProcessShutdown,
+) -> Result<(), ControllerStartError> {
+    let kubernetes = &settings.kubernetes;
+    let watch = start_watch(settings, health, shutdown)?;
+    if let Some(key) = &kubernetes.startup_taint {
+        spawn(
+            shutdown,
+            TaintRemover::new(watch.clone(), key, kubernetes)?.run(),
+        );
+    }
+    if kubernetes.follow_rollouts {
+        spawn(shutdown, PullDriver::new(watch, kubernetes, None).run());
+    }
+    Ok(())
+}
+
+fn start_watch(
+    settings: &Settings,
+    health: &ProcessHealth,
+    shutdown: &ProcessShutdown,
+) -> Result<ClusterWatch, KubernetesError> {
+    let client = KubernetesApi::of(&settings.gossip).lasting_client()?;
+    let watch = ClusterWatch::start(client, &settings.kubernetes, shutdown);
+    let checked = watch.clone();
+    health.add_check("kubernetes", move || checked.problem());
+    Ok(watch)
+}
+
+/// Runs `task` until the process drains.
+fn spawn(shutdown: &ProcessShutdown, task: impl Future<Output = ()> + Send + 'static) {
+    let ending = shutdown.clone();
+    shutdown.spawn(async move {
+        tokio::select! {
+            () = task => {}
+            () = ending.draining() => {}
+        }
+    });
+}
+
+async fn concurrently<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
+    stream::iter(requests)
+        .buffer_unordered(MAX_REQUESTS)
+        .collect()
+        .await
+}
+
+/// Logs an event, and creates it.
+async fn publish(client: &Client, event: KubernetesEvent) {
+    let (about, reason) = (event.about.name.as_deref(), event.reason);
+    match event.is_warning {
+        true => tracing::warn!(about, reason, "{}", event.message),
+        false => tracing::info!(about, reason, "{}", event.message),
+    }
+    if let Err(error) = event.create(client.clone()).await {
+        let error = with_causes(&error);
+        tracing::warn!(error, "the Kubernetes event could not be created");
+    }
+}
