@@ -58,6 +58,29 @@ withoutServers:
 # public ones there, and others only with a token that the hub accepts. It uses plain HTTP.
 models: { enabled: false, port: 7426 }
 
+# Mirrors and seeds take their zone and region from their Node, and jobs and pins select nodes by any of its labels.
+nodeLabels: { enabled: true }
+
+# docs/how-to/start-faster.md explains the next five, and the rights that they grant.
+# Unpacks the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
+rollouts: { enabled: false }
+# Lets jobs and pins unpack images, with the pull secrets of the release's namespace and of these, which must exist.
+unpack: { enabled: false, namespaces: [] }
+# Images and models that nodes should always have:
+# - name: base
+#   images: [debian:12, hf://team/model]
+#   nodeSelector: { pool: gpu }          # default: all nodes
+#   unpack: true                         # then also namespace, pullSecrets and serviceAccount
+#   checkEvery: 5m                       # for a moved tag
+pins: []
+# Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools set it.
+startupTaint:
+  enabled: false
+  key: startup-taint.cluster-autoscaler.kubernetes.io/darner
+  timeout: 2m
+# Narrows the rights to create pods and to edit nodes. It needs Kubernetes 1.30.
+admissionPolicy: { enabled: true }
+
 # For the Prometheus Operator: a PodMonitor of all processes, and files/alerts.yaml as a PrometheusRule. The labels are
 # those that the operator's selectors ask for, such as `release: prometheus`.
 podMonitor: { enabled: false, labels: {} }
@@ -71,7 +94,7 @@ networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
 # `helm test` reads this image through the mirror of every node, twice.
 test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 
-# Each of the four roles below also takes:
+# Each of the roles below also takes:
 #   settings:                            # of docs/reference/settings.md, over what the chart sets
 #     log.filter: info,darner_mirror=debug
 #     limits.upload: 50MiB
@@ -122,6 +145,15 @@ scheduler:
   resources:
     requests: { cpu: 100m, memory: 64Mi }
     limits: { memory: 512Mi }
+  nodeSelector: { kubernetes.io/os: linux }
+  tolerations: []
+
+# Runs only for startupTaint, and for rollouts without servers. Two, because new nodes wait while none runs.
+controller:
+  replicas: 2
+  resources:
+    requests: { cpu: 10m, memory: 32Mi }
+    limits: { memory: 256Mi }
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
 

@@ -133,3 +133,19 @@ console:
   service: { type: NodePort }
   ingress: { enabled: true, className: nginx, annotations: { cert-manager.io/cluster-issuer: letsencrypt } }
   gateway: { parentRefs: [{ name: public }], caConfigMap: authorities }
+nodeLabels: { enabled: false }
+admissionPolicy: { enabled: false }
+rollouts: { enabled: true }
+unpack: { enabled: true, namespaces: [team, darner] }
+startupTaint: { enabled: true, key: example.com/mirror, timeout: 30s }
+controller: { replicas: 3, tolerations: [{ operator: Exists }] }
+pins:
+  - { name: models, images: ["hf://team/model"] }
+  - name: base
+    images: ["debian:12"]
+    nodeSelector: { pool: gpu, kubernetes.io/arch: amd64 }
+    unpack: true
+    namespace: team
+    pullSecrets: [login]
+    serviceAccount: puller
+    checkEvery: 1h

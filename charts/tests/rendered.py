@@ -27,7 +27,8 @@ def must(holds, fault):
 
 
 def name_of(document):
-    return f"{document['kind']}/{document['metadata']['name']}"
+    namespace = document["metadata"].get("namespace")
+    return f"{document['kind']}/{document['metadata']['name']}" + (f" in {namespace}" if namespace else "")
 
 
 def check_schema(document, version):
@@ -201,7 +202,9 @@ def check_account(workload, names, settings):
     own = f"ServiceAccount/{workload['metadata']['name']}"
     must(own in names or own != f"ServiceAccount/{account}", f"{name_of(workload)}: no {own}")
     role = f"Role/{workload['metadata']['name']}"
-    cluster_role = any(name.startswith("ClusterRole/") and name.endswith(account) for name in names)
+    cluster_role = any(
+        name.startswith("ClusterRole/") and name.endswith(workload["metadata"]["name"]) for name in names
+    )
     asks = role in names or cluster_role
     must(pod["automountServiceAccountToken"] == asks, f"{name_of(workload)}: {role}")
     must((role in names) == (role.replace("/", "Binding/") in names), f"{name_of(workload)}: its RoleBinding")

@@ -7,7 +7,28 @@
 
 {{/* The roles that there are, as a list in JSON. */}}
 {{- define "darner.roles" -}}
-{{- if .Values.withoutServers.enabled }}["mirror"]{{ else }}["manager","scheduler","seed","mirror"]{{ end -}}
+{{- $roles := .Values.withoutServers.enabled | ternary (list "mirror") (list "manager" "scheduler" "seed" "mirror") -}}
+{{- if or (.Values.startupTaint).enabled (include "darner.followsRollouts" (list . "controller")) -}}
+{{- $_ := required "the values lack the chart's newer defaults: upgrade with --reset-then-reuse-values" .Values.controller -}}
+{{- $roles = append $roles "controller" -}}
+{{- end -}}
+{{ toJson $roles }}
+{{- end }}
+
+{{/* Not empty for the role that follows rollouts. Call with (list . "role"). */}}
+{{- define "darner.followsRollouts" -}}
+{{- $values := (index . 0).Values -}}
+{{- if and ($values.rollouts).enabled (eq (index . 1) ($values.withoutServers.enabled | ternary "controller" "manager")) }}true{{ end -}}
+{{- end }}
+
+{{/* The namespaces in which jobs may unpack, as a list in JSON. */}}
+{{- define "darner.unpackNamespaces" -}}
+{{- if (.Values.unpack).enabled }}{{ prepend (.Values.unpack.namespaces | default list) .Release.Namespace | uniq | toJson }}{{ else }}[]{{ end -}}
+{{- end }}
+
+{{/* The name of a role's objects outside the release's namespace. Call with (list . "role"). */}}
+{{- define "darner.globalName" -}}
+{{ (index . 0).Release.Namespace }}-{{ include "darner.name" (index . 0) }}-{{ index . 1 }}
 {{- end }}
 
 {{- define "darner.image" -}}
@@ -48,7 +69,7 @@ helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
 {{- define "darner.makesSecret" -}}
 {{- $root := index . 0 -}}
 {{- if not $root.Values.identity.insecure -}}
-{{- if or (eq (index . 1) "manager") (and $root.Values.withoutServers.enabled (not $root.Values.withoutServers.keySecret)) -}}
+{{- if or (eq (index . 1) "manager") (and (eq (index . 1) "mirror") $root.Values.withoutServers.enabled (not $root.Values.withoutServers.keySecret)) -}}
 {{ include "darner.identitySecret" $root }}
 {{- end -}}
 {{- end -}}
@@ -69,7 +90,7 @@ helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "resourceNames" (list .) "verbs" (list "get" "patch")) -}}
 {{- $rules = append $rules (dict "apiGroups" (list "") "resources" (list "secrets") "verbs" (list "create")) -}}
 {{- end -}}
-{{- if and $alone.enabled $alone.endpointSlices -}}
+{{- if and (eq (index . 1) "mirror") $alone.enabled $alone.endpointSlices -}}
 {{- $rules = append $rules (dict "apiGroups" (list "discovery.k8s.io") "resources" (list "endpointslices") "verbs" (list "list")) -}}
 {{- end -}}
 {{- if and (eq (index . 1) "mirror") (not (index . 0).Values.mirror.keepData) -}}
@@ -77,4 +98,34 @@ helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
 {{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets") "resourceNames" (list $name) "verbs" (list "get" "watch")) -}}
 {{- end -}}
 {{ with $rules }}{{ toJson . }}{{ end }}
+{{- end }}
+
+{{/* What it takes to have kubelets pull. policies.yaml narrows it. */}}
+{{- define "darner.unpackRights" -}}
+- { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
+- { apiGroups: [""], resources: [resourcequotas], verbs: [list, watch] }
+{{- end }}
+
+{{/* What a role may do in the whole cluster: rules in YAML, or nothing. Call with (list . "role"). */}}
+{{- define "darner.clusterRights" -}}
+{{- $values := (index . 0).Values -}}
+{{- $role := index . 1 -}}
+{{- $labels := ($values.nodeLabels).enabled -}}
+{{- $checksRuntime := and (eq $role "mirror") (include "darner.watchesContainerd" (index . 0)) -}}
+{{- $follows := include "darner.followsRollouts" . -}}
+{{- $untaints := and (eq $role "controller") ($values.startupTaint).enabled -}}
+{{- if or $checksRuntime (and $labels (has $role (list "mirror" "seed"))) }}
+- { apiGroups: [""], resources: [nodes], verbs: [get] }
+{{- end }}
+{{- if or $follows $untaints (and (eq $role "manager") (or $labels ($values.unpack).enabled)) }}
+- { apiGroups: [""], resources: [nodes], verbs: [list, watch{{ if $untaints }}, get, patch{{ end }}] }
+{{- end }}
+{{- if or $checksRuntime $follows $untaints }}
+- { apiGroups: [""], resources: [events], verbs: [create] }
+{{- end }}
+{{- if $follows }}
+- { apiGroups: [""], resources: [namespaces], verbs: [list, watch] }
+- { apiGroups: [apps], resources: [deployments, statefulsets, daemonsets], verbs: [list, watch] }
+{{ include "darner.unpackRights" . }}
+{{- end }}
 {{- end }}

@@ -20,8 +20,7 @@ annotations:
 {{- $root := index . 0 -}}
 {{- $values := index $root.Values (index . 1) -}}
 serviceAccountName: {{ include "darner.account" . }}
-{{- $watches := and (eq (index . 1) "mirror") (include "darner.watchesContainerd" $root) }}
-automountServiceAccountToken: {{ or $watches (include "darner.rights" .) | empty | not }}
+automountServiceAccountToken: {{ or (include "darner.clusterRights" .) (include "darner.rights" .) | empty | not }}
 # Their names begin with DARNER_, as settings do.
 enableServiceLinks: false
 securityContext:
@@ -39,7 +38,12 @@ priorityClassName: {{ . }}
 {{- with $values.nodeSelector }}
 nodeSelector: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with $values.tolerations }}
+{{- $tolerations := $values.tolerations | default list }}
+{{- if ($root.Values.startupTaint).enabled }}
+{{- /* Where all nodes are new, mirrors would wait for servers that wait for mirrors. */}}
+{{- $tolerations = append $tolerations (dict "key" $root.Values.startupTaint.key "operator" "Exists") }}
+{{- end }}
+{{- with $tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with $values.affinity }}
@@ -111,7 +115,7 @@ seccompProfile: { type: RuntimeDefault }
 {{- $alone := $root.Values.withoutServers -}}
 - name: darner
   configMap: { name: {{ include "darner.name" $root }}-settings }
-{{- if and (not $root.Values.identity.insecure) (not (include "darner.makesSecret" .)) }}
+{{- if and (ne $role "controller") (not $root.Values.identity.insecure) (not (include "darner.makesSecret" .)) }}
 - name: darner-identity
   secret:
     secretName: {{ include "darner.identitySecret" $root | quote }}
@@ -144,6 +148,9 @@ seccompProfile: { type: RuntimeDefault }
 {{/* What each process is told of its node. */}}
 {{- define "darner.environment" -}}
 {{- $values := index (index . 0).Values (index . 1) -}}
+{{- if and ((index . 0).Values.nodeLabels).enabled (has (index . 1) (list "mirror" "seed")) -}}
+- { name: DARNER_KUBERNETES__NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+{{ end -}}
 # Kubernetes gives pods these labels of their node from 1.35 on; before, they are empty.
 - { name: DARNER_NODE__LABELS__ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
 - { name: DARNER_NODE__LABELS__REGION, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/region']" } } }

@@ -6,6 +6,7 @@
 {{- $alone := $root.Values.withoutServers -}}
 {{- $name := include "darner.name" $root -}}
 data_dir = "/var/lib/darner"
+{{- if ne $role "controller" }}
 
 [identity]
 {{- if $root.Values.identity.insecure }}
@@ -56,10 +57,25 @@ kubernetes_service = "{{ $root.Release.Namespace }}/{{ $name }}-mirrors"
 join = ["{{ $name }}-mirrors.{{ $root.Release.Namespace }}.svc:{{ $root.Values.mirror.piecesPort }}"]
 {{- end }}
 {{- end }}
+{{- end }}
+{{- if has $role (list "manager" "controller") }}
+
+[kubernetes]
+follow_rollouts = {{ include "darner.followsRollouts" . | default "false" }}
+{{- if eq $role "manager" }}
+node_labels = {{ ($root.Values.nodeLabels).enabled | default false }}
+unpack_namespaces = {{ include "darner.unpackNamespaces" $root }}
+{{- include "darner.pins" $root }}
+{{- else if $root.Values.startupTaint.enabled }}
+startup_taint = {{ $root.Values.startupTaint.key | quote }}
+startup_timeout = {{ $root.Values.startupTaint.timeout | quote }}
+mirror_admin_port = {{ $root.Values.mirror.adminPort }}
+{{- end }}
+{{- end }}
 {{- if ne $role "mirror" }}
 
 [admin]
-listen = "[::]:{{ get (dict "manager" 7432 "scheduler" 7431 "seed" 7430) $role }}"
+listen = "[::]:{{ get (dict "controller" 7433 "manager" 7432 "scheduler" 7431 "seed" 7430) $role }}"
 {{- end }}
 {{- if has $role (list "seed" "mirror") }}
 
@@ -83,6 +99,24 @@ host_root = "/host"
 {{- end }}
 
 {{ include "darner.upstreams" $root }}
+{{- end }}
+{{- end }}
+
+{{- define "darner.pins" -}}
+{{- range .Values.pins }}
+{{- if and .unpack (not (has (.namespace | default $.Release.Namespace) (include "darner.unpackNamespaces" $ | fromJsonArray))) }}
+{{- fail (printf "the pin %s cannot unpack: set unpack.enabled, and list its namespace in unpack.namespaces" .name) }}
+{{- end }}
+
+[[pin]]
+{{- range $key, $value := omit . "nodeSelector" }}
+{{ snakecase $key }} = {{ toJson $value }}
+{{- end }}
+{{- with .nodeSelector }}
+{{- $labels := list }}
+{{- range $key, $value := . }}{{ $labels = append $labels (printf "%s=%s" $key $value) }}{{ end }}
+to = {{ join "," $labels | toJson }}
+{{- end }}
 {{- end }}
 {{- end }}
 

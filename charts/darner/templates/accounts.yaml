@@ -33,29 +33,44 @@ roleRef:
 subjects:
   - { kind: ServiceAccount, name: {{ include "darner.account" (list $ $role) }}, namespace: {{ $.Release.Namespace }} }
 {{- end }}
-{{- end }}
-{{- if include "darner.watchesContainerd" . }}
-{{- $name := printf "%s-%s-mirror" .Release.Namespace (include "darner.name" .) }}
+{{- with include "darner.clusterRights" (list $ $role) }}
+{{- $name := include "darner.globalName" (list $ $role) }}
 ---
-# Mirrors look up their node's runtime, and post a node event if it bypasses them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list . "mirror") | nindent 4 }}
-rules:
-  - { apiGroups: [""], resources: [nodes], verbs: [get] }
-  - { apiGroups: [""], resources: [events], verbs: [create] }
+  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+rules: {{- trim . | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list . "mirror") | nindent 4 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: ClusterRole
-  name: {{ $name }}
+  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }} }
 subjects:
-  - { kind: ServiceAccount, name: {{ include "darner.account" (list . "mirror") }}, namespace: {{ .Release.Namespace }} }
+  - { kind: ServiceAccount, name: {{ include "darner.account" (list $ $role) }}, namespace: {{ $.Release.Namespace }} }
+{{- end }}
+{{- end }}
+{{- range $namespace := include "darner.unpackNamespaces" . | fromJsonArray }}
+{{- $name := include "darner.globalName" (list $ "unpack") }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  namespace: {{ $namespace | quote }}
+  labels: {{- include "darner.labels" (list $ "manager") | nindent 4 }}
+rules: {{- include "darner.unpackRights" $ | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}
+  namespace: {{ $namespace | quote }}
+  labels: {{- include "darner.labels" (list $ "manager") | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ include "darner.account" (list $ "manager") }}, namespace: {{ $.Release.Namespace }} }
 {{- end }}

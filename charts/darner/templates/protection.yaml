@@ -26,8 +26,10 @@ spec:
     matchLabels: {{- include "darner.selector" (list $ $role) | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
+    {{- with get (dict "manager" "manager" "scheduler" "scheduler" "seed" "pieces") $role }}
     # Mirrors come from the addresses of their nodes.
-    - ports: [{ port: {{ get (dict "manager" "manager" "scheduler" "scheduler" "seed" "pieces") $role }} }]
+    - ports: [{ port: {{ . }} }]
+    {{- end }}
     - ports: [{ port: metrics }]
       {{- with $.Values.networkPolicy.metricsFrom }}
       from: {{- toYaml . | nindent 8 }}

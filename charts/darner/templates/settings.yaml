@@ -1,3 +1,6 @@
+{{- if and .Values.withoutServers.enabled (or .Values.pins (.Values.unpack).enabled) }}
+{{- fail "pins and unpack.enabled need the manager, which withoutServers.enabled leaves out" }}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,0 +1,34 @@
+{{- if has "controller" (include "darner.roles" . | fromJsonArray) }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ include "darner.name" . }}-controller
+  labels: {{- include "darner.labels" (list . "controller") | nindent 4 }}
+spec:
+  replicas: {{ .Values.controller.replicas }}
+  {{- with .Values.controller.updateStrategy }}
+  strategy: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  selector:
+    matchLabels: {{- include "darner.selector" (list . "controller") | nindent 6 }}
+  template:
+    metadata: {{- include "darner.podMetadata" (list . "controller") | nindent 6 }}
+    spec:
+      {{- include "darner.podSpec" (list . "controller") | nindent 6 }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "darner.selector" (list . "controller") | nindent 14 }}
+      containers:
+        - {{- include "darner.container" (list . "controller") | nindent 10 }}
+          env:
+            {{- include "darner.environment" (list . "controller") | nindent 12 }}
+          ports:
+            - { name: metrics, containerPort: 7433 }
+      volumes:
+        {{- include "darner.volumes" (list . "controller") | nindent 8 }}
+        - name: data
+          emptyDir: {}
+{{- end }}

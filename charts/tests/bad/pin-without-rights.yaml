@@ -1,0 +1,2 @@
+# refused: the pin base cannot unpack
+pins: [{ name: base, images: ["debian:12"], unpack: true }]
