@@ -4,6 +4,7 @@ It runs in the namespaces that `run` creates, and stops when they are removed.
 """
 
 import concurrent.futures
+import itertools
 import json
 import os
 import re
@@ -154,15 +155,16 @@ class Dns:
 
 
 class Node:
-    def __init__(self, number, clients):
+    def __init__(self, number: int, clients: Path, disk_size: str, flags: tuple[str, ...]):
         self.name = f"node{number}"
         self.address = f"10.77.0.1{number}"
         self.pods = f"10.88.{number}.0/24"
         self.disk = PLACE / self.name
         self.clients = clients
+        self.flags = flags
         self.settings = self.disk / "settings"
         (self.disk / "root").mkdir(parents=True)
-        self.make_data_disk()
+        self.make_data_disk(disk_size)
         shutil.copytree(PLACE / "settings", self.settings)
         network = {
             "cniVersion": "0.4.0",
@@ -196,11 +198,11 @@ class Node:
         run("ip", "netns", "exec", self.name, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         self.start()
 
-    def make_data_disk(self):
+    def make_data_disk(self, size: str):
         """Gives /var/lib a file system of its own, so that the kubelet and the mirror do not see this machine's."""
         file, self.data = self.disk / "data.ext4", self.disk / "var/lib"
         self.data.mkdir(parents=True)
-        run("truncate", "--size=2G", file)
+        run("truncate", f"--size={size}", file)
         run("mkfs.ext4", "-q", "-m0", "-O", "^has_journal", file)
         run("mount", "-o", "loop,nobarrier,noinit_itable", file, self.data)
         file.unlink()
@@ -237,7 +239,7 @@ class Node:
         self.process = start(
             self.name,
             *("nsenter", f"--net=/run/netns/{self.name}", "unshare", *unshare),
-            *(HERE / "node", self.name, self.address, self.clients),
+            *(HERE / "node", self.name, self.address, self.clients, *self.flags),
             env=os.environ
             | {"DISK": self.disk, "SETTINGS": self.settings, "KUBERNETES": TOOLS / "kubernetes", "DNS": CONTROL_PLANE}
             | {"CRICTL": TOOLS / "bin/crictl"},
@@ -443,7 +445,7 @@ def push_darner(name, program):
 
 
 class Cluster:
-    def __init__(self, releases=("trixie", "forky")):
+    def __init__(self, releases=("trixie", "forky"), disk_size: str = "2G"):
         """Starts one node per Debian release, with that release's containerd."""
         shutil.rmtree(PLACE, ignore_errors=True)
         (PLACE / "logs").mkdir(parents=True)
@@ -456,12 +458,26 @@ class Cluster:
         start_control_plane(self.api)
         self.dns = Dns(self.api)
         self.pause = push_pause()
-        clients = max(TOOLS.glob("clients-*"))
-        self.nodes = [Node(number, clients / release) for number, release in enumerate(releases, 1)]
-        for node in self.nodes:
-            for other in self.nodes:
-                if node is not other:
-                    run("ip", "-netns", node.name, "route", "add", other.pods, "via", other.address)
+        self.disk_size = disk_size
+        self.numbers = itertools.count(1)
+        self.nodes = []
+        for release in releases:
+            self.add_node(release=release)
+
+    def add_node(self, *flags: str, release: str = "forky") -> Node:
+        """Starts a node whose kubelet has these flags."""
+        node = Node(next(self.numbers), max(TOOLS.glob("clients-*")) / release, self.disk_size, flags)
+        for other in self.nodes:
+            run("ip", "-netns", node.name, "route", "add", other.pods, "via", other.address)
+            run("ip", "-netns", other.name, "route", "add", node.pods, "via", node.address)
+        self.nodes.append(node)
+        return node
+
+    def remove_node(self, node: Node) -> None:
+        self.nodes.remove(node)
+        node.cut_power()
+        run("kubectl", "delete", "node", node.name)
+        run("kubectl", "delete", "pods", "--all-namespaces", "--force", f"--field-selector=spec.nodeName={node.name}")
 
     def sent(self, digest):
         """The bytes of a blob that the registries have sent, by their access logs."""

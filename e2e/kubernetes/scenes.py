@@ -9,9 +9,10 @@ import sys
 import threading
 import time
 import traceback
-import urllib.request
 from pathlib import Path
 
+import benchmark
+import starts
 from cluster import (
     CONSOLE,
     CONTROL_PLANE,
@@ -28,10 +29,8 @@ from cluster import (
     start,
     wait_for,
 )
+from release import IMAGE, VALUES, helm, kubectl, metric, pods, rolled_out, run_and_roll_out, served
 
-CHART = REPOSITORY / "charts/darner"
-IMAGE = "registry.example.com/darner"
-VALUES = [f"--set=image.repository={IMAGE}", "--set=test.image=registry.k8s.io/pause:1"]
 # The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
 PROGRAM = os.environ.get("DARNER_PROGRAM", TARGET / "debug/darner")
@@ -42,51 +41,6 @@ scenes = []
 def scene(function):
     scenes.append(function)
     return function
-
-
-def kubectl(*command, **options):
-    return run("kubectl", "--namespace=darner", *command, **options)
-
-
-def helm(command, *more, chart=CHART, values=VALUES, wait=True):
-    """Runs a helm command that takes a chart and values, such as `install`."""
-    release = ["helm", command, "darner", chart, "--namespace=darner", *values, *more]
-    return run_and_roll_out(*release) if wait else run(*release)
-
-
-def run_and_roll_out(*command):
-    """Runs a helm command, and waits until all pods are ready."""
-    output = run(*command, "--wait", "--timeout=60s")
-    # Helm counts a DaemonSet as ready while `maxUnavailable` of its pods are still down.
-    rolled_out()
-    return output
-
-
-def pods():
-    """The pods' names and uids, by component."""
-    found = {}
-    for pod in json.loads(kubectl("get", "pods", "--output=json"))["items"]:
-        component = pod["metadata"]["labels"]["app.kubernetes.io/component"]
-        found.setdefault(component, set()).add((pod["metadata"]["name"], pod["metadata"]["uid"]))
-    return found
-
-
-def rolled_out(seconds=60):
-    workloads = kubectl("get", "daemonsets,statefulsets,deployments", "--output=name").split()
-    for workload in workloads:
-        kubectl("rollout", "status", workload, f"--timeout={seconds}s")
-
-
-def metric(node, name):
-    """A metric of the node's mirror, summed over all labels."""
-    with urllib.request.urlopen(f"http://{node.address}:7430/metrics", timeout=5) as metrics:
-        lines = metrics.read().decode().splitlines()
-    return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
-
-
-def served(node):
-    """The bytes that the mirror on the node has sent to containerd."""
-    return metric(node, "darner_served_bytes_total")
 
 
 def host_files(node):
@@ -516,6 +470,9 @@ def without_servers(cluster):
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
 
 
+scenes += starts.SCENES
+
+
 def is_open(file):
     """Whether any process of the cluster has the file open."""
     wanted = file.stat()
@@ -536,7 +493,10 @@ def disk_pressure(cluster):
     node.pull("docker.io/library/unused:1")
     placed = {"spec": {"nodeName": node.name}}
     run("kubectl", "run", "workload", "--image=registry.k8s.io/pause:1", f"--overrides={json.dumps(placed)}")
-    helm("install", "--create-namespace", "--set=withoutServers.enabled=true")
+    starts.uninstall()
+    starts.apply(starts.workload("DaemonSet", "agent", namespace="default", updateStrategy={"type": "OnDelete"}))
+    follow = ("--set=rollouts.enabled=true", "--set=controller.replicas=1")
+    helm("install", "--create-namespace", "--set=withoutServers.enabled=true", *follow)
     run("kubectl", "wait", "--for=condition=Ready", "pod/workload", "--timeout=60s")
     unused = node.data / "containerd/io.containerd.content.v1.content/blobs" / layers["unused"].replace(":", "/")
 
@@ -567,6 +527,15 @@ def disk_pressure(cluster):
     assert stored() < layer_bytes, "the mirror has copied the layer"
     events = run("kubectl", "get", "events", "--all-namespaces", "--field-selector=reason=Evicted")
     assert "Evicted" not in events, events
+
+    # Rollouts are followed without servers too, but not onto this node.
+    pressure = run("kubectl", "wait", f"node/{node.name}", "--for=condition=DiskPressure", check=False)
+    run("kubectl", "set", "image", "daemonset/agent", "app=endless:1")
+    starts.event("agent", "UnpackedAhead")
+    if "condition met" in pressure:
+        assert f"{node.name}: the node is under disk pressure" in starts.event("agent", "UnpackFailed")
+    else:
+        print("SKIPPED a rollout under disk pressure: the kubelet's periodic collection of images came first")
 
 
 def make_volumes(cluster):
@@ -602,11 +571,11 @@ def make_volumes(cluster):
 
 
 def main(wanted):
-    unknown = set(wanted) - {scene.__name__ for scene in scenes} - {"shell"}
+    unknown = set(wanted) - {scene.__name__ for scene in scenes} - {"shell", "benchmark"}
     if unknown:
         sys.exit(f"no scene {', '.join(unknown)}")
     started = time.monotonic()
-    cluster = Cluster()
+    cluster = Cluster(disk_size="6G" if "benchmark" in wanted else "2G")
     push_darner(f"{IMAGE}:0.1.0", PROGRAM)
     cluster.push("registry-1.docker.io/library/endless:1")
     wait_for("all nodes ready", 60, lambda: run("kubectl", "get", "nodes").count(" Ready") == len(cluster.nodes))
@@ -615,6 +584,8 @@ def main(wanted):
         make_volumes(cluster)
     if wanted == ["shell"]:
         return subprocess.run([os.environ.get("SHELL", "bash")], check=False).returncode
+    if wanted == ["benchmark"]:
+        return benchmark.main(cluster)
     for scene in scenes:
         if wanted and scene.__name__ not in wanted:
             continue

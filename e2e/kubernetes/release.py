@@ -1,0 +1,58 @@
+"""Darner's Helm release in the test cluster."""
+
+import json
+import urllib.request
+from pathlib import Path
+
+from cluster import REPOSITORY, Node, run
+
+CHART = REPOSITORY / "charts/darner"
+IMAGE = "registry.example.com/darner"
+VALUES = [f"--set=image.repository={IMAGE}", "--set=test.image=registry.k8s.io/pause:1"]
+
+
+def kubectl(*command: str, **options) -> str:
+    return run("kubectl", "--namespace=darner", *command, **options)
+
+
+def helm(
+    command: str, *more: str, chart: Path = CHART, values: list[str] = VALUES, wait: bool = True, seconds: int = 60
+) -> str:
+    """Runs a helm command that takes a chart and values, such as `install`."""
+    release = ["helm", command, "darner", chart, "--namespace=darner", *values, *more]
+    return run_and_roll_out(*release, seconds=seconds) if wait else run(*release)
+
+
+def run_and_roll_out(*command: str, seconds: int = 60) -> str:
+    """Runs a helm command, and waits until all pods are ready."""
+    output = run(*command, "--wait", f"--timeout={seconds}s")
+    # Helm counts a DaemonSet as ready while `maxUnavailable` of its pods are still down.
+    rolled_out(seconds)
+    return output
+
+
+def pods() -> dict[str, set[tuple[str, str]]]:
+    """The pods' names and uids, by component."""
+    found = {}
+    for pod in json.loads(kubectl("get", "pods", "--output=json"))["items"]:
+        component = pod["metadata"]["labels"]["app.kubernetes.io/component"]
+        found.setdefault(component, set()).add((pod["metadata"]["name"], pod["metadata"]["uid"]))
+    return found
+
+
+def rolled_out(seconds: int = 60) -> None:
+    workloads = kubectl("get", "daemonsets,statefulsets,deployments", "--output=name").split()
+    for workload in workloads:
+        kubectl("rollout", "status", workload, f"--timeout={seconds}s")
+
+
+def metric(node: Node, name: str) -> float:
+    """A metric of the node's mirror, summed over all labels."""
+    with urllib.request.urlopen(f"http://{node.address}:7430/metrics", timeout=5) as metrics:
+        lines = metrics.read().decode().splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
+
+
+def served(node: Node) -> float:
+    """The bytes that the mirror on the node has sent to containerd."""
+    return metric(node, "darner_served_bytes_total")
