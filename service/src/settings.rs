@@ -479,7 +479,7 @@ pub struct LimitsSettings {
 #[derive(Debug, Clone)]
 pub struct AdminSettings {
     /// Address of health checks and metrics. Default: at 127.0.0.1, port 7430 for a mirror, 7431 for a
-    /// scheduler, 7432 for a manager.
+    /// scheduler, 7432 for a manager, 7433 for a controller.
     pub listen: SocketAddr,
 }
 
