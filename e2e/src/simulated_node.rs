@@ -47,7 +47,7 @@ impl SimulatedNode {
     ) -> Result<Self> {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         sender
-            .send(NodeMessage::Hello(host(name, address)?))
+            .send(NodeMessage::hello(host(name, address)?))
             .await?;
         let outgoing = ReceiverStream::new(queue).map(|message| wire::NodeMessage::from(&message));
         let mut incoming = SchedulerClient::new(channel)

@@ -14,11 +14,19 @@ const ENOUGH_PIECES: u64 = 512;
 /// In simulations of thousands of nodes, pieces of 1 to 2 MiB are best for large content.
 const LARGE_PIECE_LENGTH: u64 = 1 << 20;
 
-/// Above 4 GiB, pieces double in length until there are no more than this many.
-pub const MAX_PIECES: u64 = 4096;
+/// Above 4 GiB, pieces double in length until there are no more than this many, up to [`MAX_PIECE_LENGTH`].
+const MANY_PIECES: u64 = 4096;
+
+/// Nodes check a piece in memory. So above 64 GiB pieces grow in number, not in length.
+pub const MAX_PIECE_LENGTH: u64 = 16 << 20;
+
+pub const MAX_PIECES: u64 = MAX_SIZE / MAX_PIECE_LENGTH;
 
 /// Larger content is refused.
-pub const MAX_SIZE: u64 = 64 << 30;
+pub const MAX_SIZE: u64 = 1 << 40;
+
+/// The size that processes of every version accept. Nodes and schedulers state their own limit when a session starts.
+pub const COMMON_MAX_SIZE: u64 = 64 << 30;
 
 /// The pieces of content of a known size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,9 +87,10 @@ impl Geometry {
 
 /// How many pieces of this length content may have before longer ones are used.
 const fn max_pieces(piece_length: u64) -> u64 {
-    match piece_length < LARGE_PIECE_LENGTH {
-        true => ENOUGH_PIECES,
-        false => MAX_PIECES,
+    match piece_length {
+        ..LARGE_PIECE_LENGTH => ENOUGH_PIECES,
+        LARGE_PIECE_LENGTH..MAX_PIECE_LENGTH => MANY_PIECES,
+        _ => MAX_PIECES,
     }
 }
 
@@ -101,12 +110,17 @@ mod tests {
         assert_eq!(Geometry::of(1 << 30).pieces_in(16 << 20), 16);
         assert_eq!(Geometry::of(4 << 30).piece_length(), 1 << 20);
         assert_eq!(Geometry::of((4 << 30) + 1).piece_length(), 2 << 20);
-        assert_eq!(Geometry::of(MAX_SIZE).pieces(), 4096);
+        assert_eq!(Geometry::of((32 << 30) + 1).piece_length(), 16 << 20);
+        assert_eq!(Geometry::of(COMMON_MAX_SIZE).pieces(), 4096);
+        assert_eq!(Geometry::of(COMMON_MAX_SIZE + 1).pieces(), 4097);
+        assert_eq!(Geometry::of(MAX_SIZE).piece_length(), 16 << 20);
+        assert_eq!(Geometry::of(MAX_SIZE).pieces(), 65_536);
     }
 
     proptest! {
         #[test]
-        fn pieces_tile_the_content(size in 0..=MAX_SIZE) {
+        fn pieces_tile_the_content(size in 0..=MAX_SIZE, shift in 0..24) {
+            let size = size >> shift;
             let geometry = Geometry::of(size);
             let mut next = 0;
             for index in 0..geometry.pieces() {

@@ -463,7 +463,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
                     ));
                 }
                 if reply.size > MAX_SIZE {
-                    return Err(Invalid::new("size", "is above 64 GiB"));
+                    return Err(Invalid::new("size", "is above 1 TiB"));
                 }
                 Ok(Self::Found(Resolved {
                     digest,

@@ -19,6 +19,9 @@ pub type PieceHash = [u8; 32];
 /// Keeps these signatures apart from other uses of the same key.
 const CONTEXT: &[u8] = b"darner piece map v1\0";
 
+/// The most hashes that this node signs together. A whole run travels with each announcement of one of its pieces.
+const MAX_RUN_LENGTH: usize = 512;
+
 /// Signed hashes of consecutive pieces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PieceRun {
@@ -94,7 +97,22 @@ impl PieceSigner {
         }
     }
 
-    /// Joins this node's own signed hashes of adjacent single pieces into one run, so that
+    /// Signs any number of hashes, in runs of limited length.
+    pub fn sign_all(
+        &self,
+        task: &TaskId,
+        size: u64,
+        first: u32,
+        hashes: &[PieceHash],
+    ) -> Vec<PieceRun> {
+        let runs = hashes
+            .chunks(MAX_RUN_LENGTH)
+            .zip((first..).step_by(MAX_RUN_LENGTH));
+        runs.map(|(hashes, first)| self.sign(task, size, first, hashes.to_vec()))
+            .collect()
+    }
+
+    /// Joins this node's own signed hashes of adjacent single pieces into runs, so that
     /// receivers check one signature instead of one for each piece. Longer runs are left as they
     /// are, since this node may have checked only some of their pieces.
     pub fn join(&self, task: &TaskId, size: u64, runs: Vec<PieceRun>) -> Vec<PieceRun> {
@@ -103,8 +121,8 @@ impl PieceSigner {
             |one: &PieceRun, next: &PieceRun| own(one) && own(next) && one.first + 1 == next.first;
         let join = |group: &[PieceRun]| match group {
             [first, _, ..] => {
-                let hashes = group.iter().flat_map(|run| run.hashes.clone()).collect();
-                vec![self.sign(task, size, first.first, hashes)]
+                let hashes: Vec<_> = group.iter().flat_map(|run| run.hashes.clone()).collect();
+                self.sign_all(task, size, first.first, &hashes)
             }
             _ => group.to_vec(),
         };

@@ -211,7 +211,7 @@ impl PieceSet {
     /// In ascending order.
     pub fn range(&self, range: Range<u32>) -> impl Iterator<Item = u32> + '_ {
         let first = (range.start / WORD) as usize;
-        let words = self.words.iter().zip(0u32..).skip(first);
+        let words = self.words.iter().skip(first).zip(range.start / WORD..);
         let words = words.take_while(move |(_, at)| at * WORD < range.end);
         words
             .flat_map(|(word, at)| {
@@ -228,11 +228,10 @@ impl PieceSet {
     /// The longest runs of consecutive indexes, in ascending order.
     pub fn runs(&self) -> Vec<Range<u32>> {
         let mut runs: Vec<Range<u32>> = Vec::new();
-        for index in self.iter() {
-            match runs.last_mut() {
-                Some(run) if run.end == index => run.end += 1,
-                _ => runs.push(index..index + 1),
-            }
+        let mut from = 0;
+        while let Some(start) = self.range(from..self.pieces).next() {
+            from = self.end_of_run(start);
+            runs.push(start..from);
         }
         runs
     }
@@ -264,12 +263,13 @@ pub fn ranges_to_wire(ranges: &[Range<u32>]) -> Vec<wire::PieceRange> {
         .collect()
 }
 
-/// Fails if a range is empty or ends past [`MAX_PIECES`].
+/// Fails if a range is empty or ends past [`MAX_PIECES`], or if all together have more pieces than that.
 pub fn ranges_from_wire(ranges: &[wire::PieceRange]) -> Result<Vec<Range<u32>>, Invalid> {
-    if ranges.len() as u64 > MAX_PIECES {
+    let pieces: u64 = ranges.iter().map(|range| u64::from(range.count)).sum();
+    if pieces > MAX_PIECES {
         return Err(Invalid::new(
             "piece ranges",
-            "are more than there can be pieces",
+            "have more pieces than any content",
         ));
     }
     ranges
@@ -381,5 +381,13 @@ mod tests {
                 prop_assert!(first + count <= 100 && set.len() == count && count > 0);
             }
         }
+    }
+
+    #[test]
+    fn ranges_cannot_multiply_the_work_of_their_receiver() {
+        let all = 0..MAX_PIECES as u32;
+        let twice = ranges_to_wire(&[all.clone(), all.clone()]);
+        assert_eq!(ranges_from_wire(&twice[..1]), Ok(vec![all]));
+        assert!(ranges_from_wire(&twice).is_err());
     }
 }

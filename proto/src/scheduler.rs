@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::digest::Digest;
-use crate::geometry::{Geometry, MAX_SIZE};
+use crate::geometry::{COMMON_MAX_SIZE, Geometry, MAX_SIZE};
 use crate::id::{Host, HostId, SigningKey, TaskId};
 use crate::invalid::Invalid;
 use crate::name::Repository;
@@ -22,7 +22,11 @@ pub const MAX_SAME_ADDRESS: usize = 4;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum NodeMessage {
-    Hello(Host),
+    Hello {
+        host: Host,
+        /// The largest content that the node accepts.
+        max_size: u64,
+    },
     /// Sent when there is nothing else to send, so that the session stays alive.
     Heartbeat,
     /// Sent in place of a heartbeat while the node uploads pieces.
@@ -41,10 +45,7 @@ pub enum NodeMessage {
     /// The node has more pieces of a task.
     Progress(Progress),
     /// The node has finished or given up a task.
-    Leave {
-        task: TaskId,
-        outcome: Outcome,
-    },
+    Leave { task: TaskId, outcome: Outcome },
     ParentFailed {
         task: TaskId,
         parent: HostId,
@@ -72,6 +73,14 @@ pub enum NodeMessage {
         host: HostId,
         failure: Option<PingFailure>,
     },
+}
+
+impl NodeMessage {
+    /// The first message of a node of this version.
+    pub fn hello(host: Host) -> Self {
+        let max_size = MAX_SIZE;
+        Self::Hello { host, max_size }
+    }
 }
 
 /// Why a node's pieces listener could not be reached.
@@ -173,6 +182,8 @@ pub enum ReturnReason {
 pub enum SchedulerMessage {
     Welcome {
         scheduler: HostId,
+        /// The largest content that the scheduler accepts.
+        max_size: u64,
     },
     /// The seeds among which each repository's owner is found.
     Members(Vec<Host>),
@@ -217,6 +228,16 @@ pub enum SchedulerMessage {
         by: HostId,
         failure: Option<PingFailure>,
     },
+}
+
+impl SchedulerMessage {
+    /// The first message of a scheduler of this version.
+    pub fn welcome(scheduler: HostId) -> Self {
+        Self::Welcome {
+            scheduler,
+            max_size: MAX_SIZE,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -125,6 +125,9 @@ pub struct Hello {
     pub protocol: u32,
     #[prost(message, optional, tag = "2")]
     pub host: ::core::option::Option<Host>,
+    /// The largest content that the node accepts; 0 stands for 64 GiB.
+    #[prost(uint64, tag = "3")]
+    pub max_size: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
@@ -294,6 +297,9 @@ pub struct Welcome {
     pub protocol: u32,
     #[prost(string, tag = "2")]
     pub scheduler: ::prost::alloc::string::String,
+    /// The largest content that the scheduler accepts; 0 stands for 64 GiB.
+    #[prost(uint64, tag = "3")]
+    pub max_size: u64,
 }
 /// The hosts among which each repository's owner is found: the seeds or, if there are none, some
 /// mirrors. Sent after Welcome and after every change.

@@ -110,7 +110,7 @@ impl SchedulerRpc for SchedulerService {
             .ok_or_else(|| Status::invalid_argument("the stream ended before its Hello"))?;
         let hello = NodeMessage::try_from(hello)
             .map_err(|invalid| Status::failed_precondition(invalid.to_string()))?;
-        let NodeMessage::Hello(host) = &hello else {
+        let NodeMessage::Hello { host, .. } = &hello else {
             return Err(Status::invalid_argument("the first message is not Hello"));
         };
         caller.require_host(host)?;
@@ -392,7 +392,7 @@ mod tests {
             stop: stop.clone(),
         };
         driver.sessions.insert(session, stream);
-        let hello = NodeMessage::Hello(Host {
+        let hello = NodeMessage::hello(Host {
             id: "m-1".parse().unwrap(),
             address: "m-1:7421".to_owned(),
             role: Role::Mirror,

@@ -168,6 +168,8 @@ pub struct SchedulerState {
     owners: Vec<SessionId>,
     inventory: HolderIndex,
     tasks: BTreeMap<TaskId, ScheduledTask>,
+    /// The pieces of all tasks together.
+    task_pieces: u64,
     numbers: Digests,
     searches: HolderSearches,
     reputation: Reputation,
@@ -189,6 +191,7 @@ impl SchedulerState {
             owners: Vec::new(),
             inventory: HolderIndex::default(),
             tasks: BTreeMap::new(),
+            task_pieces: 0,
             numbers: Digests::default(),
             searches: HolderSearches::default(),
             reputation: Reputation::default(),
@@ -204,7 +207,9 @@ impl SchedulerState {
     pub fn apply(&mut self, now: Duration, event: SchedulerEvent) -> Vec<SchedulerAction> {
         self.now = self.now.max(now);
         match event {
-            SchedulerEvent::Message(session, NodeMessage::Hello(host)) => self.hello(session, host),
+            SchedulerEvent::Message(session, NodeMessage::Hello { host, max_size }) => {
+                self.hello(session, host, max_size)
+            }
             SchedulerEvent::Message(session, message) => self.handle_message(session, message),
             SchedulerEvent::Closed(session) => self.remove_session(session),
             SchedulerEvent::Lagged(lag) => self.lag = self.lag.max(lag).min(MAX_LAG),
@@ -241,7 +246,7 @@ impl SchedulerState {
         }
     }
 
-    fn hello(&mut self, session: SessionId, host: darner_proto::id::Host) {
+    fn hello(&mut self, session: SessionId, host: darner_proto::id::Host, max_size: u64) {
         if self.hosts.get(session).is_some() {
             return self.close(session, CloseReason::Protocol);
         }
@@ -260,10 +265,10 @@ impl SchedulerState {
         }
         let reputation = &self.reputation;
         let number = self.hosts.number(&host.id, |one| reputation.knows(one));
-        let node = ConnectedNode::new(session, host, number, self.now);
+        let node = ConnectedNode::new(session, host, max_size, number, self.now);
         self.hosts.insert(node);
         let scheduler = self.options.scheduler.clone();
-        self.send(session, SchedulerMessage::Welcome { scheduler });
+        self.send(session, SchedulerMessage::welcome(scheduler));
         if !self.members_changed() {
             let owners = self.owner_hosts();
             self.send(session, SchedulerMessage::Members(owners));
@@ -284,7 +289,7 @@ impl SchedulerState {
         }
         match message {
             // `apply` handles Hello; a heartbeat, with or without a load, only resets the keep-alive timer.
-            NodeMessage::Hello(_) | NodeMessage::Heartbeat | NodeMessage::Load(_) => {}
+            NodeMessage::Hello { .. } | NodeMessage::Heartbeat | NodeMessage::Load(_) => {}
             NodeMessage::Inventory { keys, listed } => self.holds(session, &keys, listed),
             NodeMessage::Withdraw(keys) => self.withdrawn(session, &keys),
             NodeMessage::Join(join) => self.join(session, join),

@@ -50,7 +50,7 @@ impl Fleet {
         let now = Duration::from_secs(2);
         let mut fleet = Self { swarm, now };
         for host in 0..HOSTS {
-            fleet.send(host, NodeMessage::Hello(named(host)));
+            fleet.send(host, NodeMessage::hello(named(host)));
         }
         fleet
     }

@@ -128,7 +128,7 @@ impl World {
         let node = &mut self.nodes[host as usize];
         node.sessions_with[usize::from(number)] = Some(session);
         node.last_heartbeat = self.queue.now;
-        let hello = NodeMessage::Hello(node.host.clone());
+        let hello = NodeMessage::hello(node.host.clone());
         let keys = node.stored.iter();
         let keys = keys.map(|content| self.contents[usize::from(*content)].task);
         let up = SessionInput::Up {

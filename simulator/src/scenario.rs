@@ -98,7 +98,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
     let ByteSize(size) = text.parse()?;
     match size {
         1..=darner_proto::geometry::MAX_SIZE => Ok(size),
-        _ => Err("an image is from 1 byte to 64GiB".to_owned()),
+        _ => Err("an image is from 1 byte to 1TiB".to_owned()),
     }
 }
 

@@ -401,7 +401,7 @@ impl MembershipSimulation {
         if let Some(keeper) = self.nodes.get_mut(&keeper) {
             keeper.node_by_session.insert(session, name);
         }
-        let hello = NodeMessage::Hello(host(name));
+        let hello = NodeMessage::hello(host(name));
         self.deliver_to_keeper(keeper, SchedulerEvent::Message(session, hello));
     }
 

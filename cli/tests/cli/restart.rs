@@ -259,7 +259,7 @@ impl Model {
         let session = SessionId(self.next_session);
         self.next_session += 1;
         state.session = Some(session);
-        let (hello, keys) = (NodeMessage::Hello(state.host.clone()), state.held.clone());
+        let (hello, keys) = (NodeMessage::hello(state.host.clone()), state.held.clone());
         self.node_by_session.insert(session, node);
         let replies = self.send(node, hello);
         let scheduler = scheduler();

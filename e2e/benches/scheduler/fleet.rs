@@ -307,7 +307,7 @@ async fn open(
     let mut client = SchedulerClient::new(channel);
     let (outgoing, queue) = mpsc::channel(SEND_QUEUE);
     outgoing
-        .send((&NodeMessage::Hello(host(number)?)).into())
+        .send((&NodeMessage::hello(host(number)?)).into())
         .await?;
     counts.sent.fetch_add(1, Ordering::Relaxed);
     let mut incoming = client

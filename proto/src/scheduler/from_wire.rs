@@ -11,7 +11,10 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
         Ok(match message.body.ok_or_else(missing_body)? {
             NodeBody::Hello(hello) => {
                 check_protocol(hello.protocol)?;
-                Self::Hello(required("host", hello.host)?.try_into()?)
+                Self::Hello {
+                    host: required("host", hello.host)?.try_into()?,
+                    max_size: hello.max_size.max(COMMON_MAX_SIZE),
+                }
             }
             NodeBody::Heartbeat(heartbeat) => match heartbeat.ping_round {
                 None => Self::Heartbeat,
@@ -120,6 +123,7 @@ impl TryFrom<wire::SchedulerMessage> for SchedulerMessage {
                 check_protocol(welcome.protocol)?;
                 Self::Welcome {
                     scheduler: welcome.scheduler.parse()?,
+                    max_size: welcome.max_size.max(COMMON_MAX_SIZE),
                 }
             }
             SchedulerBody::Members(members) => Self::Members(hosts(members.owners)?),
@@ -253,7 +257,7 @@ pub fn check_protocol(theirs: u32) -> Result<(), Invalid> {
 
 fn check_size(size: u64) -> Result<(), Invalid> {
     if size > MAX_SIZE {
-        return Err(Invalid::new("size", "is above 64 GiB"));
+        return Err(Invalid::new("size", "is above 1 TiB"));
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ fn node_messages() -> Vec<NodeMessage> {
         name: "library/debian".parse().expect("valid"),
     };
     vec![
-        NodeMessage::Hello(host()),
+        NodeMessage::hello(host()),
         NodeMessage::Heartbeat,
         NodeMessage::PingMe { round: 0 },
         NodeMessage::Pinged {
@@ -81,9 +81,7 @@ fn node_messages() -> Vec<NodeMessage> {
 fn scheduler_messages() -> Vec<SchedulerMessage> {
     let task = Digest::sha256(b"content");
     vec![
-        SchedulerMessage::Welcome {
-            scheduler: "s-1".parse().expect("valid"),
-        },
+        SchedulerMessage::welcome("s-1".parse().expect("valid")),
         SchedulerMessage::Members(vec![host()]),
         SchedulerMessage::Parents {
             task,
@@ -162,7 +160,7 @@ fn fields_of_a_later_version_are_ignored() {
 
 #[test]
 fn another_protocol_is_refused_by_name() {
-    let mut hello = wire::NodeMessage::from(&NodeMessage::Hello(host()));
+    let mut hello = wire::NodeMessage::from(&NodeMessage::hello(host()));
     if let Some(wire::node_message::Body::Hello(hello)) = &mut hello.body {
         hello.protocol = crate::PROTOCOL + 1;
     }

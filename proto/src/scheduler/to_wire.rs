@@ -7,9 +7,10 @@ use wire::scheduler_message::Body as SchedulerBody;
 impl From<&NodeMessage> for wire::NodeMessage {
     fn from(message: &NodeMessage) -> Self {
         let body = match message {
-            NodeMessage::Hello(host) => NodeBody::Hello(wire::Hello {
+            NodeMessage::Hello { host, max_size } => NodeBody::Hello(wire::Hello {
                 protocol: crate::PROTOCOL,
                 host: Some(host.into()),
+                max_size: *max_size,
             }),
             NodeMessage::Heartbeat => NodeBody::Heartbeat(wire::Heartbeat::default()),
             NodeMessage::PingMe { round } => NodeBody::Heartbeat(wire::Heartbeat {
@@ -103,9 +104,13 @@ impl From<&ParentRate> for wire::ParentRate {
 impl From<&SchedulerMessage> for wire::SchedulerMessage {
     fn from(message: &SchedulerMessage) -> Self {
         let body = match message {
-            SchedulerMessage::Welcome { scheduler } => SchedulerBody::Welcome(wire::Welcome {
+            SchedulerMessage::Welcome {
+                scheduler,
+                max_size,
+            } => SchedulerBody::Welcome(wire::Welcome {
                 protocol: crate::PROTOCOL,
                 scheduler: scheduler.to_string(),
+                max_size: *max_size,
             }),
             SchedulerMessage::Members(owners) => SchedulerBody::Members(wire::Members {
                 owners: owners.iter().map(Into::into).collect(),

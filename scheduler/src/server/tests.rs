@@ -78,7 +78,7 @@ async fn open(address: SocketAddr, first: wire::NodeMessage) -> Result<Node, Sta
 
 impl Node {
     async fn attend(address: SocketAddr, name: &str, role: Role) -> Self {
-        let hello = NodeMessage::Hello(host(name, role));
+        let hello = NodeMessage::hello(host(name, role));
         let mut node = open(address, (&hello).into()).await.unwrap();
         node.send(NodeMessage::Inventory {
             keys: Vec::new(),
@@ -87,7 +87,7 @@ impl Node {
         .await;
         let scheduler = id("scheduler-1");
         let first = node.receive().await.unwrap();
-        assert_eq!(first, SchedulerMessage::Welcome { scheduler });
+        assert_eq!(first, SchedulerMessage::welcome(scheduler));
         node
     }
 
@@ -213,7 +213,7 @@ async fn the_newer_of_two_sessions_stays() {
 #[tokio::test]
 async fn another_protocol_version_and_a_session_without_hello_are_refused() {
     let (address, shutdown, ..) = started().await;
-    let hello = NodeMessage::Hello(host("m-1", Role::Mirror));
+    let hello = NodeMessage::hello(host("m-1", Role::Mirror));
     let mut later = wire::NodeMessage::from(&hello);
     if let Some(wire::node_message::Body::Hello(hello)) = &mut later.body {
         hello.protocol = PROTOCOL + 1;

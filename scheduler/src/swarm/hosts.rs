@@ -32,6 +32,8 @@ const MAX_NAMES: usize = 4 * MAX_HOSTS;
 #[derive(Debug)]
 pub(super) struct ConnectedNode {
     pub(super) host: Host,
+    /// The largest content that it accepts.
+    max_size: u64,
     pub(super) number: HostNumber,
     pub(super) overlay_node: OverlayNode,
     pub(super) since: Duration,
@@ -47,10 +49,17 @@ pub(super) struct ConnectedNode {
 }
 
 impl ConnectedNode {
-    pub(super) fn new(session: SessionId, host: Host, number: HostNumber, now: Duration) -> Self {
+    pub(super) fn new(
+        session: SessionId,
+        host: Host,
+        max_size: u64,
+        number: HostNumber,
+        now: Duration,
+    ) -> Self {
         Self {
             overlay_node: OverlayNode::new(&host, number),
             host,
+            max_size,
             number,
             since: now,
             session,
@@ -177,18 +186,19 @@ impl Hosts {
         self.slots.iter().flatten()
     }
 
-    /// Sessions of live seeds.
-    pub(super) fn seeds(&self) -> impl Iterator<Item = SessionId> + '_ {
-        self.seeds.iter().map(|(_, session)| *session)
+    /// Live seeds that accept content of this size.
+    pub(super) fn seeds(&self, size: u64) -> impl Iterator<Item = &ConnectedNode> {
+        let seeds = self.seeds.iter().filter_map(|(_, seed)| self.get(*seed));
+        seeds.filter(move |seed| size <= seed.max_size)
     }
 
     pub(super) fn seed_count(&self) -> usize {
         self.seeds.len()
     }
 
-    /// Live seeds and their hosts, in weighted rendezvous order for `task`.
-    pub(super) fn seeds_for(&self, task: &TaskId) -> Vec<&ConnectedNode> {
-        let seeds: Vec<_> = self.seeds().filter_map(|seed| self.get(seed)).collect();
+    /// [`Hosts::seeds`] in weighted rendezvous order for `task`.
+    pub(super) fn seeds_for(&self, task: &TaskId, size: u64) -> Vec<&ConnectedNode> {
+        let seeds: Vec<_> = self.seeds(size).collect();
         rendezvous::order_by_weight(task, &seeds, |seed| &seed.host)
             .into_iter()
             .copied()

@@ -425,7 +425,7 @@ impl SchedulerState {
         let Some(task) = self.tasks.get(id) else {
             return Vec::new();
         };
-        let seeds = self.hosts.seeds_for(id);
+        let seeds = self.hosts.seeds_for(id, task.size);
         let seeds = seeds.into_iter().map(ConnectedNode::session);
         let seeds = seeds.filter(|seed| !id.is_private_task() || self.is_participant(*seed, id));
         let mirrors = task.order.iter().copied();
@@ -625,7 +625,7 @@ impl SchedulerState {
         task.seeds_invited = wanted;
         let invited: Vec<_> = self
             .hosts
-            .seeds_for(id)
+            .seeds_for(id, task.size)
             .into_iter()
             .take(wanted)
             .skip(before)

@@ -294,7 +294,8 @@ impl SchedulerState {
             .copied()
             .chain(task.order.iter().take(MAX_HOLDER_SIGNERS).copied())
             .chain(self.inventory.holders(id).sample(0, MAX_HOLDER_SIGNERS));
-        let live = trusted_hosts(self.hosts.seeds(), members);
+        let seeds = self.hosts.seeds(task.size).map(|seed| seed.session());
+        let live = trusted_hosts(seeds, members);
         let live = live.filter_map(|session| {
             let node = self.hosts.get(session)?;
             let banned = self.reputation.is_banned(node.number, self.now);

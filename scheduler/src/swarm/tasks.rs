@@ -21,8 +21,10 @@ use super::{SchedulerState, SessionId};
 use availability::PieceCopyCounts;
 pub(super) use participant::Participant;
 
-/// Tasks known at once; a task's piece counts take 16 KiB at most.
+/// Tasks known at once.
 const MAX_TASKS: usize = 50_000;
+/// The pieces of all tasks together. Each takes two bytes.
+const MAX_TASK_PIECES: u64 = 4096 * MAX_TASKS as u64;
 /// Tasks one node may take part in at once.
 const MAX_TASKS_PER_HOST: usize = 4096;
 /// The download of one content by several nodes.
@@ -147,10 +149,11 @@ impl SchedulerState {
             self.inventory.remove(session, &id);
         }
         let numbers = &mut self.numbers;
-        let task = self
-            .tasks
-            .entry(id)
-            .or_insert_with(|| ScheduledTask::new(&id, numbers.take(id), join.size));
+        let task = self.tasks.entry(id).or_insert_with(|| {
+            let task = ScheduledTask::new(&id, numbers.take(id), join.size);
+            self.task_pieces += u64::from(task.pieces());
+            task
+        });
         let new_repositories = task.learn_repositories(join.repositories);
         if excluded {
             task.exclude_copies(session);
@@ -189,12 +192,14 @@ impl SchedulerState {
 
     fn has_room(&self, session: SessionId, id: &TaskId) -> bool {
         let tasks = self.hosts.get(session).map_or(0, |node| node.tasks.len());
-        (self.tasks.contains_key(id) || self.tasks.len() < MAX_TASKS)
+        let takes_new = self.tasks.len() < MAX_TASKS && self.task_pieces < MAX_TASK_PIECES;
+        (self.tasks.contains_key(id) || takes_new)
             && (tasks < MAX_TASKS_PER_HOST || self.is_participant(session, id))
     }
 
     fn forget_task(&mut self, id: &TaskId) {
         if let Some(task) = self.tasks.remove(id) {
+            self.task_pieces -= u64::from(task.pieces());
             self.numbers.release(task.number);
         }
     }

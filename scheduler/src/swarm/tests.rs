@@ -174,7 +174,7 @@ impl Cluster {
         let session = SessionId(self.next);
         self.next += 1;
         self.nodes.insert(host.id.to_string(), session);
-        self.apply(SchedulerEvent::Message(session, NodeMessage::Hello(host)));
+        self.apply(SchedulerEvent::Message(session, NodeMessage::hello(host)));
     }
 
     fn send(&mut self, name: &str, message: NodeMessage) {
@@ -288,7 +288,7 @@ fn a_new_session_gets_welcome_and_members() {
     assert_eq!(
         cluster.received("m-1"),
         [
-            SchedulerMessage::Welcome { scheduler },
+            SchedulerMessage::welcome(scheduler),
             SchedulerMessage::Members(vec![host("m-1", Role::Mirror)])
         ]
     );

@@ -105,7 +105,7 @@ impl Scheduler for LyingScheduler {
             paced.boxed()
         });
         let scheduler = "liar".parse()?;
-        let messages = stream::iter([SchedulerMessage::Welcome { scheduler }]).chain(lies);
+        let messages = stream::iter([SchedulerMessage::welcome(scheduler)]).chain(lies);
         let messages = messages.map(|message| Ok((&message).into()));
         Ok(Response::new(messages.boxed()))
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use darner_proto::geometry::MIN_PIECE_LENGTH;
+use darner_proto::geometry::{MAX_PIECE_LENGTH, MIN_PIECE_LENGTH};
 use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
@@ -17,13 +17,15 @@ const MAX_MEMORY: u64 = 32 << 20;
 const MAX_FREE: u64 = 8 << 20;
 /// The accounting unit: every buffer's capacity is a multiple of it.
 const UNIT: u64 = MIN_PIECE_LENGTH;
-/// Larger buffers are not reused and have a separate budget of the same size. Otherwise one huge, slow file could take
+/// Larger buffers are not reused and have a separate budget. Otherwise one huge, slow file could take
 /// the whole pool and block every other download.
 const MAX_POOLED_BUFFER: u64 = 1 << 20;
+/// That budget: the longest pieces, too, come from several parents at once.
+const MAX_LARGE_MEMORY: u64 = 6 * MAX_PIECE_LENGTH;
 
 // A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for at
 // least one piece of the largest size.
-const _: () = assert!(2 * crate::content::store::MAX_HOT + (16 << 20) <= MAX_MEMORY);
+const _: () = assert!(2 * crate::content::store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_MEMORY);
 
 /// The process's buffers. Clones share them.
 #[derive(Debug, Clone)]
@@ -50,7 +52,7 @@ impl Buffers {
         });
         Self(Arc::new(PieceBufferPool {
             units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
-            large_units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
+            large_units: Arc::new(Semaphore::new((MAX_LARGE_MEMORY / UNIT) as usize)),
             free: Mutex::default(),
             in_use,
         }))

@@ -41,7 +41,7 @@ pub(super) fn begin(
     size: u64,
 ) -> Result<PartialContent, StoreError> {
     if size > MAX_SIZE {
-        return Err(store.full(size));
+        return Err(StoreError::TooLarge(size));
     }
     verify_unindexed(store, digest)?;
     let interrupted = match find_existing(store, digest, size)? {

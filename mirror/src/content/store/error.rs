@@ -9,9 +9,11 @@ use darner_proto::digest::Digest;
 pub enum StoreError {
     /// There is no room for the content. It can still be passed through.
     #[error(
-        "there is no room for {needed} bytes: the store's capacity is {capacity} bytes, and it keeps some of its disk free; raise [store] capacity (for private content private_capacity, if that is set) or free the disk"
+        "there is no room for {needed} bytes: the store's capacity is {capacity} bytes, and it keeps some of its disk free; raise [store] capacity (in the Helm chart mirror.capacity or seed.capacity; for private content private_capacity, if that is set), or free the disk beyond [store] keep_free"
     )]
     Full { needed: u64, capacity: u64 },
+    #[error("{0} bytes are above the limit of 1 TiB for a layer or file; split it to share it")]
+    TooLarge(u64),
     #[error(
         "the disk of {path} has less than {wanted_mib} MiB free, so content is passed through instead of stored; free or enlarge the disk, or see [store] keep_free"
     )]

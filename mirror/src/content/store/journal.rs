@@ -24,9 +24,9 @@ const BEGIN: u8 = 0;
 const RUN: u8 = 1;
 const HELD: u8 = 2;
 const CHECKSUM: usize = 8;
-/// Longer than any regular journal: 4096 pieces that are signed separately take 0.5 MiB. Pieces
+/// Longer than any regular journal: 65,536 pieces that are signed separately take 12 MiB. Pieces
 /// beyond this are not recorded, and are downloaded again after a restart.
-const MAX_LENGTH: u64 = 16 << 20;
+const MAX_LENGTH: u64 = 32 << 20;
 
 #[derive(Debug)]
 pub(super) struct PieceJournal {

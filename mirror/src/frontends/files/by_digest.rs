@@ -136,7 +136,7 @@ impl FileFront {
         body: &mut BodyDataStream,
     ) -> Result<Response<Body>, FileRefusal> {
         if size > MAX_SIZE {
-            let message = "files of more than 64 GiB are refused";
+            let message = "files of more than 1 TiB are refused";
             return Err(FileRefusal::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         if self.downloads.parts().store.size_of(&digest) != Some(size) {

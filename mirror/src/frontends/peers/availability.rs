@@ -29,8 +29,19 @@ use crate::sources::swarm::peers::encode_frame;
 
 /// A child gets a frame at least this often, so that it knows that bytes are still arriving.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
-/// Signed runs in one frame: far below the longest frame even if each covers one piece.
-pub(super) const RUNS_PER_FRAME: usize = 1024;
+/// Signed runs in one frame, and their hashes. Both together stay below the longest frame.
+const RUNS_PER_FRAME: usize = 1024;
+const HASHES_PER_FRAME: usize = 16 << 10;
+
+/// How many of `runs`, from the front, go into one frame. The first always does.
+pub(super) fn runs_in_frame(runs: &[PieceRun]) -> usize {
+    let mut hashes = 0;
+    let fitting = runs.iter().take(RUNS_PER_FRAME).take_while(|run| {
+        hashes += run.hashes.len();
+        hashes <= HASHES_PER_FRAME
+    });
+    fitting.count().max(1).min(runs.len())
+}
 
 /// The child that opens a stream.
 #[derive(Debug, Clone, Copy)]
@@ -316,7 +327,15 @@ impl AvailabilityStream {
         for index in new.iter().take(RUNS_PER_FRAME) {
             available.insert(index);
         }
-        let runs = self.shared.partial.runs_of(&available);
+        let mut runs = self.shared.partial.runs_of(&available);
+        let fitting = runs_in_frame(&runs);
+        if fitting < runs.len() {
+            runs.truncate(fitting);
+            let mut covered = PieceSet::empty(new.pieces());
+            runs.iter()
+                .for_each(|run| covered.insert_range(run.indexes()));
+            available.intersect(&covered);
+        }
         (available, runs)
     }
 

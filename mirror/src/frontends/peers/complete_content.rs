@@ -11,14 +11,14 @@ use darner_proto::piece_map::PieceRun;
 use tokio::time::timeout;
 
 use super::PeerServerState;
-use super::availability::{HEARTBEAT, RUNS_PER_FRAME};
+use super::availability::{HEARTBEAT, runs_in_frame};
 use crate::content::store::StoredContent;
 use crate::sources::swarm::peers::encode_frame;
 
 pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
     let downloads = serving.downloads.clone();
     if let Some(runs) = downloads.piece_map(&content) {
-        return Body::from(complete_frames(&content, &runs));
+        return Body::from(complete_frames(content.size(), &runs));
     }
     let state = Some((
         Box::pin(downloads.rebuild_piece_map(&content)),
@@ -33,7 +33,7 @@ pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body 
         }
         let rebuilt = downloads
             .piece_map(&content)
-            .map(|runs| complete_frames(&content, &runs));
+            .map(|runs| complete_frames(content.size(), &runs));
         Some((
             rebuilt.ok_or_else(|| io::Error::other("no piece map")),
             None,
@@ -54,26 +54,61 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
     })
 }
 
-fn complete_frames(content: &StoredContent, runs: &[PieceRun]) -> Bytes {
-    let pieces = Geometry::of(content.size()).pieces();
-    let mut frames = Vec::new();
-    let parts = runs.chunks(RUNS_PER_FRAME).count().max(1);
-    for part in 0..parts {
-        let from = part * RUNS_PER_FRAME;
-        let last = part + 1 == parts;
+fn complete_frames(size: u64, mut runs: &[PieceRun]) -> Bytes {
+    let pieces = Geometry::of(size).pieces();
+    let (mut frames, mut last) = (Vec::new(), false);
+    while !last {
+        let (now, rest) = runs.split_at(runs_in_frame(runs));
+        (runs, last) = (rest, rest.is_empty());
         frames.extend(encode_frame(&Availability {
-            size: content.size(),
+            size,
             available: if last && pieces > 0 {
                 std::iter::once(0..pieces).collect()
             } else {
                 Vec::new()
             },
-            runs: runs[from..runs.len().min(from + RUNS_PER_FRAME)].to_vec(),
+            runs: now.to_vec(),
             complete: last,
-            received_bytes: content.size(),
+            received_bytes: size,
             waiting: None,
             waiting_age: Duration::ZERO,
         }));
     }
     frames.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Buf as _;
+    use darner_proto::digest::Digest;
+    use darner_proto::geometry::{MAX_PIECES, MAX_SIZE};
+    use darner_proto::peer::MAX_FRAME;
+    use darner_proto::piece_map::PieceSigner;
+    use darner_proto::wire;
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn the_piece_map_of_the_largest_content_arrives_in_frames_that_children_accept() {
+        let key = PieceSigner::generate().unwrap();
+        let signer = PieceSigner::from_pkcs8("seed".parse().unwrap(), &key).unwrap();
+        let hashes = vec![[7; 32]; MAX_PIECES as usize];
+        let runs = signer.sign_all(&Digest::sha256(b"x"), MAX_SIZE, 0, &hashes);
+        let (mut frames, mut received) = (complete_frames(MAX_SIZE, &runs), Vec::new());
+        while !frames.is_empty() {
+            let length = frames.get_u32() as usize;
+            assert!(length <= MAX_FRAME);
+            let frame = wire::Availability::decode(frames.split_to(length)).unwrap();
+            let frame = Availability::try_from(frame).unwrap();
+            assert_eq!(frame.complete, frames.is_empty());
+            received.extend(frame.runs);
+        }
+        assert!(received == runs);
+        assert!(
+            runs.iter()
+                .flat_map(PieceRun::indexes)
+                .eq(0..MAX_PIECES as u32)
+        );
+    }
 }

@@ -182,7 +182,7 @@ async fn run_session(
     let mut client = SchedulerClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
     let (outgoing, queue) = mpsc::channel(OUTGOING);
     // The queue is new and empty: the first message always fits.
-    let _ = outgoing.try_send(NodeMessage::Hello(me.host.clone()));
+    let _ = outgoing.try_send(NodeMessage::hello(me.host.clone()));
     let messages =
         ReceiverStream::new(queue).map(|message: NodeMessage| wire::NodeMessage::from(&message));
     let reply = client

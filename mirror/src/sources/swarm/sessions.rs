@@ -19,6 +19,7 @@
 mod finds;
 mod holdings;
 mod leases;
+mod size_limits;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ use darner_proto::scheduler::{
 
 use finds::Finds;
 use holdings::{KEEPERS, KeyAnnouncer};
+use size_limits::SchedulerSizeLimits;
 
 /// Nodes spread their announcements to a returning scheduler over this many ticks: two seconds, as long as it waits
 /// before it grants a lease. It asks for keys that it needs earlier.
@@ -145,6 +147,7 @@ pub enum TaskEvent {
 pub struct Sessions {
     schedulers: BTreeMap<HostId, String>,
     connected: BTreeSet<HostId>,
+    size_limits: SchedulerSizeLimits,
     tasks: BTreeMap<TaskId, Registration>,
     /// Some tasks must move to another scheduler in the next tick.
     needs_reassignment: bool,
@@ -294,6 +297,7 @@ impl Sessions {
     }
 
     fn down(&mut self, scheduler: &HostId, out: &mut Vec<SessionOutput>) {
+        self.size_limits.forget(scheduler);
         if !self.connected.remove(scheduler) {
             return;
         }
@@ -311,12 +315,11 @@ impl Sessions {
     /// Moves every task to the scheduler it belongs to now, some at a time.
     fn assign_tasks(&mut self, out: &mut Vec<SessionOutput>) {
         let mut joins = 0;
-        let connected: Vec<_> = self.connected.iter().cloned().collect();
         let expected = self.expects();
         for (task, registration) in &mut self.tasks {
-            let first = rendezvous::order(task, &connected, |id| id)
-                .first()
-                .map(|id| (*id).clone());
+            let first = self
+                .size_limits
+                .first_for(&registration.join, &self.connected);
             match first {
                 Some(first) if registration.scheduler.as_ref() != Some(&first) => {
                     joins += 1;
@@ -354,7 +357,11 @@ impl Sessions {
         out: &mut Vec<SessionOutput>,
     ) {
         match message {
-            SchedulerMessage::Welcome { .. } => {}
+            SchedulerMessage::Welcome { max_size, .. } => {
+                self.needs_reassignment |=
+                    self.connected.contains(&scheduler) && !self.tasks.is_empty();
+                self.size_limits.set(scheduler, max_size);
+            }
             SchedulerMessage::Ping(_)
             | SchedulerMessage::PingsOrdered { .. }
             | SchedulerMessage::Pinged { .. } => out.push(SessionOutput::Ping(scheduler, message)),
@@ -377,14 +384,14 @@ impl Sessions {
                 self.revoked(&scheduler, task, lease, out);
             }
             SchedulerMessage::Ask(key) => match self.tasks.get(&key) {
-                Some(registration) => {
+                Some(registration) if self.size_limits.accepts(&scheduler, &registration.join) => {
                     let mut join = registration.join.clone();
                     if registration.scheduler.as_ref() != Some(&scheduler) {
                         join.lease = registration.secondary.get(&scheduler).cloned();
                     }
                     out.push(SessionOutput::Send(scheduler, NodeMessage::Join(join)));
                 }
-                None => out.push(SessionOutput::Check(scheduler, key)),
+                _ => out.push(SessionOutput::Check(scheduler, key)),
             },
             SchedulerMessage::Found { request, holders } => {
                 let connected = &self.connected;
@@ -407,9 +414,7 @@ impl Sessions {
 
     fn join(&mut self, join: Join, out: &mut Vec<SessionOutput>) {
         let task = join.task;
-        let first = rendezvous::order(&task, &self.connected, |id| id)
-            .first()
-            .map(|id| (*id).clone());
+        let first = self.size_limits.first_for(&join, &self.connected);
         match &first {
             Some(first) => {
                 out.push(SessionOutput::Send(

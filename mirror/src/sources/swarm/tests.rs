@@ -36,7 +36,7 @@ impl Scheduler for Slow {
     ) -> Result<Response<Self::AttendStream>, Status> {
         let (answers, queue) = mpsc::channel(1);
         let scheduler = "slow".parse().unwrap();
-        let welcome = SchedulerMessage::Welcome { scheduler };
+        let welcome = SchedulerMessage::welcome(scheduler);
         answers.send(Ok((&welcome).into())).await.unwrap();
         let session = Session {
             messages: request.into_inner(),

@@ -470,3 +470,32 @@ fn a_seed_reported_unreachable_gets_no_lease_after_reconnecting() {
     let (second, _) = cluster.leases().remove(0);
     assert_ne!(second, first);
 }
+
+#[test]
+fn a_seed_gets_no_lease_for_content_above_its_limit() {
+    use darner_proto::geometry::{COMMON_MAX_SIZE, MAX_SIZE};
+    for (max_size, size, reader) in [
+        (COMMON_MAX_SIZE, COMMON_MAX_SIZE, "s-1"),
+        (COMMON_MAX_SIZE, COMMON_MAX_SIZE + 1, "m-1"),
+        (MAX_SIZE, MAX_SIZE, "s-1"),
+    ] {
+        let mut cluster = Cluster::of(&[], &["m-1"]);
+        cluster.nodes.insert("s-1".to_owned(), SessionId(99));
+        let host = host("s-1", Role::Seed);
+        cluster.send("s-1", NodeMessage::Hello { host, max_size });
+        cluster.list("s-1", &[]);
+        let pieces = Geometry::of(size).pieces();
+        let held = PieceSet::empty(pieces);
+        cluster.join(
+            "m-1",
+            Join {
+                size,
+                held,
+                ..join(1, &[])
+            },
+        );
+        let leases = cluster.leases().into_iter();
+        let leases: Vec<_> = leases.map(|(node, lease)| (node, lease.ranges)).collect();
+        assert_eq!(leases, [(reader.to_owned(), vec![0..pieces])]);
+    }
+}

@@ -81,7 +81,7 @@ fn near_holders_come_first_and_at_most_eight() {
         one.labels.insert("zone".to_owned(), zone.to_owned());
         let session = SessionId(n + 1);
         cluster.nodes.insert(format!("m-{n}"), session);
-        cluster.apply(SchedulerEvent::Message(session, NodeMessage::Hello(one)));
+        cluster.apply(SchedulerEvent::Message(session, NodeMessage::hello(one)));
         let keys = if n == 0 { vec![] } else { vec![task()] };
         cluster.list(&format!("m-{n}"), &keys);
     }

@@ -112,7 +112,7 @@ impl World {
             let session = SessionId(self.next);
             self.next += 1;
             self.sessions.insert(session, host.id.clone());
-            return self.apply(SchedulerEvent::Message(session, NodeMessage::Hello(host)));
+            return self.apply(SchedulerEvent::Message(session, NodeMessage::hello(host)));
         }
         if kind < 5 {
             return self.apply(SchedulerEvent::Tick);

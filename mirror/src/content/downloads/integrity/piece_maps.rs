@@ -91,10 +91,8 @@ impl Downloads {
         // The store logs why it fails.
         let hashes = content.verified_hashes().await.ok()?;
         let (parts, digest) = (self.parts(), content.digest());
-        let run = parts
-            .signer
-            .sign(&digest, content.size(), 0, hashes.clone());
-        if let Err(error) = parts.store.set_piece_map(&digest, &[run]) {
+        let runs = parts.signer.sign_all(&digest, content.size(), 0, &hashes);
+        if let Err(error) = parts.store.set_piece_map(&digest, &runs) {
             tracing::debug!(%digest, %error, "cannot store a piece map");
         }
         Some(hashes.into())

@@ -418,3 +418,35 @@ fn a_scheduler_that_leaves_the_set_is_disconnected() {
     assert_eq!(out, [SessionOutput::Disconnect(id("s-2"))]);
     assert!(up(&mut sessions, "s-2").is_empty());
 }
+
+#[test]
+fn a_scheduler_hears_nothing_of_a_task_above_its_limit() {
+    let max_size = darner_proto::geometry::COMMON_MAX_SIZE;
+    let join = Join {
+        size: max_size + 1,
+        ..owned_by_second()
+    };
+    let (mut sessions, task) = (two_schedulers(), join.task);
+    let from = |name, message| SessionInput::Received(id(name), message);
+    up(&mut sessions, "s-2");
+    let scheduler = id("s-2");
+    sessions.apply(from(
+        "s-2",
+        SchedulerMessage::Welcome {
+            scheduler,
+            max_size,
+        },
+    ));
+    let alone = TaskEvent::NoScheduler {
+        owners: Vec::new(),
+        expected: false,
+    };
+    let out = sessions.apply(SessionInput::Join(join.clone()));
+    assert_eq!(out, [SessionOutput::Notify(task, alone)]);
+    let out = sessions.apply(from("s-2", SchedulerMessage::Ask(task)));
+    assert_eq!(out, [SessionOutput::Check(id("s-2"), task)]);
+    up(&mut sessions, "s-1");
+    sessions.apply(from("s-1", SchedulerMessage::welcome(id("s-1"))));
+    let out = sessions.apply(SessionInput::Tick);
+    assert_eq!(joined_at(&out), Some((id("s-1"), join)));
+}
