@@ -39,6 +39,7 @@ mod metrics;
 mod name_lookup;
 mod opened;
 mod origin;
+pub(crate) mod parts;
 mod peer_limits;
 mod quota;
 mod relay;

@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long the credentials for a repository are kept after they were last accepted or used: a
+/// How long the credentials for a repository or file are kept after they were last accepted or used: a
 /// download may take longer than the grant under which it started, and upstream checks the
 /// credentials of every request.
 const IN_USE_FOR: Duration = Duration::from_secs(5 * 60);
@@ -72,7 +72,7 @@ impl CredentialCache {
 
     /// The headers with which to read a version of a file.
     pub fn file(&self, key: &Digest) -> Option<HeaderMap> {
-        self.files.get(key, Duration::ZERO)
+        self.files.get(key, IN_USE_FOR)
     }
 }
 

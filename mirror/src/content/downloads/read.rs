@@ -16,8 +16,8 @@ use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::scheduler::ReturnReason;
 use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
-use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
+use futures_util::{FutureExt as _, poll};
 
 use super::buffers::Buffer;
 use super::driver::DownloadContext;
@@ -26,7 +26,7 @@ use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, ServedFrom};
 use crate::content::access::credentials::CredentialCache;
 use crate::sources::upstream::Upstreams;
-use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind};
+use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind, parts};
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;
@@ -108,6 +108,35 @@ pub(super) async fn probe(context: Arc<DownloadContext>, read: u64, origins: Vec
     }
 }
 
+/// Like [`open_blob`], for a blob or a file.
+pub(crate) async fn open_origin(
+    upstreams: &Upstreams,
+    credentials: Option<&CredentialCache>,
+    origin: &ContentOrigin,
+    digest: &Digest,
+    (range, size): (Range<u64>, u64),
+) -> Result<BlobBody, ReadError> {
+    let located = match origin {
+        ContentOrigin::File(located) => located.clone(),
+        ContentOrigin::Repository(repository) => {
+            return open_blob(upstreams, credentials, repository, digest, (range, size)).await;
+        }
+    };
+    let credential = credentials.map(|all| all.file(digest).ok_or(ReadError::NoCredential));
+    let file = (upstreams.files().clone(), located, credential.transpose()?);
+    let opened = parts::open(range, size, move |part| {
+        let (files, located, credential) = file.clone();
+        async move {
+            match &credential {
+                None => files.read(&located, part, size).await,
+                Some(credential) => files.read_as(&located, (part, size), credential).await,
+            }
+        }
+        .boxed()
+    });
+    opened.await.map_err(ReadError::Upstream)
+}
+
 /// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read with a client's
 /// credential that upstream recently accepted.
 pub(crate) async fn open_blob(
@@ -120,14 +149,29 @@ pub(crate) async fn open_blob(
     let upstream = upstreams.get(&repository.registry);
     let upstream = upstream
         .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&repository.registry)))?;
+    let open = |credential: Option<http::HeaderValue>| {
+        let blob = (
+            upstream.clone(),
+            repository.name.clone(),
+            *digest,
+            credential,
+        );
+        parts::open(range.clone(), size, move |part| {
+            let (upstream, name, digest, credential) = blob.clone();
+            async move {
+                match credential.map(|credential| upstream.as_caller(credential)) {
+                    None => upstream.blob(&name, &digest, part, size).await,
+                    Some(caller) => caller.blob(&name, &digest, part, size).await,
+                }
+            }
+            .boxed()
+        })
+    };
     let opened = match credentials {
-        None => upstream.blob(&repository.name, digest, range, size).await,
+        None => open(None).await,
         Some(credentials) => loop {
             let credential = credentials.get(repository).ok_or(ReadError::NoCredential)?;
-            let caller = upstream.as_caller(credential.clone());
-            let opened = caller
-                .blob(&repository.name, digest, range.clone(), size)
-                .await;
+            let opened = open(Some(credential.clone())).await;
             if !matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied) {
                 break opened;
             }
@@ -381,31 +425,15 @@ impl UpstreamRangeReader {
             credentials,
             ..
         } = &*self.context;
-        let (range, size) = (self.offset..self.end, shared.geometry.size());
-        let opened = match origin {
-            ContentOrigin::File(located) => match credentials {
-                None => upstreams.files().read(located, range, size).await,
-                Some(credentials) => {
-                    let credential = credentials
-                        .file(&shared.digest)
-                        .ok_or(ReadError::NoCredential)?;
-                    let part = (range, size);
-                    upstreams.files().read_as(located, part, &credential).await
-                }
-            },
-            ContentOrigin::Repository(repository) => {
-                let part = (range, size);
-                return open_blob(
-                    upstreams,
-                    credentials.as_ref(),
-                    repository,
-                    &shared.digest,
-                    part,
-                )
-                .await;
-            }
-        };
-        opened.map_err(ReadError::Upstream)
+        let part = (self.offset..self.end, shared.geometry.size());
+        open_origin(
+            upstreams,
+            credentials.as_ref(),
+            origin,
+            &shared.digest,
+            part,
+        )
+        .await
     }
 
     /// Reports received bytes in batches.
