@@ -30,6 +30,7 @@ mod hostile_upstream;
 mod identity;
 mod idle_connections;
 mod images;
+mod large_files;
 mod layering;
 mod lazy_ranges;
 mod limits;

@@ -11,6 +11,7 @@ mod open;
 mod opened;
 mod operator;
 pub(crate) mod pass_through;
+mod peek;
 mod private;
 mod resolve;
 
@@ -34,6 +35,7 @@ use crate::content::names::Resolver;
 use crate::content::store::{ContentStore, StoreError};
 use crate::sources::bandwidth::BandwidthLimit;
 pub(crate) use open::{ContentBody, OpenError};
+use peek::SentPeeks;
 pub(crate) use private::PrivateContent;
 use resolve::DecisionMetrics;
 pub(crate) use resolve::{Caller, CallerKind, ResolveError};
@@ -56,6 +58,7 @@ struct ContentServiceInner {
     blocked: Blocklist,
     /// Repositories for which an anonymous request was recently refused.
     not_public: LazyCache<Repository, ()>,
+    peeks: SentPeeks,
     decisions: DecisionMetrics,
 }
 
@@ -175,6 +178,7 @@ impl ContentService {
             private,
             blocked,
             not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
+            peeks: SentPeeks::default(),
             decisions: DecisionMetrics::new(metrics),
         }))
     }

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use darner_proto::digest::Digest;
-use darner_proto::geometry::Geometry;
+use darner_proto::file::ContentOrigin;
+use darner_proto::geometry::{Geometry, MAX_PIECE_LENGTH};
 use darner_proto::id::{Host, Role, TaskId};
-use darner_proto::name::Repository;
 use darner_proto::peer::Wait;
 use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
@@ -33,6 +33,8 @@ use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
 /// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
 /// them.
 pub(super) const MAX_PASS_THROUGHS: usize = 64;
+/// A transfer with longer pieces than this counts as several.
+const PIECE_BYTES_PER_TRANSFER: u64 = 2 << 20;
 /// How many owners that lack the content are asked to download it.
 const MAX_OWNERS_ASKED: usize = 2;
 /// Fail over to the next node when one makes no progress, or stays busy, for this long.
@@ -52,7 +54,8 @@ pub(crate) struct PeerPassThrough {
     peers: Peers,
     task: TaskId,
     digest: Digest,
-    repository: Repository,
+    /// Where a seed that lacks the content reads it.
+    origin: Option<ContentOrigin>,
     geometry: Geometry,
     /// The pieces whose hashes are of interest.
     wanted: Range<u32>,
@@ -73,36 +76,52 @@ struct PassThroughOffer {
 }
 
 impl Downloads {
-    /// Finds other nodes that can serve the range `bytes` of content of `size` bytes.
+    /// Finds other nodes that can serve the range `bytes` of content of `size` bytes. Without an `origin`, only holders are
+    /// asked, and no node starts a download.
     pub(crate) async fn passing(
         &self,
         scope: DownloadScope,
         (digest, size): (&Digest, u64),
-        repository: &Repository,
+        origin: Option<&ContentOrigin>,
         bytes: Range<u64>,
     ) -> PeerPassThrough {
-        // Never closed.
-        let permit = self.inner.passing.clone().acquire_owned().await.ok();
         let swarm = &self.parts().swarm;
         let task = scope.task(digest);
         let (holders, owners) = match scope {
-            DownloadScope::Public => (swarm.find(&task).await, swarm.owners()),
-            DownloadScope::Private(_) => (find_private(swarm, &task).await, swarm.owners()),
+            DownloadScope::Private(_) if origin.is_some() => {
+                (find_private(swarm, &task).await, swarm.owners())
+            }
+            DownloadScope::Public | DownloadScope::Private(_) => {
+                (swarm.find(&task).await, swarm.owners())
+            }
             DownloadScope::Node => (Vec::new(), Vec::new()),
         };
         let signers = signers(&owners, &holders);
-        let mut hosts = candidates(&task, &owners, holders);
+        let downloaders = if origin.is_some() { &owners[..] } else { &[] };
+        let mut hosts = candidates(&task, downloaders, holders);
         hosts.retain(|host| host.id != swarm.me().id);
         let geometry = Geometry::of(size);
+        let weight = geometry
+            .piece_length()
+            .min(MAX_PIECE_LENGTH)
+            .div_ceil(PIECE_BYTES_PER_TRANSFER);
+        let permit = self.inner.passing.clone().acquire_many_owned(weight as u32);
+        let permit = match hosts.is_empty() {
+            true => None,
+            // Never closed.
+            false => permit.await.ok(),
+        };
+        let mut peers = scope.client(&self.parts().peers);
+        if let Some(repository) = origin.and_then(ContentOrigin::repository) {
+            peers = peers.naming_to_seeds(repository, digest);
+        }
         PeerPassThrough {
             downloads: self.clone(),
-            peers: scope
-                .client(&self.parts().peers)
-                .naming_to_seeds(repository, digest),
+            peers,
             scope,
             task,
             digest: *digest,
-            repository: repository.clone(),
+            origin: origin.cloned(),
             geometry,
             wanted: geometry.piece_at(bytes.start)..geometry.piece_at(bytes.end) + 1,
             signers,
@@ -214,17 +233,14 @@ impl PeerPassThrough {
     async fn offered(&mut self, host: &Host, index: u32) -> Result<PieceHash, FetchError> {
         let mut offer = match self.offer.take() {
             Some(offer) => offer,
-            None => {
-                let origins = [self.repository.clone().into()];
-                PassThroughOffer {
-                    frames: self
-                        .client(host)
-                        .availability(&origins, Wait::Queued)
-                        .await?,
-                    has: PieceSet::empty(self.geometry.pieces()),
-                    received_bytes: 0,
-                }
-            }
+            None => PassThroughOffer {
+                frames: self
+                    .client(host)
+                    .availability(self.origin.as_slice(), Wait::Queued)
+                    .await?,
+                has: PieceSet::empty(self.geometry.pieces()),
+                received_bytes: 0,
+            },
         };
         let mut progressed_at = Instant::now();
         loop {

@@ -1,5 +1,5 @@
 //! Reads ranges of a content for a client: from the store, from a download in progress, or past the store if that has no
-//! room.
+//! room or the client only [peeks](super::peek).
 //!
 //! A client ends with the right bytes or with an error, however many requests it makes:
 //!
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::peer::FailureCause;
+use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
@@ -45,7 +46,7 @@ pub(crate) enum ContentBody {
 pub(crate) enum OpenError {
     #[error("the rules of this cluster block this content")]
     Blocked,
-    /// Only for files: blobs are passed through.
+    /// Only for files that were put into the cluster: other content is passed through.
     #[error("the store has no room for the content")]
     NoRoom,
     #[error("the registry sent wrong bytes")]
@@ -87,13 +88,21 @@ impl ContentService {
         let is_whole = ranges == [0..content.size];
         let is_rest = ranges.iter().any(|range| range.end == content.size);
         let opened = timeout_at(deadline, async {
+            if client == ClientKind::Trusting && !is_whole {
+                if let Some(peeked) = Box::pin(self.peek(content, &ranges, deadline)).await {
+                    return Ok(peeked);
+                }
+                Box::pin(self.verify_peeks(content)).await?;
+            }
             match self.open_spans(content, ranges.clone(), client).await {
-                // Only complete content can be checked while it is passed through.
-                Err(OpenError::Mismatch) if !is_whole => Err(OpenError::Mismatch),
+                // Only complete content can be checked while it is passed through. A file's digest is its client's claim.
+                Err(OpenError::Mismatch) if !is_whole || content.repository().is_none() => {
+                    Err(OpenError::Mismatch)
+                }
                 Err(OpenError::NoRoom | OpenError::Mismatch) => {
                     self.pass_through(content, ranges, client, deadline).await
                 }
-                opened => opened,
+                opened => opened.map(|(spans, from)| (ContentBody::Spans(spans), from)),
             }
         });
         let opened = opened.await.unwrap_or_else(|_| {
@@ -131,12 +140,12 @@ impl ContentService {
         self.store_of(content).record_wrong_bytes(&content.digest);
     }
 
-    async fn open_spans(
+    pub(super) async fn open_spans(
         &self,
         content: &Descriptor,
         mut ranges: Vec<Range<u64>>,
         client: ClientKind,
-    ) -> Result<(ContentBody, ServedFrom), OpenError> {
+    ) -> Result<(BoxStream<'static, io::Result<FileSpan>>, ServedFrom), OpenError> {
         let mut reader = SpanReader {
             from: self.span_source(content, client).await?,
             service: self.clone(),
@@ -151,7 +160,7 @@ impl ContentService {
             Some(first) => reader.first_source(first.clone()).await?,
             None => ServedFrom::Store,
         };
-        Ok((ContentBody::Spans(reader.into_spans(ranges)), from))
+        Ok((reader.into_spans(ranges), from))
     }
 
     async fn span_source(
@@ -177,7 +186,7 @@ impl ContentService {
         }
     }
 
-    /// Reads a blob from other nodes or from upstream, without storing it.
+    /// Reads content from other nodes or from upstream, without storing it.
     async fn pass_through(
         &self,
         content: &Descriptor,
@@ -185,14 +194,11 @@ impl ContentService {
         client: ClientKind,
         deadline: Instant,
     ) -> Result<(ContentBody, ServedFrom), OpenError> {
-        let (repository, digest) = (
-            content.repository().ok_or(OpenError::NoRoom)?,
-            content.digest,
-        );
+        let origin = content.origin.as_ref().ok_or(OpenError::NoRoom)?;
+        let digest = content.digest;
         let is_whole = ranges == [0..content.size];
         let downloads = self.own_downloads(content);
-        let mut stream =
-            PassThroughStream::new(downloads, repository, digest, content.size, ranges);
+        let mut stream = PassThroughStream::new(downloads, origin, digest, content.size, ranges);
         let (service, sent) = (self.clone(), content.clone());
         let sent_wrong_bytes = move || {
             if client == ClientKind::Trusting {
@@ -201,11 +207,9 @@ impl ContentService {
         };
         let first = async {
             let scope = self.scope_of(content).await;
-            // Leaves half of the time for upstream.
-            let left = deadline.saturating_duration_since(Instant::now());
-            let (first, from) = stream.first(scope, left / 2).await?;
+            let (first, from) = stream.first(scope, peer_timeout(content, deadline)).await?;
             let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
-            let mut bytes = match is_whole {
+            let mut bytes = match is_whole && digest.is_of_content() {
                 true => pass_through::checked(bytes, digest, sent_wrong_bytes).boxed(),
                 false => bytes.boxed(),
             };
@@ -214,14 +218,24 @@ impl ContentService {
         };
         match first.await {
             Ok((bytes, from)) => {
-                tracing::info!(source = %repository, %digest, from = from.as_str(), "passing content through that the store has no room for");
+                tracing::info!(source = %origin, %digest, from = from.as_str(), "passing content through that the store has no room for");
                 Ok((ContentBody::Chunks(bytes.boxed()), from))
             }
             Err(error) => {
-                tracing::warn!(source = %repository, %digest, error = %with_causes(&error), "cannot pass a blob through");
+                tracing::warn!(source = %origin, %digest, error = %with_causes(&error), "cannot pass content through");
                 Err(OpenError::NoSource)
             }
         }
+    }
+}
+
+/// How long content that is passed through waits for other nodes. It leaves half of the time for upstream.
+pub(super) fn peer_timeout(content: &Descriptor, deadline: Instant) -> Duration {
+    let half = deadline.saturating_duration_since(Instant::now()) / 2;
+    match content.repository() {
+        Some(_) => half,
+        // The deadline for a file is minutes away.
+        None => half.min(timeouts::FALL_BACK_TO_UPSTREAM.get()),
     }
 }
 

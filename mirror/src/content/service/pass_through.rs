@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::{Digest, Hasher};
-use darner_proto::name::Repository;
+use darner_proto::file::ContentOrigin;
 use darner_proto::timeouts;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use tokio::time::{Instant, timeout};
@@ -24,7 +24,9 @@ use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition, ClusterService};
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {
     downloads: Downloads,
-    repository: Repository,
+    origin: ContentOrigin,
+    /// Whether no node may read more than the ranges from upstream.
+    is_peek: bool,
     digest: Digest,
     size: u64,
     ranges: std::vec::IntoIter<Range<u64>>,
@@ -38,20 +40,29 @@ pub(super) struct PassThroughStream {
 impl PassThroughStream {
     pub(super) fn new(
         downloads: &Downloads,
-        repository: &Repository,
+        origin: &ContentOrigin,
         digest: Digest,
         size: u64,
         ranges: Vec<Range<u64>>,
     ) -> Self {
         Self {
             downloads: downloads.clone(),
-            repository: repository.clone(),
+            origin: origin.clone(),
+            is_peek: false,
             digest,
             size,
             ranges: ranges.into_iter(),
             left: 0..0,
             peers: None,
             body: None,
+        }
+    }
+
+    /// Asks only nodes that hold the content, and fails if upstream ignores ranges.
+    pub(super) fn for_peek(self) -> Self {
+        Self {
+            is_peek: true,
+            ..self
         }
     }
 
@@ -67,21 +78,23 @@ impl PassThroughStream {
         let all = starts.min().unwrap_or(0)..ends.max().unwrap_or(0);
         self.left = self.ranges.next().unwrap_or_default();
         let (downloads, left) = (&self.downloads, &self.left);
-        let (swarm, registry) = (&downloads.parts().swarm, self.repository.registry.clone());
-        let peer_timeout = match swarm.condition(&downloads.parts().peers, Some(&registry)) {
+        let swarm = &downloads.parts().swarm;
+        let registry = self.origin.repository().map(|one| one.registry.clone());
+        let for_seeds = Some(&self.origin).filter(|_| !self.is_peek);
+        let peer_timeout = match swarm.condition(&downloads.parts().peers, registry.as_ref()) {
             ClusterCondition::Failing => timeouts::FAILING_CLUSTER_PIECE.get(),
             ClusterCondition::Working | ClusterCondition::Doubtful => peer_timeout,
         };
         let (failures, started_at) = (swarm.failures().clone(), Instant::now());
         let peers = async {
             let mut peers = downloads
-                .passing(scope, (&self.digest, self.size), &self.repository, all)
+                .passing(scope, (&self.digest, self.size), for_seeds, all)
                 .await;
             let first = peers.next(left).await?;
             Some((first, peers))
         };
         if let Ok(Some((first, peers))) = timeout(peer_timeout, peers).await {
-            failures.delivered(ClusterService::Content, Some(&registry));
+            failures.delivered(ClusterService::Content, registry.as_ref());
             self.peers = Some(peers);
             self.left.start += first.0.len() as u64;
             return Ok(first);
@@ -89,7 +102,7 @@ impl PassThroughStream {
         let waited = started_at.elapsed();
         let first = self.next().await?;
         if waited >= COSTLY_WAIT {
-            failures.failed(ClusterService::Content, Some(&registry));
+            failures.failed(ClusterService::Content, registry.as_ref());
         }
         Ok((first.unwrap_or_default(), ServedFrom::Upstream))
     }
@@ -120,7 +133,7 @@ impl PassThroughStream {
     async fn next_from_peers(&mut self) -> Option<Bytes> {
         let next = self.peers.as_mut()?.next(&self.left).await;
         if next.is_none() {
-            tracing::warn!(source = %self.repository, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
+            tracing::warn!(source = %self.origin, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
             self.peers = None;
         }
         next.map(|(bytes, _)| bytes)
@@ -132,14 +145,17 @@ impl PassThroughStream {
             None => {
                 let (parts, range) = (self.downloads.parts(), self.left.clone());
                 let (credentials, part) = (parts.credentials.as_ref(), (range.clone(), self.size));
-                let body = read::open_blob(
+                let body = read::open_origin(
                     &parts.upstreams,
                     credentials,
-                    &self.repository,
+                    &self.origin,
                     &self.digest,
                     part,
                 );
                 let body = body.await.map_err(io::Error::other)?;
+                if self.is_peek && !body.ranged {
+                    return Err(io::Error::other("upstream ignores ranges"));
+                }
                 let chunks = body.stream.map(|chunk| chunk.map_err(io::Error::other));
                 self.body
                     .insert(cut(chunks, body.range.start, range).boxed())
