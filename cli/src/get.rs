@@ -74,9 +74,9 @@ pub(crate) struct GetArgs {
     /// credentials are not shared between nodes
     #[arg(long = "header", short = 'H', value_name = "NAME: VALUE", value_parser = parse_header)]
     headers: Vec<(HeaderName, HeaderValue)>,
-    /// Profile in ~/.aws/credentials for s3://, if the environment has no keys
-    #[arg(long, value_name = "NAME", default_value = "default")]
-    profile: String,
+    /// Profile of AWS for s3://, in place of AWS_PROFILE and of keys in the environment
+    #[arg(long, value_name = "NAME")]
+    profile: Option<String>,
     /// The mirror to download through
     #[arg(long, value_name = "URL", default_value = LOCAL_MIRROR, value_parser = parse_mirror)]
     via: Box<Url>,

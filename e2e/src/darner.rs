@@ -16,8 +16,8 @@ use crate::scene::Scene;
 
 /// The query parameters of signatures: those of the tests' web server, and of Amazon's, Google's
 /// and Azure's storage.
-const SIGNATURES: [&str; 9] = [
-    "X-Sig", "X-Amz-*", "X-Goog-*", "sv", "sp", "st", "se", "sr", "sig",
+const SIGNATURES: [&str; 10] = [
+    "X-Sig", "X-Amz-*", "X-Goog-*", "sv", "sp", "st", "se", "sr", "sig", "sk*",
 ];
 
 /// A builder for a settings file.

@@ -49,6 +49,8 @@ struct StorageState {
     service: Box<dyn CloudStorage>,
     objects: Mutex<BTreeMap<String, Bytes>>,
     sent: Mutex<BTreeMap<String, u64>>,
+    /// The paths of the requests for credentials.
+    issued: Mutex<Vec<String>>,
 }
 
 /// The credentials of a client.
@@ -58,6 +60,10 @@ pub enum StorageUser {
     Reader,
     /// Valid in form, but without access.
     Stranger,
+    /// May read the bucket with an identity that the cloud gives its workloads.
+    Workload,
+    /// May read the bucket, but cannot sign a URL. At Amazon all keys can.
+    WithoutSigning,
 }
 
 /// What differs between cloud providers.
@@ -65,6 +71,14 @@ trait CloudStorage: Debug + Send + Sync {
     /// The scheme of the objects' URLs.
     fn scheme(&self) -> &'static str;
     fn root(&self) -> String;
+    /// The response of the cloud's services for credentials; `None` if the request is for the storage.
+    fn issue(&self, request: &StorageRequest) -> Option<Response>;
+    /// The refusal of a request for another region.
+    fn misdirected(&self, _: &StorageRequest) -> Option<Response> {
+        None
+    }
+    /// Adds the cloud's own headers to an object.
+    fn describe(&self, _: &mut HeaderMap) {}
     /// Whether the URL has a valid signature for this object.
     fn is_signed(&self, request: &StorageRequest) -> bool;
     /// Whether the client may list the bucket.
@@ -87,16 +101,20 @@ struct StorageRequest {
     /// Decoded.
     query: BTreeMap<String, String>,
     headers: HeaderMap,
+    body: Bytes,
 }
 
 impl StorageRequest {
-    fn of(http_request: &Request) -> Option<Self> {
+    async fn of(http_request: Request) -> Option<Self> {
         let url = Url::parse(&format!("http://storage{}", http_request.uri())).ok()?;
         Some(Self {
             method: http_request.method().clone(),
             path: http_request.uri().path().to_owned(),
             query: url.query_pairs().into_owned().collect(),
             headers: http_request.headers().clone(),
+            body: axum::body::to_bytes(http_request.into_body(), 1 << 20)
+                .await
+                .ok()?,
         })
     }
 
@@ -140,6 +158,7 @@ impl ObjectStorage {
             service: Box::new(service),
             objects: Mutex::default(),
             sent: Mutex::default(),
+            issued: Mutex::default(),
         });
         let router = Router::new().fallback(answer).with_state(shared.clone());
         let mut serving = JoinSet::new();
@@ -182,6 +201,11 @@ impl ObjectStorage {
             .insert(key.to_owned(), content.into());
     }
 
+    /// The paths of the requests for credentials since the last call.
+    pub fn take_issued(&self) -> Vec<String> {
+        std::mem::take(&mut self.shared.issued.lock())
+    }
+
     /// The number of bytes sent of an object.
     pub fn sent(&self, key: &str) -> u64 {
         self.shared.sent.lock().get(key).copied().unwrap_or(0)
@@ -189,9 +213,16 @@ impl ObjectStorage {
 }
 
 async fn answer(State(shared): State<Arc<StorageState>>, http_request: Request) -> Response {
-    let Some(request) = StorageRequest::of(&http_request) else {
+    let Some(request) = StorageRequest::of(http_request).await else {
         return StatusCode::BAD_REQUEST.into_response();
     };
+    if let Some(issued) = shared.service.issue(&request) {
+        shared.issued.lock().push(request.path);
+        return issued;
+    }
+    if let Some(refusal) = shared.service.misdirected(&request) {
+        return refusal;
+    }
     let (missing, denied) = shared.service.codes();
     let name = request.name();
     let Some(key) = name.strip_prefix(&shared.service.root()) else {
@@ -209,7 +240,11 @@ async fn answer(State(shared): State<Arc<StorageState>>, http_request: Request) 
     }
     let content = shared.objects.lock().get(key).cloned();
     match content {
-        Some(content) => object(&shared, key, &content, &request),
+        Some(content) => {
+            let mut response = object(&shared, key, &content, &request);
+            shared.service.describe(response.headers_mut());
+            response
+        }
         None => error_response(StatusCode::NOT_FOUND, missing),
     }
 }
@@ -281,10 +316,9 @@ fn list_version_2(listed: &[(&str, usize)]) -> String {
     )
 }
 
-/// Whether the current time is between two RFC 3339 timestamps.
-fn is_now(from: &str, to: &str) -> bool {
+/// Whether `now` is between two RFC 3339 timestamps.
+fn is_between(now: SystemTime, from: &str, to: &str) -> bool {
     let time = |text| humantime::parse_rfc3339(text).ok();
-    let now = SystemTime::now();
     time(from).is_some_and(|from| from <= now) && time(to).is_some_and(|to| now < to)
 }
 

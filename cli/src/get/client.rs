@@ -30,6 +30,8 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REDIRECTS: usize = 20;
 /// The Hugging Face Hub's header with the SHA-256 of a large file, in the response that redirects to the file.
 const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
+/// The length of a range for a server that wants ranges. CDNs send at most some tens of GB at once.
+const PART_LENGTH: u64 = 4 << 30;
 /// How much of an error response's body is shown.
 const MAX_DETAIL: usize = 300;
 
@@ -78,14 +80,25 @@ pub(super) struct GetConditions<'a> {
     pub(super) resume: Option<ResumePoint<'a>>,
     /// `If-Modified-Since`.
     pub(super) since: Option<SystemTime>,
+    /// Whether the range ends after [`PART_LENGTH`].
+    pub(super) in_parts: bool,
 }
 
 impl GetConditions<'_> {
+    fn range(&self) -> Option<String> {
+        let at = self.resume.map_or(0, |resume| resume.at);
+        match self.in_parts {
+            true => Some(format!("bytes={at}-{}", at + PART_LENGTH - 1)),
+            false => self.resume.map(|_| format!("bytes={at}-")),
+        }
+    }
+
     /// Whether a response with `status` answers a request with these conditions.
     fn allow(&self, status: StatusCode) -> bool {
         match status {
             // 203 marks a response that a proxy has modified.
             StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION => true,
+            StatusCode::PARTIAL_CONTENT if self.in_parts => true,
             StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE => {
                 self.resume.is_some()
             }
@@ -130,7 +143,7 @@ impl GetClient {
             headers: args.headers.iter().cloned().collect(),
             expected,
             only_mirror: args.only_mirror,
-            objects: Objects::new(&args.profile),
+            objects: Objects::new(args.profile.clone()),
         })
     }
 
@@ -241,26 +254,33 @@ impl GetClient {
         target: &GetTarget,
         part: GetConditions<'_>,
     ) -> Result<GetResponse, GetError> {
-        let signed;
-        let target = match target {
-            GetTarget::Object(url) => {
-                signed = GetTarget::Url(Box::new(self.objects.signed(url).await?));
-                &signed
-            }
-            target => target,
+        let object = match target {
+            GetTarget::Object(url) => Some(self.objects.request(url).await?),
+            _ => None,
         };
+        let unsigned = object.as_ref().and_then(|object| object.unsigned.clone());
+        if let Some(why) = unsigned.filter(|_| route == GetRoute::Mirror) {
+            return Err(GetError::CannotSign(why));
+        }
+        let signed = object
+            .as_ref()
+            .map(|object| GetTarget::Url(Box::new(object.url.clone())));
+        let (named, target) = (target, signed.as_ref().unwrap_or(target));
         let (mut current, mut digest) = (target.clone(), None);
         for _ in 0..=MAX_REDIRECTS {
             let (request, server_name) = self.request(route, &current);
             let mut request = request.header(ACCEPT_ENCODING, "identity");
             if has_same_host(target, &current) {
                 request = request.headers(self.headers.clone());
+                if let Some(token) = object.as_ref().and_then(|one| one.bearer_token.as_ref()) {
+                    request = request.bearer_auth(token);
+                }
             }
             if let Some(since) = part.since {
                 request = request.header(IF_MODIFIED_SINCE, httpdate::fmt_http_date(since));
             }
-            if let Some(resume) = part.resume {
-                request = request.header(RANGE, format!("bytes={}-", resume.at));
+            if let Some(range) = part.range() {
+                request = request.header(RANGE, range);
             }
             if let Some(validator) = part.resume.and_then(|resume| resume.if_range) {
                 request = request.header(IF_RANGE, validator);
@@ -292,7 +312,13 @@ impl GetClient {
                 }
             }
             if !part.allow(response.status()) {
-                return Err(refused(response, server_name).await);
+                let refusal = RefusingResponse::read(response).await;
+                if let Some(object) = &object
+                    && self.objects.follow_region(&object.url, &refusal).await
+                {
+                    return Box::pin(self.send_request(route, named, part)).await;
+                }
+                return Err(refusal_error(&refusal, server_name));
             }
             let content = TransferResponse { response, digest };
             return Ok(GetResponse { content, url });
@@ -465,11 +491,38 @@ fn is_html(media_type: &str) -> bool {
     pages.iter().any(|page| essence.eq_ignore_ascii_case(page))
 }
 
-/// The error for a response that has no content, with the first line of its body.
-pub(crate) async fn refused(mut response: Response, server_name: String) -> GetError {
-    let status = response.status();
-    let first = response.chunk().await.ok().flatten().unwrap_or_default();
-    let words = String::from_utf8_lossy(&first);
+/// A response that has no content.
+#[derive(Debug)]
+pub(super) struct RefusingResponse {
+    pub(super) status: StatusCode,
+    #[cfg(feature = "object-storage")]
+    pub(super) headers: HeaderMap,
+    /// The first chunk of its body.
+    pub(super) start: bytes::Bytes,
+}
+
+impl RefusingResponse {
+    async fn read(mut response: Response) -> Self {
+        Self {
+            status: response.status(),
+            #[cfg(feature = "object-storage")]
+            headers: response.headers().clone(),
+            start: response.chunk().await.ok().flatten().unwrap_or_default(),
+        }
+    }
+}
+
+/// The error for a response that has no content, with the first line of its body or a storage's error code.
+pub(crate) async fn refused(response: Response, server_name: String) -> GetError {
+    refusal_error(&RefusingResponse::read(response).await, server_name)
+}
+
+fn refusal_error(refusal: &RefusingResponse, server_name: String) -> GetError {
+    let (status, words) = (refusal.status, String::from_utf8_lossy(&refusal.start));
+    let code = words
+        .split_once("<Code>")
+        .and_then(|(_, rest)| rest.split_once('<'));
+    let words = code.map_or(&*words, |(code, _)| code);
     let line = words.lines().next().unwrap_or_default();
     let line = line.trim().trim_start_matches("darner: ");
     let is_page = line.starts_with('<');

@@ -116,6 +116,9 @@ pub(crate) enum GetError {
     TooDeep { limit: usize },
     #[error("there are more than {limit} files and directories; allow more with --max-files")]
     TooMany { limit: usize },
+    /// Has the reason and the remedy.
+    #[error("the credentials cannot sign a URL, so mirrors cannot share the object: {0}")]
+    CannotSign(String),
     /// The storage library failed.
     #[cfg(feature = "object-storage")]
     #[error(
@@ -200,6 +203,11 @@ impl GetError {
         matches!(self, Self::Unreachable { .. })
     }
 
+    /// Whether a server may have refused only the length of its response.
+    pub(super) fn may_want_ranges(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if *status == StatusCode::BAD_REQUEST)
+    }
+
     /// Whether the error is about the request, rather than about this machine.
     pub(super) fn is_request_error(&self) -> bool {
         matches!(
@@ -209,6 +217,7 @@ impl GetError {
                 | Self::Interrupted { .. }
                 | Self::Size { .. }
                 | Self::Range(_)
+                | Self::CannotSign(_)
         )
     }
 

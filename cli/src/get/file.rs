@@ -126,10 +126,19 @@ impl FileSource<'_> {
         resume: Option<ResumePoint<'_>>,
         since: Option<SystemTime>,
     ) -> Result<GetResponse, GetError> {
-        let conditions = GetConditions { resume, since };
-        self.client
-            .open(route, self.wanted.target, conditions)
-            .await
+        let open = |in_parts| {
+            let conditions = GetConditions {
+                resume,
+                since,
+                in_parts,
+            };
+            self.client.open(route, self.wanted.target, conditions)
+        };
+        match open(false).await {
+            // The transfer resumes at the end of each part.
+            Err(error) if error.may_want_ranges() => Box::pin(open(true)).await.map_err(|_| error),
+            opened => opened,
+        }
     }
 
     /// A mirror cuts the connection when it finds that bytes which it has sent were wrong, and then refuses to

@@ -1,16 +1,26 @@
 //! Azure's blob storage. The account's key signs URLs, and the headers of requests for lists.
 
+use std::time::{Duration, SystemTime};
+
 use aws_lc_rs::hmac;
 use axum::http::{HeaderName, header};
+use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use serde_json::json;
 
-use super::{BUCKET, CHANGED, CloudStorage, StorageRequest, StorageUser, is_now};
+use super::{BUCKET, CHANGED, CloudStorage, StorageRequest, StorageUser, is_between};
 
 const ACCOUNT: &str = "teststorage";
 /// In base64, as in Azure's console.
 const KEY: &str = "Y2FuYXJ5LXNlY3JldC1vZi10aGUtYWNjb3VudA==";
 const OTHER_KEY: &str = "YW5vdGhlciBzZWNyZXQ=";
+/// What the metadata service gives to workloads.
+const TOKEN: &str = "canary-token-of-the-workload";
+/// Stands for a shared access signature of the whole container.
+const CONTAINER_SIGNATURE: &str = "canary-signature";
+/// How far the storage's clock is behind. Azure tells clients to expect up to 15 minutes.
+const CLOCK_SKEW: Duration = Duration::from_secs(14 * 60);
 
 #[derive(Debug)]
 pub(super) struct Azure;
@@ -25,19 +35,43 @@ impl CloudStorage for Azure {
         format!("/{ACCOUNT}/{BUCKET}")
     }
 
+    fn issue(&self, request: &StorageRequest) -> Option<Response> {
+        if request.path == "/metadata/identity/oauth2/token" {
+            let token = json!({ "access_token": TOKEN, "expires_on": "4070908800" });
+            return Some(token.to_string().into_response());
+        }
+        let body = String::from_utf8_lossy(&request.body);
+        let time = |tag: &str| Some(body.split_once(tag)?.1.split_once('<')?.0);
+        let (start, expiry) = (time("<Start>")?, time("<Expiry>")?);
+        let key = format!(
+            "<UserDelegationKey><SignedOid>o</SignedOid><SignedTid>t</SignedTid><SignedStart>{start}</SignedStart>\
+             <SignedExpiry>{expiry}</SignedExpiry><SignedService>b</SignedService>\
+             <SignedVersion>2023-11-03</SignedVersion><Value>{KEY}</Value></UserDelegationKey>"
+        );
+        let is_for_key = request.query_parameter("comp") == "userdelegationkey";
+        (is_for_key && opens_container(request))
+            .then(|| ([(header::CONTENT_TYPE, "application/xml")], key).into_response())
+    }
+
     fn is_signed(&self, request: &StorageRequest) -> bool {
         let parameter = |name| request.query_parameter(name);
         let may_read_blob = parameter("sr") == "b" && parameter("sp").contains('r');
-        may_read_blob
-            && is_now(parameter("st"), parameter("se"))
-            && parameter("sig") == sign(&signed_fields(request))
+        let now = SystemTime::now() - CLOCK_SKEW;
+        let is_valid = may_read_blob
+            && is_between(now, parameter("st"), parameter("se"))
+            && (parameter("skoid").is_empty()
+                || is_between(now, parameter("skt"), parameter("ske")))
+            && parameter("sig") == sign(&signed_fields(request));
+        is_valid || opens_container(request)
     }
 
     fn may_list(&self, request: &StorageRequest) -> bool {
         let expected = format!("SharedKey {ACCOUNT}:{}", sign(&signed_request(request)));
         let is_list = request.query_parameter("restype") == "container"
             && request.query_parameter("comp") == "list";
-        is_list && request.header(header::AUTHORIZATION) == Some(&expected)
+        is_list
+            && (request.header(header::AUTHORIZATION) == Some(&expected)
+                || opens_container(request))
     }
 
     fn page(&self, listed: &[(&str, usize)]) -> String {
@@ -60,7 +94,25 @@ impl CloudStorage for Azure {
     }
 
     fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)> {
+        let endpoint = format!("{url}/{ACCOUNT}");
+        let identity = (
+            "IDENTITY_ENDPOINT",
+            format!("{url}/metadata/identity/oauth2/token"),
+        );
         let key = match user {
+            StorageUser::Workload => {
+                return vec![
+                    identity,
+                    ("AZURE_STORAGE_ACCOUNT", ACCOUNT.to_owned()),
+                    ("AZURE_STORAGE_ENDPOINT", endpoint),
+                ];
+            }
+            StorageUser::WithoutSigning => {
+                let text = format!(
+                    "AccountName={ACCOUNT};BlobEndpoint={endpoint};SharedAccessSignature=sr=c&sig={CONTAINER_SIGNATURE}"
+                );
+                return vec![identity, ("AZURE_STORAGE_CONNECTION_STRING", text)];
+            }
             StorageUser::Reader => KEY,
             StorageUser::Stranger => OTHER_KEY,
         };
@@ -73,33 +125,29 @@ impl CloudStorage for Azure {
     }
 
     fn secrets(&self) -> Vec<String> {
-        vec![KEY.to_owned(), "sig=".to_owned()]
+        vec![KEY.to_owned(), TOKEN.to_owned(), "sig=".to_owned()]
     }
+}
+
+fn opens_container(request: &StorageRequest) -> bool {
+    request.header(header::AUTHORIZATION) == Some(&format!("Bearer {TOKEN}"))
+        || request.query_parameter("sig") == CONTAINER_SIGNATURE
 }
 
 /// The signed fields of a query, in the order of the service's version of December 2020. All values
 /// are decoded, including the name of the blob.
 fn signed_fields(request: &StorageRequest) -> String {
     let name = format!("/blob{}", request.name());
-    let fields = [
-        request.query_parameter("sp"),
-        request.query_parameter("st"),
-        request.query_parameter("se"),
-        &name,
-        request.query_parameter("si"),
-        request.query_parameter("sip"),
-        request.query_parameter("spr"),
-        request.query_parameter("sv"),
-        request.query_parameter("sr"),
-        request.query_parameter("snapshot"),
-        request.query_parameter("ses"),
-        request.query_parameter("rscc"),
-        request.query_parameter("rscd"),
-        request.query_parameter("rsce"),
-        request.query_parameter("rscl"),
-        request.query_parameter("rsct"),
-    ];
-    fields.join("\n")
+    let key = match request.query_parameter("skoid") {
+        "" => "si",
+        _ => "skoid sktid skt ske sks skv saoid suoid scid",
+    };
+    let values = |names: &str| {
+        let values = names.split(' ').map(|name| request.query_parameter(name));
+        values.collect::<Vec<_>>().join("\n")
+    };
+    let rest = "sip spr sv sr snapshot ses rscc rscd rsce rscl rsct";
+    [values("sp st se"), name, values(key), values(rest)].join("\n")
 }
 
 /// The signed text of a request without a body.

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
-use axum::http::header;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use rcgen::{KeyPair, PKCS_RSA_SHA256};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use rcgen::{KeyPair, PKCS_RSA_SHA256, SigningKey as _};
 use serde_json::{Value, json};
 
 use super::v4::Dialect;
@@ -16,6 +17,8 @@ use super::{BUCKET, CloudStorage, StorageRequest, StorageUser, list_version_2};
 use crate::scene::Scene;
 
 const ACCOUNT: &str = "reader@project.iam.gserviceaccount.example";
+/// What the metadata service gives to workloads.
+const TOKEN: &str = "canary-token-of-the-workload";
 /// The signed host, even if clients use another address.
 const HOST: &str = "storage.googleapis.com";
 const DIALECT: Dialect = Dialect {
@@ -52,6 +55,15 @@ impl Google {
         })
     }
 
+    /// The IAM service's `signBlob`.
+    fn sign_blob(&self, request: &StorageRequest) -> Option<String> {
+        let body: Value = serde_json::from_slice(&request.body).ok()?;
+        let payload = BASE64_STANDARD.decode(body["payload"].as_str()?).ok()?;
+        let signature = BASE64_STANDARD.encode(self.key.sign(&payload).ok()?);
+        let is_allowed = request.path.starts_with("/granted/") && self.may_list(request);
+        is_allowed.then(|| json!({ "keyId": "1", "signedBlob": signature }).to_string())
+    }
+
     fn has_signed(&self, text: &str, signature: &[u8]) -> bool {
         let public = self.key.public_key_raw();
         let public = UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, public);
@@ -77,9 +89,38 @@ impl CloudStorage for Google {
         format!("/{BUCKET}")
     }
 
+    fn issue(&self, request: &StorageRequest) -> Option<Response> {
+        if request.path.ends_with(":signBlob") {
+            return Some(
+                self.sign_blob(request)
+                    .ok_or(StatusCode::FORBIDDEN)
+                    .into_response(),
+            );
+        }
+        let token = json!({ "access_token": TOKEN, "expires_in": 3599, "token_type": "Bearer" });
+        match request
+            .path
+            .strip_prefix("/computeMetadata/v1/instance/service-accounts/default/")?
+        {
+            "email" => Some(ACCOUNT.into_response()),
+            _ => Some(token.to_string().into_response()),
+        }
+    }
+
+    fn describe(&self, headers: &mut HeaderMap) {
+        headers.insert(
+            header::CACHE_CONTROL,
+            HeaderValue::from_static("private, max-age=0"),
+        );
+        headers.insert(
+            "x-goog-generation",
+            HeaderValue::from_static("1767225600000000"),
+        );
+    }
+
     fn is_signed(&self, request: &StorageRequest) -> bool {
         let Some(found) = DIALECT.signature(request, HOST) else {
-            return false;
+            return self.may_list(request);
         };
         let signature = decode_hex(&found.signature).unwrap_or_default();
         let is_storage_scope = found.scope.ends_with("/auto/storage/goog4_request");
@@ -89,7 +130,7 @@ impl CloudStorage for Google {
     fn may_list(&self, request: &StorageRequest) -> bool {
         let authorization = request.header(header::AUTHORIZATION);
         let token = authorization.and_then(|authorization| authorization.strip_prefix("Bearer "));
-        token.and_then(|token| self.is_self_signed(token)) == Some(true)
+        token == Some(TOKEN) || token.and_then(|token| self.is_self_signed(token)) == Some(true)
     }
 
     fn page(&self, listed: &[(&str, usize)]) -> String {
@@ -101,7 +142,21 @@ impl CloudStorage for Google {
     }
 
     fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)> {
+        let keyless = |role: &str| {
+            let host = url.trim_start_matches("http://");
+            vec![
+                ("GOOGLE_BASE_URL", url.clone()),
+                ("GCE_METADATA_HOST", host.to_owned()),
+                ("GCE_METADATA_IP", host.to_owned()),
+                (
+                    "CLOUDSDK_API_ENDPOINT_OVERRIDES_IAMCREDENTIALS",
+                    format!("{url}/{role}/"),
+                ),
+            ]
+        };
         let file = match user {
+            StorageUser::Workload => return keyless("granted"),
+            StorageUser::WithoutSigning => return keyless("denied"),
             StorageUser::Reader => &self.reader,
             StorageUser::Stranger => &self.stranger,
         };
@@ -112,7 +167,11 @@ impl CloudStorage for Google {
     }
 
     fn secrets(&self) -> Vec<String> {
-        vec!["PRIVATE KEY".to_owned(), "X-Goog-Signature".to_owned()]
+        vec![
+            TOKEN.to_owned(),
+            "PRIVATE KEY".to_owned(),
+            "X-Goog-Signature".to_owned(),
+        ]
     }
 }
 

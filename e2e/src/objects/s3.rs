@@ -1,10 +1,14 @@
 //! Amazon's S3. An access key signs URLs, and the headers of requests for lists.
 
 use aws_lc_rs::hmac;
-use axum::http::header;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use serde_json::json;
 
 use super::v4::Dialect;
-use super::{BUCKET, CloudStorage, StorageRequest, StorageUser, hex, list_version_2};
+use super::{
+    BUCKET, CloudStorage, StorageRequest, StorageUser, error_response, hex, list_version_2,
+};
 
 const ACCESS_KEY: &str = "AKIATESTTESTTEST";
 const SECRET: &str = "canary-secret-of-the-storage";
@@ -24,6 +28,22 @@ impl CloudStorage for S3 {
 
     fn root(&self) -> String {
         format!("/{BUCKET}")
+    }
+
+    fn issue(&self, request: &StorageRequest) -> Option<Response> {
+        let keys = json!({ "AccessKeyId": ACCESS_KEY, "SecretAccessKey": SECRET, "Token": "session", "Expiration": "2099-01-01T00:00:00Z" });
+        let is_pod = request.header(header::AUTHORIZATION) == Some("pod");
+        (request.path == "/credentials" && is_pod).then(|| keys.to_string().into_response())
+    }
+
+    /// Clients can rely on the region's header only in responses about the bucket itself.
+    fn misdirected(&self, request: &StorageRequest) -> Option<Response> {
+        let scope = request.header(header::AUTHORIZATION);
+        let scope = scope.unwrap_or(request.query_parameter("X-Amz-Credential"));
+        let refusal = error_response(StatusCode::MOVED_PERMANENTLY, "PermanentRedirect");
+        let is_of_bucket = request.path.trim_end_matches('/') == self.root();
+        let region = is_of_bucket.then_some([("x-amz-bucket-region", REGION)]);
+        (!scope.contains(REGION)).then(|| (region, refusal).into_response())
     }
 
     fn is_signed(&self, request: &StorageRequest) -> bool {
@@ -54,7 +74,19 @@ impl CloudStorage for S3 {
 
     fn environment(&self, url: String, user: StorageUser) -> Vec<(&'static str, String)> {
         let (key, secret) = match user {
-            StorageUser::Reader => (ACCESS_KEY, SECRET),
+            StorageUser::Reader | StorageUser::WithoutSigning => (ACCESS_KEY, SECRET),
+            StorageUser::Workload => {
+                return vec![
+                    (
+                        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+                        format!("{url}/credentials"),
+                    ),
+                    ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "pod".to_owned()),
+                    ("AWS_METADATA_ENDPOINT", url.clone()),
+                    ("AWS_ENDPOINT_URL", url),
+                    ("AWS_REGION", "us-test-2".to_owned()),
+                ];
+            }
             StorageUser::Stranger => ("AKIAOTHEROTHER", "another"),
         };
         vec![

@@ -1,11 +1,11 @@
 //! Version 4 of Amazon's signatures in a query, which Google uses too, with other names.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
-use super::{StorageRequest, hex, is_now};
+use super::{StorageRequest, hex, is_between};
 
 /// The characters that are percent-encoded in a canonical query.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
@@ -85,5 +85,9 @@ fn is_unexpired(date: &str, seconds: u64) -> Option<bool> {
         part(time, 4, 6)?
     );
     let to = humantime::parse_rfc3339(&from).ok()? + Duration::from_secs(seconds);
-    Some(is_now(&from, &humantime::format_rfc3339(to).to_string()))
+    Some(is_between(
+        SystemTime::now(),
+        &from,
+        &humantime::format_rfc3339(to).to_string(),
+    ))
 }

@@ -63,6 +63,7 @@ async fn check_read_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
     check_recursive_get(scene, &storage, &cluster.mirrors[0], digest).await?;
     ensure!(storage.sent(MODEL) <= size + 16);
     check_refusals(scene, &storage, &cluster.mirrors[0]).await?;
+    check_identities(scene, &storage, &cluster.mirrors[0]).await?;
     for node in cluster.mirrors.iter().chain(&cluster.seeds) {
         for secret in storage.secrets() {
             ensure!(
@@ -140,5 +141,64 @@ async fn check_refusals(scene: &Scene, storage: &ObjectStorage, node: &Darner) -
             }
         }
     }
+    Ok(())
+}
+
+/// A workload asks for its credentials once, and finds a bucket in another region. Credentials that cannot sign read from
+/// the storage itself.
+async fn check_identities(scene: &Scene, storage: &ObjectStorage, node: &Darner) -> Result<()> {
+    for number in 0..8 {
+        storage.put(&format!("many/{number} é"), vec![number; 1000]);
+    }
+    let get_as = async |user, key: &str, output: &str, flags: &[&str]| {
+        let mut command = get(node, &storage.url(key), &scene.path(output))?;
+        command
+            .args(flags)
+            .env_clear()
+            .env("HOME", scene.path("no-home"));
+        command.envs(
+            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"SSL_")),
+        );
+        command.envs(storage.environment(user));
+        let ended = process::finish(command).await?;
+        let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+        ensure!(
+            !storage
+                .secrets()
+                .iter()
+                .any(|secret| stderr.contains(secret)),
+            "{stderr}"
+        );
+        Ok((ended.status.success(), stderr))
+    };
+    let all = get_as(
+        StorageUser::Workload,
+        "many/",
+        "all",
+        &["-r", "--only-mirror"],
+    )
+    .await?;
+    ensure!(
+        all.0 && files_below(&scene.path("all"))?.len() == 8,
+        "{all:?}"
+    );
+    let mut issued = storage.take_issued();
+    issued.retain(|path| !path.ends_with(":signBlob"));
+    ensure!((1..=2).contains(&issued.len()), "{issued:?}");
+    let one = get_as(StorageUser::Workload, "many/0 é", "one", &["--only-mirror"]).await?;
+    ensure!(one.0 && storage.sent("many/0 é") < 2000, "{one:?}");
+    if storage.url("").starts_with("s3:") {
+        return Ok(());
+    }
+    let user = StorageUser::WithoutSigning;
+    let refused = get_as(user, "b", "refused", &["--only-mirror"]).await?;
+    ensure!(
+        !refused.0 && refused.1.contains("cannot sign"),
+        "{refused:?}"
+    );
+    storage.take_issued();
+    let direct = get_as(user, "many/", "direct", &["-r"]).await?;
+    ensure!(direct.0 && storage.take_issued().len() <= 3, "{direct:?}");
+    ensure!(files_below(&scene.path("direct"))? == files_below(&scene.path("all"))?);
     Ok(())
 }

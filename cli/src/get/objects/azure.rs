@@ -1,110 +1,110 @@
-//! Signs the unescaped name of a blob, as Azure expects.
-//!
-//! The library signs URL-encoded names, so Azure would refuse names with spaces or non-ASCII letters. This module
-//! decodes the line with the blob's name before it is signed. The library still chooses the key.
+//! A container of Azure's blob storage. The account's key signs, or a delegation key that Azure issues for an identity.
 
-use std::borrow::Cow;
+mod signing;
 
-use aws_lc_rs::hmac;
-use object_store::client::{
-    CryptoProvider, DigestAlgorithm, DigestContext, HmacContext, Signer, SigningAlgorithm,
-};
-use percent_encoding::percent_decode_str;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// The index and the prefix of the signed line that names the blob.
-const NAME: (usize, &str) = (3, "/blob/");
+use object_store::azure::{AzureConfigKey, AzureCredential, MicrosoftAzure, MicrosoftAzureBuilder};
+use object_store::path::Path;
+use object_store::signer::Signer as _;
+use reqwest::{Method, Url};
 
-/// The signing that Azure needs.
-#[derive(Debug)]
-pub(super) struct Signing;
+use super::ObjectRequest;
+use super::connection::StorageResponseRecorder;
+use super::storage::{SIGNED_URL_LIFETIME, StorageVariables, is_plain, retries, unsigned_url};
 
-impl CryptoProvider for Signing {
-    fn digest(&self, _: DigestAlgorithm) -> object_store::Result<Box<dyn DigestContext>> {
-        Err(not_needed("digests"))
-    }
+/// For a longer signature the library requests a delegation key for each object.
+const DELEGATED_LIFETIME: Duration = Duration::from_secs(2 * 3600);
+/// Each setting's variable for the command `az`, and its field in a connection string.
+const SETTINGS: [(AzureConfigKey, &str, &str); 4] = [
+    (
+        AzureConfigKey::AccountName,
+        "AZURE_STORAGE_ACCOUNT",
+        "AccountName",
+    ),
+    (AzureConfigKey::AccessKey, "AZURE_STORAGE_KEY", "AccountKey"),
+    (
+        AzureConfigKey::SasKey,
+        "AZURE_STORAGE_SAS_TOKEN",
+        "SharedAccessSignature",
+    ),
+    (
+        AzureConfigKey::Endpoint,
+        "AZURE_STORAGE_SERVICE_ENDPOINT",
+        "BlobEndpoint",
+    ),
+];
+const SAS_REMEDY: &str = "a shared access signature may open more than this object; set AZURE_STORAGE_KEY, use an \
+    identity, or give the object's https:// URL with the signature";
 
-    fn hmac(
-        &self,
-        algorithm: DigestAlgorithm,
-        secret: &[u8],
-    ) -> object_store::Result<Box<dyn HmacContext>> {
-        if algorithm != DigestAlgorithm::Sha256 {
-            return Err(not_needed("digests other than SHA-256"));
+pub(super) struct AzureContainer {
+    pub(super) client: MicrosoftAzure,
+    url: String,
+}
+
+impl AzureContainer {
+    pub(super) fn open(
+        url: &Url,
+        variables: &StorageVariables,
+        recorder: &StorageResponseRecorder,
+    ) -> object_store::Result<Self> {
+        let variable = |name: &str| variables.get(name).map(String::as_str);
+        let field = |name: &str| {
+            let mut fields = variable("AZURE_STORAGE_CONNECTION_STRING")?.split(';');
+            fields.find_map(|field| field.trim().strip_prefix(name)?.strip_prefix('='))
+        };
+        let mut builder = MicrosoftAzureBuilder::from_env().with_url(url.as_str());
+        for (key, variable_name, field_name) in SETTINGS {
+            if builder.get_config_value(&key).is_none()
+                && let Some(value) = field(field_name).or_else(|| variable(variable_name))
+            {
+                builder = builder.with_config(key, value);
+            }
         }
-        Ok(Box::new(Signature {
-            key: hmac::Key::new(hmac::HMAC_SHA256, secret),
-            text: Vec::new(),
-            signature: Vec::new(),
-        }))
-    }
-
-    fn sign(&self, _: SigningAlgorithm, _: &[u8]) -> object_store::Result<Box<dyn Signer>> {
-        Err(not_needed("RSA"))
-    }
-}
-
-/// These operations are only needed for other clouds and for client-provided encryption keys.
-fn not_needed(what: &str) -> object_store::Error {
-    object_store::Error::NotSupported {
-        source: format!("{what} at Azure").into(),
-    }
-}
-
-struct Signature {
-    key: hmac::Key,
-    text: Vec<u8>,
-    signature: Vec<u8>,
-}
-
-impl HmacContext for Signature {
-    fn update(&mut self, data: &[u8]) {
-        self.text.extend_from_slice(data);
-    }
-
-    fn finish(&mut self) -> object_store::Result<&[u8]> {
-        let text = String::from_utf8_lossy(&self.text);
-        let tag = hmac::sign(&self.key, with_decoded_name(&text).as_bytes());
-        self.signature = tag.as_ref().to_vec();
-        Ok(&self.signature)
-    }
-}
-
-/// Decodes the blob's name in the string to sign. Request signatures have a number or nothing in that line, and stay
-/// unchanged.
-fn with_decoded_name(text: &str) -> Cow<'_, str> {
-    let mut lines: Vec<_> = text.split('\n').map(Cow::Borrowed).collect();
-    match lines.get_mut(NAME.0) {
-        Some(line) if line.starts_with(NAME.1) => {
-            let name = percent_decode_str(line).decode_utf8_lossy().into_owned();
-            *line = name.into();
-            lines.join("\n").into()
+        let account = builder
+            .get_config_value(&AzureConfigKey::AccountName)
+            .unwrap_or_default();
+        let at = |suffix: &str| format!("https://{account}.blob.{suffix}");
+        let endpoint = builder.get_config_value(&AzureConfigKey::Endpoint);
+        let endpoint = endpoint.or_else(|| field("EndpointSuffix").map(at));
+        if let Some(endpoint) = &endpoint {
+            builder = builder.with_endpoint(endpoint.clone());
         }
-        _ => text.into(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_signed_as_they_are() {
-        for (given, signed) in [
-            (
-                "r\nfrom\nto\n/blob/account/container/a%20b/%C3%A9%25\n\nx%20y",
-                "r\nfrom\nto\n/blob/account/container/a b/é%\n\nx%20y",
-            ),
-            (
-                "r\nfrom\nto\n/blob/account/c/k\n",
-                "r\nfrom\nto\n/blob/account/c/k\n",
-            ),
-            (
-                "GET\n\n\n\n\n/account/c%20d\n",
-                "GET\n\n\n\n\n/account/c%20d\n",
-            ),
-            ("", ""),
-        ] {
-            assert_eq!(with_decoded_name(given), signed);
+        if is_plain(endpoint.clone()) {
+            builder = builder.with_allow_http(true);
         }
+        let emulator = variable("AZURITE_BLOB_STORAGE_URL").map(|url| format!("{url}/{account}"));
+        let service = endpoint
+            .or(emulator)
+            .unwrap_or_else(|| at("core.windows.net"));
+        let builder = builder
+            .with_retry(retries())
+            .with_crypto_provider(Arc::new(signing::Signing))
+            .with_http_connector(recorder.editing(signing::start_key_early));
+        let container = url.host_str().unwrap_or_default();
+        Ok(Self {
+            client: builder.build()?,
+            url: format!("{}/{container}", service.trim_end_matches('/')),
+        })
+    }
+
+    pub(super) async fn request(&self, key: &Path) -> object_store::Result<ObjectRequest> {
+        let lifetime = match &*self.client.credentials().get_credential().await? {
+            AzureCredential::AccessKey(_) => SIGNED_URL_LIFETIME,
+            AzureCredential::BearerToken(_) => DELEGATED_LIFETIME,
+            AzureCredential::SASToken(pairs) => {
+                let mut url = unsigned_url(&self.url, key)?;
+                url.query_pairs_mut().extend_pairs(pairs);
+                return Ok(ObjectRequest {
+                    url,
+                    bearer_token: None,
+                    unsigned: Some(SAS_REMEDY.to_owned()),
+                });
+            }
+        };
+        let mut url = self.client.signed_url(Method::GET, key, lifetime).await?;
+        signing::start_url_early(&mut url);
+        Ok(ObjectRequest::signed(url))
     }
 }

@@ -1,71 +1,126 @@
-//! The library's clients for each kind of storage.
+//! The bucket that a command reads. It is opened once, so that credentials are kept while they are valid.
 
-use std::collections::HashSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::azure::{AzureConfigKey, MicrosoftAzure, MicrosoftAzureBuilder};
-use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder};
 use object_store::path::Path;
-use object_store::signer::Signer;
-use object_store::{ListResult, ObjectStore};
-use reqwest::{Method, Url};
+use object_store::{ListResult, ObjectStore, RetryConfig};
+use reqwest::Url;
+use tokio::sync::{Mutex, MutexGuard, OnceCell};
 
 use super::super::GetError;
+use super::super::client::RefusingResponse;
 use super::super::listing::{self, ListingEntry};
-use super::azure::Signing;
+use super::ObjectRequest;
+use super::azure::AzureContainer;
 use super::connection::StorageResponseRecorder;
+use super::google::GoogleBucket;
+use super::s3::S3Bucket;
 
 /// How long a signed URL is valid. A large file can take this long from a slow storage, and every participating node
 /// reads with it.
-const SIGNED_URL_LIFETIME: Duration = Duration::from_secs(6 * 3600);
+pub(super) const SIGNED_URL_LIFETIME: Duration = Duration::from_secs(6 * 3600);
+/// With the library's ten retries, a machine without credentials takes a minute to say so.
+const MAX_RETRIES: usize = 4;
 
-/// A bucket.
-pub(super) struct Storage {
-    objects: Arc<dyn ObjectStore>,
-    signer: Arc<dyn Signer>,
+/// The environment, without empty variables.
+pub(super) type StorageVariables = BTreeMap<String, String>;
+
+/// Signs and lists the objects of one bucket with the user's credentials.
+pub(in crate::get) struct Objects {
+    profile: Option<String>,
+    variables: StorageVariables,
+    /// Locked for each call, so that the recorded responses are those of that call.
+    bucket: OnceCell<Mutex<CloudBucket>>,
     recorder: StorageResponseRecorder,
 }
 
-impl Storage {
-    /// The bucket of `url`, with the credentials of the environment.
-    pub(super) fn of(url: &Url, profile: &str) -> Result<Self, GetError> {
-        let recorder = StorageResponseRecorder::default();
-        let bucket = match url.scheme() {
-            "s3" => s3(url, profile, &recorder).map(|bucket| Self::from(bucket, recorder)),
-            "gs" => google(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
-            _ => azure(url, &recorder).map(|bucket| Self::from(bucket, recorder)),
-        };
-        bucket.map_err(|error| storage_error(&error))
-    }
+enum CloudBucket {
+    S3(Box<S3Bucket>),
+    Google(GoogleBucket),
+    Azure(AzureContainer),
+}
 
-    fn from<S: ObjectStore + Signer>(storage: S, recorder: StorageResponseRecorder) -> Self {
-        let storage = Arc::new(storage);
+impl fmt::Debug for Objects {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Objects")
+    }
+}
+
+impl Objects {
+    pub(in crate::get) fn new(profile: Option<String>) -> Self {
+        let variables = std::env::vars_os()
+            .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         Self {
-            objects: storage.clone(),
-            signer: storage,
-            recorder,
+            profile,
+            variables: variables.filter(|(_, value)| !value.is_empty()).collect(),
+            bucket: OnceCell::new(),
+            recorder: StorageResponseRecorder::default(),
         }
     }
 
-    pub(super) async fn signed(&self, url: &Url) -> Result<Url, GetError> {
-        let signed = self
-            .signer
-            .signed_url(Method::GET, &key(url)?, SIGNED_URL_LIFETIME)
-            .await;
-        signed.map_err(|error| self.failed(&error))
+    pub(in crate::get) async fn request(&self, url: &Url) -> Result<ObjectRequest, GetError> {
+        let (key, mut bucket) = (key(url)?, self.bucket(url).await?);
+        let request = match &mut *bucket {
+            CloudBucket::S3(bucket) => bucket.request(&key).await,
+            CloudBucket::Google(bucket) => bucket.request(&key, &self.recorder).await,
+            CloudBucket::Azure(container) => container.request(&key).await,
+        };
+        request.map_err(|error| self.failed(&error))
     }
 
     /// Lists one directory.
-    pub(super) async fn list(&self, directory: &Url) -> Result<Vec<ListingEntry>, GetError> {
-        let prefix = key(directory)?;
-        let listed = self.objects.list_with_delimiter(Some(&prefix)).await;
+    pub(in crate::get) async fn list(
+        &self,
+        directory: &Url,
+    ) -> Result<Vec<ListingEntry>, GetError> {
+        let (prefix, mut bucket) = (key(directory)?, self.bucket(directory).await?);
+        let listed = match &mut *bucket {
+            CloudBucket::S3(bucket) => bucket.list(&prefix).await,
+            CloudBucket::Google(bucket) => bucket.client.list_with_delimiter(Some(&prefix)).await,
+            CloudBucket::Azure(bucket) => bucket.client.list_with_delimiter(Some(&prefix)).await,
+        };
+        let rejected = self.recorder.take_rejected().into_iter();
         let listed = listed.map_err(|error| self.failed(&error))?;
         let all = entries(directory, &prefix, &listed).into_iter();
-        let rejected = self.recorder.take_rejected().into_iter();
         let rejected = rejected.map(|name| ListingEntry::InvalidName(below(&prefix, &name)));
         Ok(all.chain(rejected).collect())
+    }
+
+    /// Takes the refusal of a `signed` URL. Returns whether a new request would be for another region.
+    pub(in crate::get) async fn follow_region(
+        &self,
+        signed: &Url,
+        refusal: &RefusingResponse,
+    ) -> bool {
+        let Some(bucket) = self.bucket.get() else {
+            return false;
+        };
+        match &mut *bucket.lock().await {
+            CloudBucket::S3(bucket) => bucket.follow_region(signed, refusal).await,
+            CloudBucket::Google(_) | CloudBucket::Azure(_) => false,
+        }
+    }
+
+    async fn bucket(&self, url: &Url) -> Result<MutexGuard<'_, CloudBucket>, GetError> {
+        let bucket = self
+            .bucket
+            .get_or_try_init(|| async { self.open(url).map(Mutex::new) });
+        let bucket = bucket.await?.lock().await;
+        self.recorder.forget_response();
+        Ok(bucket)
+    }
+
+    fn open(&self, url: &Url) -> Result<CloudBucket, GetError> {
+        let (variables, recorder) = (&self.variables, &self.recorder);
+        let bucket = match url.scheme() {
+            "s3" => S3Bucket::open(url, self.profile.as_deref(), variables, recorder)
+                .map(|bucket| CloudBucket::S3(Box::new(bucket))),
+            "gs" => GoogleBucket::open(url, variables, recorder).map(CloudBucket::Google),
+            _ => AzureContainer::open(url, variables, recorder).map(CloudBucket::Azure),
+        };
+        bucket.map_err(|error| storage_error(&error))
     }
 
     /// Prefers the HTTP status, which says more than the library's message.
@@ -75,6 +130,41 @@ impl Storage {
             None => storage_error(error),
         }
     }
+}
+
+impl ObjectRequest {
+    pub(super) fn signed(url: Url) -> Self {
+        Self {
+            url,
+            bearer_token: None,
+            unsigned: None,
+        }
+    }
+}
+
+pub(super) fn retries() -> RetryConfig {
+    RetryConfig {
+        max_retries: MAX_RETRIES,
+        ..RetryConfig::default()
+    }
+}
+
+/// An error with this message, in the library's type.
+pub(super) fn problem(message: impl Into<String>) -> object_store::Error {
+    let source = message.into().into();
+    object_store::Error::Generic {
+        store: "storage",
+        source,
+    }
+}
+
+/// The URL of an object below that of its bucket.
+pub(super) fn unsigned_url(bucket: &str, key: &Path) -> object_store::Result<Url> {
+    let mut url = Url::parse(bucket).map_err(|_| problem(format!("{bucket} is not a URL")))?;
+    if let Ok(mut segments) = url.path_segments_mut() {
+        segments.extend(key.parts());
+    }
+    Ok(url)
 }
 
 /// The entries of a listing, without the empty objects that consoles and other tools make to mark folders.
@@ -132,69 +222,15 @@ fn key(url: &Url) -> Result<Path, GetError> {
 
 /// The library's message already includes its causes.
 fn storage_error(error: &object_store::Error) -> GetError {
-    GetError::Storage(error.to_string())
-}
-
-/// Takes credentials from the environment, else from `~/.aws/credentials`, else from the machine's role.
-fn s3(
-    url: &Url,
-    profile: &str,
-    recorder: &StorageResponseRecorder,
-) -> object_store::Result<AmazonS3> {
-    let mut builder = AmazonS3Builder::from_env().with_url(url.as_str());
-    if builder
-        .get_config_value(&AmazonS3ConfigKey::AccessKeyId)
-        .is_none()
-    {
-        let home = std::env::home_dir().unwrap_or_default();
-        let text = std::fs::read_to_string(home.join(".aws/credentials"));
-        for (name, value) in in_profile(&text.unwrap_or_default(), profile) {
-            // Ignore entries that the library does not know.
-            if let Ok(key) = name.parse::<AmazonS3ConfigKey>() {
-                builder = builder.with_config(key, value);
-            }
-        }
-    }
-    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
-    if is_plain(endpoint.or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint))) {
-        builder = builder.with_allow_http(true);
-    }
-    builder.with_http_connector(recorder.clone()).build()
+    GetError::Storage(match error {
+        object_store::Error::Generic { source, .. } => source.to_string(),
+        error => error.to_string(),
+    })
 }
 
 /// Whether the user chose an endpoint without TLS. The library signs URLs for it, but would refuse to list it.
-fn is_plain(endpoint: Option<String>) -> bool {
+pub(super) fn is_plain(endpoint: Option<String>) -> bool {
     endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
-}
-
-fn google(
-    url: &Url,
-    recorder: &StorageResponseRecorder,
-) -> object_store::Result<GoogleCloudStorage> {
-    let builder = GoogleCloudStorageBuilder::from_env().with_url(url.as_str());
-    builder.with_http_connector(recorder.clone()).build()
-}
-
-fn azure(url: &Url, recorder: &StorageResponseRecorder) -> object_store::Result<MicrosoftAzure> {
-    let mut builder = MicrosoftAzureBuilder::from_env().with_url(url.as_str());
-    if is_plain(builder.get_config_value(&AzureConfigKey::Endpoint)) {
-        builder = builder.with_allow_http(true);
-    }
-    let builder = builder.with_crypto_provider(Arc::new(Signing));
-    builder.with_http_connector(recorder.clone()).build()
-}
-
-/// The `aws_` entries of a profile in an AWS credentials file.
-fn in_profile<'a>(text: &'a str, profile: &str) -> Vec<(&'a str, &'a str)> {
-    let header = format!("[{profile}]");
-    let lines = text.lines().map(str::trim);
-    let lines = lines.skip_while(|line| *line != header).skip(1);
-    let lines = lines.take_while(|line| !line.starts_with('['));
-    let pairs = lines.filter_map(|line| line.split_once('='));
-    pairs
-        .map(|(name, value)| (name.trim(), value.trim()))
-        .filter(|(name, _)| name.starts_with("aws_"))
-        .collect()
 }
 
 #[cfg(test)]
@@ -203,32 +239,21 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn keys_are_those_of_the_profile() {
-        let text = "# mine\n[default]\naws_access_key_id = A\naws_secret_access_key=B=\n\n[other]\naws_access_key_id=C\nregion = x\n";
-        let expected = [("aws_access_key_id", "A"), ("aws_secret_access_key", "B=")];
-        assert_eq!(in_profile(text, "default"), expected);
-        assert_eq!(in_profile(text, "other"), [("aws_access_key_id", "C")]);
-        assert_eq!(in_profile(text, "none"), []);
-        for (name, _) in expected {
-            assert!(name.parse::<AmazonS3ConfigKey>().is_ok(), "{name}");
-        }
-    }
-
     /// Lists `s3://bucket/d/` at a storage whose response has these elements.
     async fn list(elements: String) -> Result<Vec<ListingEntry>, GetError> {
         let page = format!("<ListBucketResult>{elements}</ListBucketResult>");
         let server =
             MockServer::start(move |_| MockResponse::typed(200, "application/xml", page.clone()));
-        let recorder = StorageResponseRecorder::default();
-        let client = AmazonS3Builder::new()
-            .with_bucket_name("bucket")
-            .with_endpoint(server.url())
-            .with_allow_http(true)
-            .with_access_key_id("key")
-            .with_secret_access_key("secret")
-            .with_http_connector(recorder.clone());
-        let storage = Storage::from(client.build().unwrap(), recorder);
+        let variables = [
+            ("AWS_ENDPOINT", &*server.url()),
+            ("AWS_ACCESS_KEY_ID", "key"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let storage = Objects {
+            variables: variables.into(),
+            ..Objects::new(None)
+        };
         storage.list(&"s3://bucket/d/".parse().unwrap()).await
     }
 
@@ -270,6 +295,9 @@ mod tests {
     #[test]
     fn without_an_account_there_is_no_storage() {
         let url: Url = "az://container/key".parse().unwrap();
-        assert!(Storage::of(&url, "none").is_err(), "no account is known");
+        assert!(
+            Objects::new(None).open(&url).is_err(),
+            "no account is known"
+        );
     }
 }

@@ -255,3 +255,18 @@ async fn a_single_file_of_the_hub_is_checked_against_the_hash_in_its_redirect() 
         }
     }
 }
+
+#[tokio::test]
+async fn a_server_that_refuses_open_ranges_is_read_in_parts() {
+    let server = MockServer::start(|request| match request.range() {
+        Some((first, last)) if last != usize::MAX => {
+            MockResponse::new(206, &"abcd"[first..first + 2])
+                .with("etag", "\"1\"")
+                .with("content-range", format!("bytes {first}-{}/4", first + 1))
+        }
+        _ => MockResponse::new(400, ""),
+    });
+    let fixture = GetFixture::new();
+    fixture.get(&server.url(), &[]).await.unwrap();
+    assert_eq!(fixture.read(""), "abcd");
+}

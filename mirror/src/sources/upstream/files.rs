@@ -393,7 +393,7 @@ impl RoutedFileClients {
         if changed_statuses.contains(&status) || (status.is_success() && other) {
             return Err(UpstreamFault::Changed);
         }
-        if !version::may_be_shared(&headers) && status.is_success() {
+        if !version::may_be_shared(answer.url(), &headers) && status.is_success() {
             return Err(UpstreamFault::InvalidResponse(
                 "content that is not to be shared",
             ));
@@ -512,7 +512,7 @@ fn described(answer: &mut Response) -> FileHead {
     FileHead {
         size: version::size(status, &headers),
         validator: version::validator(&headers),
-        shared: version::may_be_shared(&headers),
+        shared: version::may_be_shared(answer.url(), &headers),
         status: if readable { StatusCode::OK } else { status },
         headers,
     }

@@ -7,6 +7,7 @@ use http::header::{
     CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, DATE, ETAG, LAST_MODIFIED, SET_COOKIE, VARY,
 };
 use http::{HeaderMap, HeaderName, StatusCode};
+use url::Url;
 
 use super::validate::{content_length, content_range};
 
@@ -25,6 +26,10 @@ const HARMLESS: [&str; 5] = [
 /// The Hugging Face Hub sends `Vary: Accept` with its files, although only its pages vary. Its files are recognised by
 /// this commit header.
 const OF_HUB: (HeaderName, &str) = (HeaderName::from_static("x-repo-commit"), "accept");
+
+/// Google's storage marks every object that is not public as `private`. An object has the same bytes for all readers, and
+/// the storage checks each reader's URL. It is recognised by headers or a signature with this prefix.
+const OF_GOOGLE: &str = "x-goog-";
 
 /// The validator that identifies the response's version: a strong `ETag`, else `Last-Modified`.
 pub fn validator(headers: &HeaderMap) -> Option<Validator> {
@@ -62,7 +67,7 @@ pub(super) fn size(status: StatusCode, headers: &HeaderMap) -> Option<u64> {
 }
 
 /// Whether the response may be shared between clients.
-pub(super) fn may_be_shared(headers: &HeaderMap) -> bool {
+pub(super) fn may_be_shared(url: &Url, headers: &HeaderMap) -> bool {
     let parts = |name| {
         let values = headers.get_all(name).into_iter();
         values
@@ -70,9 +75,15 @@ pub(super) fn may_be_shared(headers: &HeaderMap) -> bool {
             .map(|part| part.trim().to_ascii_lowercase())
             .collect::<Vec<_>>()
     };
-    let is_private = parts(CACHE_CONTROL)
-        .iter()
-        .any(|part| part == "no-store" || part == "private" || part.starts_with("private="));
+    let is_of_google = headers
+        .keys()
+        .any(|name| name.as_str().starts_with(OF_GOOGLE))
+        || url
+            .query_pairs()
+            .any(|(name, _)| name.to_ascii_lowercase().starts_with(OF_GOOGLE));
+    let is_private = parts(CACHE_CONTROL).iter().any(|part| {
+        part == "no-store" || (part == "private" && !is_of_google) || part.starts_with("private=")
+    });
     let varies = parts(VARY).iter().any(|part| {
         let is_of_hub = part == OF_HUB.1 && headers.contains_key(&OF_HUB.0);
         !part.is_empty() && !is_of_hub && !HARMLESS.contains(&part.as_str())
@@ -115,24 +126,27 @@ mod tests {
 
     #[test]
     fn private_responses_are_not_shared() {
+        let url = Url::parse("https://a.example/b?Signature=c").unwrap();
         for list in [
             &[("cache-control", "max-age=0, No-Store")][..],
             &[("cache-control", "private")],
+            &[("cache-control", "no-store"), ("x-goog-generation", "1")],
             &[("vary", "*")],
             &[("vary", "Origin, Accept")],
             &[("vary", "Accept-Encoding, Cookie")],
             &[("content-encoding", "gzip")],
             &[("set-cookie", "a=b")],
         ] {
-            assert!(!may_be_shared(&headers(list)), "{list:?}");
+            assert!(!may_be_shared(&url, &headers(list)), "{list:?}");
         }
         for list in [
             &[("cache-control", "public, max-age=60")][..],
+            &[("cache-control", "private"), ("x-goog-generation", "1")],
             &[("vary", "Accept-Encoding, Origin")],
             &[("vary", "Origin, Accept"), ("x-repo-commit", "1")],
             &[],
         ] {
-            assert!(may_be_shared(&headers(list)), "{list:?}");
+            assert!(may_be_shared(&url, &headers(list)), "{list:?}");
         }
     }
 

@@ -1,0 +1,262 @@
+//! Combines `--profile`, the environment and the two files of AWS, in the order of the AWS CLI. Pure.
+
+use std::collections::BTreeMap;
+
+use super::super::storage::StorageVariables;
+use super::keys::AwsKeySource;
+
+const KEYS: [&str; 3] = [
+    "aws_access_key_id",
+    "aws_secret_access_key",
+    "aws_session_token",
+];
+const WEB_IDENTITY: [&str; 3] = [
+    "aws_web_identity_token_file",
+    "aws_role_arn",
+    "aws_role_session_name",
+];
+/// The entries of profiles that only the AWS CLI resolves.
+const FOR_CLI: [&str; 4] = ["role_arn", "sso_session", "sso_start_url", "login_session"];
+
+type AwsEntries = BTreeMap<String, String>;
+
+pub(super) struct AwsSettings {
+    /// The library's options. Each is named like its variable, in lower case.
+    pub(super) options: AwsEntries,
+    /// `None` if the library finds the keys.
+    pub(super) keys: Option<AwsKeySource>,
+}
+
+impl AwsSettings {
+    /// `config` and `credentials` are the texts of the files.
+    pub(super) fn of(
+        flag: Option<&str>,
+        variables: &StorageVariables,
+        config: &str,
+        credentials: &str,
+    ) -> Result<Self, String> {
+        let options = variables
+            .iter()
+            .filter(|(name, _)| name.starts_with("AWS_"));
+        let options = options.map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));
+        let mut settings = Self {
+            options: options.collect(),
+            keys: None,
+        };
+        let variable = |name: &str| variables.get(name).map(String::as_str);
+        let name = flag
+            .or(variable("AWS_PROFILE"))
+            .or(variable("AWS_DEFAULT_PROFILE"))
+            .unwrap_or("default");
+        let sections = [
+            section(config, "default").filter(|_| name == "default"),
+            section(config, &format!("profile {name}")),
+            section(credentials, name),
+        ];
+        let has_keys = settings.has(KEYS[0]);
+        if name != "default" && !has_keys && sections.iter().all(Option::is_none) {
+            return Err(format!(
+                "the profile {name} is neither in ~/.aws/config nor in ~/.aws/credentials; see --profile and AWS_PROFILE"
+            ));
+        }
+        let profile: AwsEntries = sections.into_iter().flatten().flatten().collect();
+        if flag.is_some() || !has_keys {
+            settings.use_keys_of(name, &profile);
+        }
+        settings.add_defaults(&profile, config);
+        settings.fall_back_to_role()?;
+        Ok(settings)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.options.contains_key(name)
+    }
+
+    /// Changes nothing if the profile has no keys.
+    fn use_keys_of(&mut self, name: &str, profile: &AwsEntries) {
+        let entry = |name: &str| {
+            profile
+                .get(name)
+                .or_else(|| profile.get(name.strip_prefix("aws_")?))
+        };
+        let mut names: &[&str] = &[];
+        if entry(WEB_IDENTITY[0]).is_some() {
+            names = &WEB_IDENTITY[..];
+        } else if FOR_CLI.iter().any(|name| profile.contains_key(*name)) {
+            self.keys = Some(AwsKeySource::Cli(name.to_owned()));
+        } else if entry(KEYS[0]).is_some() {
+            names = &KEYS[..];
+        } else if let Some(line) = entry("credential_process") {
+            self.keys = Some(AwsKeySource::Process(line.clone()));
+        } else {
+            return;
+        }
+        self.options
+            .retain(|name, _| !KEYS.contains(&name.as_str()));
+        let entries = names
+            .iter()
+            .filter_map(|name| Some(((*name).to_owned(), entry(name)?.clone())));
+        self.options.extend(entries);
+    }
+
+    /// Takes from the profile what the environment does not say.
+    fn add_defaults(&mut self, profile: &AwsEntries, config: &str) {
+        let services = profile
+            .get("services")
+            .and_then(|name| section(config, &format!("services {name}")));
+        let endpoint = services.as_ref().and_then(|all| all.get("s3.endpoint_url"));
+        let endpoint = endpoint.or(profile.get("endpoint_url"));
+        let instance = self.options.get("aws_ec2_metadata_service_endpoint");
+        let instance = instance.map(|url| url.trim_end_matches('/').to_owned());
+        // The library prefers `aws_region` and `aws_endpoint_url` to these.
+        let defaults = [
+            ("aws_default_region", profile.get("region")),
+            ("aws_endpoint", endpoint),
+            ("aws_metadata_endpoint", instance.as_ref()),
+        ];
+        let others = profile
+            .iter()
+            .map(|(name, value)| (name.as_str(), Some(value)));
+        let others = others.filter(|(name, _)| name.starts_with("aws_") && !KEYS.contains(name));
+        for (name, value) in others.chain(defaults) {
+            if let Some(value) = value.filter(|_| !self.has(name)) {
+                self.options.insert(name.to_owned(), value.clone());
+            }
+        }
+    }
+
+    /// Handles the cases in which the library would wrongly ask for the instance's role.
+    fn fall_back_to_role(&mut self) -> Result<(), String> {
+        let known = [
+            KEYS[0],
+            WEB_IDENTITY[0],
+            "aws_container_credentials_relative_uri",
+            "aws_container_authorization_token_file",
+        ];
+        if self.keys.is_some() || known.iter().any(|name| self.has(name)) {
+            return Ok(());
+        }
+        let option = |name: &str| self.options.get(name).cloned();
+        if let Some(url) = option("aws_container_credentials_full_uri") {
+            let token = option("aws_container_authorization_token");
+            self.keys = Some(AwsKeySource::Container { url, token });
+        } else if option("aws_ec2_metadata_disabled")
+            .is_some_and(|it| it.eq_ignore_ascii_case("true"))
+        {
+            return Err("there are no keys; set AWS_PROFILE, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// The entries of a section; `None` if there is no such section. Nested entries are named like `s3.endpoint_url`.
+fn section(text: &str, name: &str) -> Option<AwsEntries> {
+    let title = |line: &str| {
+        let (title, _) = line.trim_start().strip_prefix('[')?.split_once(']')?;
+        Some(
+            title
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+                .replace('"', ""),
+        )
+    };
+    let mut lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with(['#', ';']));
+    lines.find(|line| title(line).is_some_and(|title| title == name))?;
+    let mut entries = AwsEntries::new();
+    let mut parent: Option<(String, usize)> = None;
+    for (name, value) in lines
+        .take_while(|line| title(line).is_none())
+        .filter_map(|line| line.split_once('='))
+    {
+        let indent = name.len() - name.trim_start().len();
+        let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
+        parent = parent.filter(|(_, above)| indent > *above);
+        match &parent {
+            Some((parent, _)) => drop(entries.insert(format!("{parent}.{name}"), value)),
+            None if value.is_empty() => parent = Some((name, indent)),
+            None => drop(entries.insert(name, value)),
+        }
+    }
+    Some(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONFIG: &str = "[default]\nregion = home\n\
+        [profile  work] # note\r\ns3 =\n  region = nested\nregion=away\nservices = own\n; region = old\n\
+        [services own]\nsts =\n  endpoint_url = other\ns3 =\n  endpoint_url = http://own\n\
+        [profile tool]\ncredential_process = keys --for=me\n\
+        [profile role]\nrole_arn = r\nsource_profile = work\n\
+        [profile pod]\nrole_arn = r\nweb_identity_token_file = /token\n";
+    const CREDENTIALS: &str =
+        "[default]\naws_access_key_id = D\naws_session_token = T\n[work]\nAWS_ACCESS_KEY_ID=W=\n";
+
+    fn settings(
+        flag: Option<&str>,
+        variables: &str,
+        credentials: &str,
+    ) -> Result<AwsSettings, String> {
+        let variables = variables.split(' ').filter_map(|pair| pair.split_once('='));
+        let variables = variables.map(|(name, value)| (format!("AWS_{name}"), value.to_owned()));
+        AwsSettings::of(flag, &variables.collect(), CONFIG, credentials)
+    }
+
+    #[test]
+    fn the_flag_outranks_the_environment_and_that_the_files() {
+        for (flag, variables, expected) in [
+            (None, "", "D home T"),
+            (None, "ACCESS_KEY_ID=E DEFAULT_REGION=here", "E here"),
+            (None, "PROFILE=work", "W= away http://own work"),
+            (
+                None,
+                "PROFILE=work ACCESS_KEY_ID=E",
+                "E away http://own work",
+            ),
+            (
+                Some("work"),
+                "ACCESS_KEY_ID=E SESSION_TOKEN=S",
+                "W= away http://own",
+            ),
+            (Some("pod"), "", "r /token"),
+        ] {
+            let options = settings(flag, variables, CREDENTIALS).unwrap().options;
+            assert_eq!(
+                options.into_values().collect::<Vec<_>>().join(" "),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn other_sources_of_keys_are_never_replaced_by_the_role_of_the_machine() {
+        let keys = |variables| settings(None, variables, "").map(|settings| settings.keys);
+        assert_eq!(keys(""), Ok(None));
+        assert_eq!(
+            keys("PROFILE=tool"),
+            Ok(Some(AwsKeySource::Process("keys --for=me".to_owned())))
+        );
+        assert_eq!(
+            keys("PROFILE=role"),
+            Ok(Some(AwsKeySource::Cli("role".to_owned())))
+        );
+        assert!(matches!(
+            keys("CONTAINER_CREDENTIALS_FULL_URI=u"),
+            Ok(Some(AwsKeySource::Container { .. }))
+        ));
+        assert!(keys("PROFILE=typo").unwrap_err().contains("typo"));
+        assert!(keys("EC2_METADATA_DISABLED=true").is_err());
+    }
+
+    #[test]
+    fn mutated_files_give_only_their_own_values() {
+        darner_mutate::each_text("aws-profiles", &[CONFIG], |text| {
+            let entries = section(text, "profile work").unwrap_or_default();
+            assert!(entries.values().all(|value| text.contains(value)));
+        });
+    }
+}
