@@ -323,6 +323,13 @@ impl UpstreamReader {
     }
 }
 
+/// Counts by words, since a read can cover tens of thousands of pieces.
+fn missing_in(core: &DownloadCore, pieces: Range<u32>) -> u32 {
+    let mut missing = PieceSet::empty(pieces.end);
+    missing.insert_beyond(pieces, &core.held);
+    missing.len()
+}
+
 // Range requests.
 impl UpstreamReader {
     /// Starts as many reads as the lease and the connection limit allow.
@@ -338,11 +345,11 @@ impl UpstreamReader {
             open.insert_range(range.clone());
         }
         open.subtract(&core.held);
+        let mut being_read = PieceSet::empty(open.pieces());
         for read in self.reads.values() {
-            for index in read.pieces.clone() {
-                open.remove(index);
-            }
+            being_read.insert_range(read.pieces.clone());
         }
+        open.subtract(&being_read);
         self.read_urgent(core, &mut open);
         if is_ahead {
             return;
@@ -411,16 +418,14 @@ impl UpstreamReader {
 
     /// Reads that are not nearly over.
     fn full_reads(&self, core: &DownloadCore) -> usize {
-        let missing = |read: &RunningRangeRead| {
-            let pieces = read.pieces.clone();
-            pieces.filter(|index| !core.held.contains(*index)).count()
-        };
         let reads = self.reads.values();
         let few = core
             .geometry
             .pieces_in(NEARLY_DONE_BYTES.max(self.bandwidth_delay_bytes));
         let few = few.max(NEARLY_DONE_PIECES);
-        reads.filter(|read| missing(read) > few as usize).count()
+        reads
+            .filter(|read| missing_in(core, read.pieces.clone()) > few)
+            .count()
     }
 
     /// Updates the estimate of the bandwidth-delay product after a piece has arrived.

@@ -7,7 +7,9 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
 
 use super::parallelism::MAX_PARALLEL_READS;
-use super::{DownloadCore, MIN_READ_PIECES, RangeReadStage, RunningRangeRead, UpstreamReader};
+use super::{
+    DownloadCore, MIN_READ_PIECES, RangeReadStage, RunningRangeRead, UpstreamReader, missing_in,
+};
 
 /// A read of this size, or of the bandwidth-delay product, is over before a new request would be answered.
 const SHORT_READ_BYTES: u64 = 1 << 20;
@@ -44,7 +46,7 @@ impl UpstreamReader {
         let (now, short) = (core.now, self.short_read(core));
         for read in self.reads.values_mut() {
             let since = read.in_the_way_since.unwrap_or(now);
-            read.in_the_way_since = (unneeded_pieces(core, read) > short as usize).then_some(since);
+            read.in_the_way_since = (unneeded_pieces(core, read) > short).then_some(since);
         }
         let is_overdue = |read: &RunningRangeRead| {
             let since = read.in_the_way_since;
@@ -60,7 +62,7 @@ impl UpstreamReader {
 }
 
 /// The pieces that a read receives, while clients wait, before the first one that they need most.
-fn unneeded_pieces(core: &DownloadCore, read: &RunningRangeRead) -> usize {
+fn unneeded_pieces(core: &DownloadCore, read: &RunningRangeRead) -> u32 {
     let (Some(awaited), RangeReadStage::Answered { .. }) = (core.demand.allowed(), read.stage)
     else {
         return 0;
@@ -68,5 +70,5 @@ fn unneeded_pieces(core: &DownloadCore, read: &RunningRangeRead) -> usize {
     let first = |set: &PieceSet| set.range(read.pieces.clone()).next();
     let needed = first(core.demand.urgent()).or_else(|| first(awaited));
     let before = read.pieces.start..needed.unwrap_or(read.pieces.end);
-    before.filter(|index| !core.held.contains(*index)).count()
+    missing_in(core, before)
 }
