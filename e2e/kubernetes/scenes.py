@@ -12,6 +12,7 @@ import traceback
 from pathlib import Path
 
 import benchmark
+import model_pods
 import starts
 from cluster import (
     CONSOLE,
@@ -447,7 +448,7 @@ def install(cluster):
     """A new install reuses the remaining volumes. A wildcard upstream mirrors registries in a private network."""
     with Pulls("helm install", cluster.nodes):
         own_registry = ("--set=upstreams[0].name=*", "--set=upstreams[0].private=true")
-        helm("install", "--create-namespace", "--set=models.enabled=true", *own_registry)
+        helm("install", "--create-namespace", "--set=models.enabled=true", *own_registry, *model_pods.VALUES)
     pulls(cluster, "registry.example.com", "registry.example.com")
     private_pulls(cluster)
     models = kubectl("get", "service", "darner-models", "--output=jsonpath={.spec.clusterIP}")
@@ -455,6 +456,7 @@ def install(cluster):
         assert "serves only models" in node.run("curl", "--silent", "--max-time", "10", f"http://{models}/v2/")
         what = f"images that {node.name} had before, and shares"
         wait_for(what, 30, lambda node=node: metric(node, "darner_store_shared_bytes") > 1_000_000)
+    model_pods.load(cluster)
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
 
 
