@@ -42,7 +42,7 @@ identity:
   insecure: false
 
 # No manager, scheduler or seeds: only mirrors, which find each other by gossip. There is then no console and no
-# preheat, and private content stays on the node that read it: docs/how-to/without-servers.md.
+# preheat: docs/how-to/without-servers.md.
 withoutServers:
   enabled: false
   # A Secret with the key `cluster.key`, which makes a node a member. Empty: the mirrors generate one.
