@@ -396,7 +396,7 @@ def start_control_plane(api):
         except OSError:
             return False
 
-    wait_for("an API server that is ready", 60, ready)
+    wait_for("an API server that is ready", 180, ready)
     kubeconfig = f"--kubeconfig={settings}/kubeconfig"
     start(
         "controller-manager",

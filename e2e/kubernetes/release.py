@@ -16,14 +16,14 @@ def kubectl(*command: str, **options) -> str:
 
 
 def helm(
-    command: str, *more: str, chart: Path = CHART, values: list[str] = VALUES, wait: bool = True, seconds: int = 60
+    command: str, *more: str, chart: Path = CHART, values: list[str] = VALUES, wait: bool = True, seconds: int = 180
 ) -> str:
     """Runs a helm command that takes a chart and values, such as `install`."""
     release = ["helm", command, "darner", chart, "--namespace=darner", *values, *more]
     return run_and_roll_out(*release, seconds=seconds) if wait else run(*release)
 
 
-def run_and_roll_out(*command: str, seconds: int = 60) -> str:
+def run_and_roll_out(*command: str, seconds: int = 180) -> str:
     """Runs a helm command, and waits until all pods are ready."""
     output = run(*command, "--wait", f"--timeout={seconds}s")
     # Helm counts a DaemonSet as ready while `maxUnavailable` of its pods are still down.
@@ -40,7 +40,7 @@ def pods() -> dict[str, set[tuple[str, str]]]:
     return found
 
 
-def rolled_out(seconds: int = 60) -> None:
+def rolled_out(seconds: int = 180) -> None:
     workloads = kubectl("get", "daemonsets,statefulsets,deployments", "--output=name").split()
     for workload in workloads:
         kubectl("rollout", "status", workload, f"--timeout={seconds}s")

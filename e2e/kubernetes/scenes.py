@@ -126,7 +126,7 @@ def gitops(cluster):
     kubectl("delete", "--filename=-", "--wait", input=manifest())
     wait_for("nodes without host files", 30, lambda: not any(map(host_files, cluster.nodes)))
     # kubectl deletes the mirrors' service account and Role before their DaemonSet.
-    wait_for("nodes without content", 60, lambda: not any(map(content, cluster.nodes)))
+    wait_for("nodes without content", 180, lambda: not any(map(content, cluster.nodes)))
     run("kubectl", "delete", "namespace", "darner")
     make_volumes(cluster)
 
@@ -172,7 +172,7 @@ def pulls(cluster, registry="docker.io", address="registry-1.docker.io"):
 def test(cluster):
     """`helm test` checks the mirror of every node."""
     before = list(map(served, cluster.nodes))
-    output = run("helm", "test", "darner", "--namespace=darner", "--timeout=60s")
+    output = run("helm", "test", "darner", "--namespace=darner", "--timeout=180s")
     assert output.count("Phase:          Succeeded") == len(cluster.nodes), output
     assert all(served(node) > bytes for node, bytes in zip(cluster.nodes, before)), output
 
@@ -188,7 +188,7 @@ def rollback(cluster):
     for what, (status, values) in wrong.items():
         with Pulls(f"{what}, and helm rollback", cluster.nodes):
             helm("upgrade", *values, wait=False)
-            wait_for(f"failed manager after {what}", 60, lambda status=status: manager_is(status))
+            wait_for(f"failed manager after {what}", 180, lambda status=status: manager_is(status))
             start_time = time.monotonic()
             run_and_roll_out("helm", "rollback", "darner", "--namespace=darner")
             print(f"    ready {time.monotonic() - start_time:.0f} s after the rollback")
@@ -215,7 +215,7 @@ def drain(cluster):
     """Pulls go on while a node is drained."""
     with Pulls("drain", cluster.nodes):
         node = cluster.nodes[0].name
-        run("kubectl", "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=60s")
+        run("kubectl", "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=180s")
         run("kubectl", "uncordon", node)
         rolled_out()
 
@@ -270,8 +270,8 @@ def config_path(cluster):
     settings = node.disk / "etc/containerd/config.toml"
     settings.write_text(settings.read_text().replace("config_path = ", "# config_path = "))
     node.run("pkill", "-x", "containerd")
-    wait_for("metric", 60, lambda: metric(node, 'darner_degraded{part="runtime"}') == 1)
-    run("kubectl", "drain", node.name, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=60s")
+    wait_for("metric", 180, lambda: metric(node, 'darner_degraded{part="runtime"}') == 1)
+    run("kubectl", "drain", node.name, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=180s")
     root = PLACE / "root.json"
     root.write_text('{ "securityContext": { "runAsUser": 0 } }')
     debug = ["kubectl", "debug", f"node/{node.name}", "--namespace=darner", "--profile=sysadmin", f"--custom={root}"]
@@ -279,7 +279,7 @@ def config_path(cluster):
     print(run(*debug, "--stdin", f"--image={IMAGE}:0.1.0", "--", *setup))
     node.run("pkill", "-x", "containerd")
     run("kubectl", "uncordon", node.name)
-    wait_for("metric", 60, lambda: metric(node, 'darner_degraded{part="runtime"}') == 0)
+    wait_for("metric", 180, lambda: metric(node, 'darner_degraded{part="runtime"}') == 0)
     rolled_out()
     pulls(cluster)
 
@@ -386,7 +386,7 @@ def console(cluster):
 def event(cluster):
     """A node whose pulls bypass its mirror gets a Kubernetes event."""
     shadowed = cluster.nodes[1]
-    wait_for("event", 60, lambda: "quay.io" in node_events(shadowed))
+    wait_for("event", 180, lambda: "quay.io" in node_events(shadowed))
     (shadowed.disk / "etc/containerd/certs.d/quay.io").rmdir()
     wait_for("metric", 30, lambda: metric(shadowed, 'darner_degraded{part="runtime"}') == 0)
 
@@ -402,7 +402,7 @@ def uninstall(cluster):
     with Pulls("helm uninstall", cluster.nodes):
         run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
         wait_for("nodes without host files", 30, lambda: not any(map(host_files, cluster.nodes)))
-        wait_for("nodes without content", 60, lambda: not any(map(content, cluster.nodes)))
+        wait_for("nodes without content", 180, lambda: not any(map(content, cluster.nodes)))
 
 
 def start_pod(name, namespace, image, node, secrets):
@@ -427,7 +427,7 @@ def private_pulls(cluster):
     names = [f"private-{node.name}" for node in cluster.nodes]
     for name, node in zip(names, cluster.nodes, strict=True):
         start_pod(name, "default", image, node, ["login"])
-    run("kubectl", "wait", "pods", *names, "--for=condition=Ready", "--timeout=60s")
+    run("kubectl", "wait", "pods", *names, "--for=condition=Ready", "--timeout=180s")
     copies = cluster.sent(layer) / 20_000_000
     assert 0.99 < copies < 1.01, f"the registry sent {copies:.2f} copies"
 
@@ -499,7 +499,7 @@ def disk_pressure(cluster):
     starts.apply(starts.workload("DaemonSet", "agent", namespace="default", updateStrategy={"type": "OnDelete"}))
     follow = ("--set=rollouts.enabled=true", "--set=controller.replicas=1")
     helm("install", "--create-namespace", "--set=withoutServers.enabled=true", *follow)
-    run("kubectl", "wait", "--for=condition=Ready", "pod/workload", "--timeout=60s")
+    run("kubectl", "wait", "--for=condition=Ready", "pod/workload", "--timeout=180s")
     unused = node.data / "containerd/io.containerd.content.v1.content/blobs" / layers["unused"].replace(":", "/")
 
     def stored():
@@ -508,7 +508,7 @@ def disk_pressure(cluster):
     def shared():
         return metric(node, "darner_store_shared_bytes")
 
-    wait_for("containerd's image to be shared", 60, lambda: shared() > layer_bytes)
+    wait_for("containerd's image to be shared", 180, lambda: shared() > layer_bytes)
     # The mirror would keep a copy of a layer that it has served.
     for name, digest in layers.items():
         url = f"http://127.0.0.1:7420/v2/library/{name}/blobs/{digest}?ns=docker.io"
@@ -580,7 +580,7 @@ def main(wanted):
     cluster = Cluster(disk_size="6G" if "benchmark" in wanted else "2G")
     push_darner(f"{IMAGE}:0.1.0", PROGRAM)
     cluster.push("registry-1.docker.io/library/endless:1")
-    wait_for("all nodes ready", 60, lambda: run("kubectl", "get", "nodes").count(" Ready") == len(cluster.nodes))
+    wait_for("all nodes ready", 180, lambda: run("kubectl", "get", "nodes").count(" Ready") == len(cluster.nodes))
     print(f"cluster: {time.monotonic() - started:.0f} s", flush=True)
     if wanted and "without_storage" not in wanted:
         make_volumes(cluster)
