@@ -219,10 +219,10 @@ pub(crate) fn remote_snapshotters(host: &HostRoot) -> Vec<String> {
     let plugins = files
         .filter_map(|file| file.get("proxy_plugins")?.as_table())
         .flatten();
-    let names = plugins.filter_map(|(name, plugin)| {
-        (plugin.get("type")?.as_str()? == "snapshot").then(|| name.clone())
-    });
-    names.collect()
+    plugins
+        .filter(|(_, plugin)| plugin.get("type").and_then(|it| it.as_str()) == Some("snapshot"))
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 fn read_settings(host: &HostRoot) -> Result<ContainerdSettings, PlanError> {
