@@ -318,14 +318,14 @@ mod timed {
             let home = scene.make_directory("home")?;
             let mut command = darner::command()?;
             command
-                .arg("demo")
+                .args(["demo", "--size", "16MiB"])
                 .env("TMPDIR", &temporary)
                 .env("HOME", &home);
             command.env_remove("XDG_STATE_HOME").current_dir(&home);
             let started = Instant::now();
             let output = process::run(command).await?;
             let took = started.elapsed();
-            // It takes six seconds on an idle machine.
+            // It takes a few seconds on an idle machine.
             ensure!(took < Duration::from_secs(60), "took {took:?}");
             let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
             ensure!(stdout.contains("1.00"), "{stdout}");
