@@ -81,7 +81,7 @@ pub struct ImagePin {
     pub job: JobPlan,
     /// How often a node checks whether a tag has moved.
     pub check_every_seconds: u64,
-    /// The actor that created it; `manager/settings` for one that the API cannot change.
+    /// The actor that created it; `"manager/settings"` for one that the API cannot change.
     pub by: String,
     /// The latest digest of each image, or `null` while it is not known.
     pub digests: Vec<Option<String>>,
