@@ -269,7 +269,7 @@ fn flags_out_of_bounds_are_refused() {
     for flags in [
         "--peers 0",
         "--peers 20000",
-        "--size 65GiB",
+        "--size 1025GiB",
         "--link 5",
         "--latency 2ms,1ms",
         "--fault flood=1%",
