@@ -11,8 +11,8 @@ import starts
 from cluster import Cluster, Node, push, wait_for
 from starts import REGISTRIES, apply, pod, team
 
-# As an image of Python with large packages: 540 MB, which compress to a third.
-LAYERS, FILES_PER_LAYER, FILE_BYTES = 5, 6000, 18_000
+# As an image of Python with some packages: 180 MB, which compress to a third.
+LAYERS, FILES_PER_LAYER, FILE_BYTES = 5, 2000, 18_000
 # All nodes share this machine's processors. The pause lets the second node finish what it would have done in parallel.
 MIN_READY_SECONDS = 10
 
