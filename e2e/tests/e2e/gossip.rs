@@ -25,8 +25,8 @@ const IDLE_MEMBERS: usize = 6;
 const IDLE_TIME: Duration = Duration::from_secs(4);
 /// The largest CPU share of an idle member in a debug build.
 const MAX_CPU_SHARE: f64 = 0.05;
-/// In bytes per second; slow enough to inject a failure in the middle of a pull.
-const SLOW_RATE: u64 = 8 << 20;
+/// In bytes per second; slow enough to inject a failure in the middle of a pull, and for two cores to serve all mirrors.
+const SLOW_RATE: u64 = 2 << 20;
 
 async fn wait_for_full_membership(mirrors: &[Darner]) -> Result<()> {
     for mirror in mirrors {
