@@ -26,6 +26,7 @@ pub mod peer;
 pub mod piece_map;
 pub mod piece_set;
 pub mod preheat;
+pub mod pulls;
 pub mod removal;
 pub mod rendezvous;
 pub mod rules;

@@ -15,6 +15,7 @@ fn the_generated_code_matches_the_proto_files() -> Result<(), Box<dyn std::error
         "gossip.proto",
         "catalog.proto",
         "swarms.proto",
+        "pulls.proto",
     ];
     let output = tempfile::tempdir()?;
     let descriptors = protox::compile(files, ["wire"])?;

@@ -1,0 +1,259 @@
+//! Records of pulls, totals of traffic, and what fills a disk.
+//!
+//! A node reports them to the manager (`pulls.proto`), and serves them as JSON at [`PULLS_PATH`] and [`DISK_PATH`]. The
+//! manager's API uses the same JSON. Records may be dropped; totals are kept apart from them, and stay exact.
+
+/// An enum with one name for each variant, which JSON, logs and metrics share.
+macro_rules! named_enum {
+    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $text:tt,)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+        #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+        pub enum $name {
+            $($(#[$variant_doc])* #[serde(rename = $text)] $variant,)*
+        }
+
+        impl $name {
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)*
+                }
+            }
+        }
+    };
+}
+
+mod amounts;
+mod disk;
+mod json;
+mod report;
+#[cfg(test)]
+mod tests;
+mod wire_form;
+
+use serde::{Deserialize, Serialize};
+
+use crate::digest::Digest;
+use crate::hub::Revision;
+use crate::name::{Repository, Tag};
+pub use amounts::{ByteSource, SourceBytes, WaitCause, WaitTimes};
+pub use disk::{DiskItem, DiskItemKind, DiskUsage};
+pub use report::{HOUR_MS, ProblemTotal, PullsReport, TrafficTotal};
+
+/// Where `[registry] listen` serves [`NodePulls`].
+pub const PULLS_PATH: &str = "/darner/pulls";
+/// Where `[registry] listen` serves [`DiskUsage`].
+pub const DISK_PATH: &str = "/darner/disk";
+/// The file in a mirror's `data_dir` with the bearer token for both paths. Without it, private entries are left off.
+pub const TOKEN_FILE: &str = "records.token";
+
+/// Layers in the timeline of a record.
+pub const MAX_LAYERS: usize = 32;
+/// Ended records in one report, and running ones.
+pub const MAX_RECORDS: usize = 64;
+/// Totals of each kind in one report.
+pub const MAX_TOTALS: usize = 256;
+/// Items of a disk in one report.
+pub const MAX_DISK_ITEMS: usize = 50;
+/// Longer names, paths and details are cut.
+pub const MAX_TEXT: usize = 256;
+/// The largest report in bytes, with all lists and texts at their limits.
+pub const MAX_REPORT: usize = 4 << 20;
+
+named_enum! {
+    /// What caused a pull.
+    PullKind {
+        /// A client's requests.
+        Pull = "pull",
+        /// An order of the manager.
+        Preheat = "preheat",
+    }
+}
+
+named_enum! {
+    /// How a pull ended.
+    PullOutcome {
+        Running = "running",
+        /// The client got all that it requested.
+        Complete = "complete",
+        /// The client requested no layer, as a runtime does that has the image.
+        Checked = "checked",
+        /// The client left before it had all that it requested.
+        Cancelled = "cancelled",
+        /// No source delivered.
+        Failed = "failed",
+        /// The registry or a rule refused the pull.
+        Refused = "refused",
+        /// The mirror left the pull to the registry.
+        Bypassed = "bypassed",
+    }
+}
+
+named_enum! {
+    /// Why the mirror did not serve a pull.
+    PullProblem {
+        /// The registry is not configured.
+        NotMirrored = "not_mirrored",
+        /// The registry requires credentials, and the client sent the mirror none.
+        NoCredentials = "no_credentials",
+        /// Too many requests were being served.
+        Busy = "busy",
+        /// The registry's response was passed on without being stored.
+        PassedOn = "passed_on",
+        Blocked = "blocked",
+        /// The registry refused the client's credentials.
+        Denied = "denied",
+        NotFound = "not_found",
+        /// No source delivered.
+        Unavailable = "unavailable",
+    }
+}
+
+/// One pull of an image or model on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct PullRecord {
+    /// Twelve random hexadecimal digits.
+    #[cfg_attr(feature = "schema", schema(value_type = String))]
+    pub id: PullId,
+    /// What caused the pull.
+    pub kind: PullKind,
+    /// `registry/repository`
+    #[cfg_attr(feature = "schema", schema(value_type = String))]
+    pub repository: Repository,
+    /// Null for a pull by digest.
+    #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
+    pub tag: Option<Tag>,
+    /// The digest of the manifest; that of the index if the client went no further. Null if none was found.
+    #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
+    pub digest: Option<Digest>,
+    /// The index through which the client reached the manifest.
+    #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
+    pub index: Option<Digest>,
+    /// True unless the repository is known to be public.
+    pub private: bool,
+    /// The first product in `User-Agent`, such as `containerd/v2.1.4`; may be empty.
+    pub client: String,
+    /// Unix time in ms of the first request.
+    pub started_ms: u64,
+    /// Until the end of the last response, or until now.
+    pub duration_ms: u64,
+    /// How the pull ended.
+    pub outcome: PullOutcome,
+    /// Set if the outcome is `failed`, `refused` or `bypassed`.
+    pub problem: Option<PullProblem>,
+    /// The error, or the limit that the pull waited for; may be empty.
+    pub detail: String,
+    /// Number of requests.
+    pub requests: u64,
+    /// Bytes of layers, each counted once, by source.
+    pub bytes: SourceBytes,
+    /// The duration, divided by what the pull waited for.
+    pub waits_ms: WaitTimes,
+    /// The layers that took longest, in the order of their start.
+    pub layers: Vec<PulledLayer>,
+    /// How many more layers were requested.
+    pub layers_left_off: u64,
+}
+
+/// A blob of an image, or a file of a model, in the timeline of a pull.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct PulledLayer {
+    /// Its digest.
+    #[cfg_attr(feature = "schema", schema(value_type = String))]
+    pub digest: Digest,
+    /// The path of a model's file; empty for images.
+    pub path: String,
+    /// Its whole size.
+    pub size_bytes: u64,
+    /// From the start of the pull to the first request for the layer.
+    pub start_ms: u64,
+    /// From then to the end of the last response.
+    pub duration_ms: u64,
+    /// Bytes sent, by source.
+    pub bytes: SourceBytes,
+    /// The duration, divided by what the layer waited for.
+    pub waits_ms: WaitTimes,
+}
+
+/// 48 random bits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PullId(u64);
+
+/// The response at [`PULLS_PATH`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct NodePulls {
+    pub node: String,
+    /// Running and ended pulls, the latest first.
+    pub items: Vec<PullRecord>,
+    /// Private records that were left off for lack of the token.
+    pub hidden: u64,
+    /// Since the node's start.
+    pub traffic: Vec<TrafficTotal>,
+    pub problems: Vec<ProblemTotal>,
+}
+
+impl PullId {
+    pub fn new(random: u64) -> Self {
+        Self(random & ((1 << 48) - 1))
+    }
+
+    pub fn get(self) -> u64 {
+        self.0
+    }
+}
+
+impl PullRecord {
+    /// The image or model as a user would type it.
+    pub fn name(&self) -> String {
+        let digest = self.index.or(self.digest);
+        display_name(&self.repository, self.tag.as_ref(), digest)
+    }
+}
+
+/// `registry/repository:tag`, else with `@digest`, else alone; `hf://team/model@revision` for a model.
+pub fn display_name(repository: &Repository, tag: Option<&Tag>, digest: Option<Digest>) -> String {
+    match (Revision::of_repository(repository), tag, digest) {
+        (Some(revision), ..) => revision.to_string(),
+        (None, Some(tag), _) => format!("{repository}:{tag}"),
+        (None, None, Some(digest)) => format!("{repository}@{digest}"),
+        (None, None, None) => repository.to_string(),
+    }
+}
+
+/// `text` within [`MAX_TEXT`], without control characters.
+pub fn bounded_text(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT)].replace(char::is_control, " ")
+}
+
+impl PullProblem {
+    pub fn outcome(self) -> PullOutcome {
+        match self {
+            Self::NotMirrored | Self::NoCredentials | Self::Busy | Self::PassedOn => {
+                PullOutcome::Bypassed
+            }
+            Self::Blocked | Self::Denied | Self::NotFound => PullOutcome::Refused,
+            Self::Unavailable => PullOutcome::Failed,
+        }
+    }
+
+    /// The change of settings after which the mirror would serve such pulls from `registry`.
+    pub fn remedy(self, registry: &str) -> Option<String> {
+        match self {
+            Self::NotMirrored => Some(format!("add [[upstream]] name = \"{registry}\"")),
+            Self::NoCredentials if registry == crate::hub::REGISTRY => {
+                Some("set HF_TOKEN for the client".to_owned())
+            }
+            Self::NoCredentials => Some(format!(
+                "give the client credentials; for Podman and CRI-O, add \"{registry}\" to [registry] logins"
+            )),
+            Self::Busy => Some("raise [registry] max_requests".to_owned()),
+            Self::PassedOn | Self::Blocked | Self::Denied | Self::NotFound | Self::Unavailable => {
+                None
+            }
+        }
+    }
+}
