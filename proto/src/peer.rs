@@ -10,6 +10,7 @@ use crate::invalid::Invalid;
 use crate::name::{Reference, Repository};
 use crate::piece_map::PieceRun;
 use crate::piece_set::{PieceSet, ranges_to_wire};
+use crate::pulls::WaitCause;
 use crate::wire;
 
 /// `GET /v1/tasks/<digest>/availability`: a stream of [`Availability`] frames for as long as the
@@ -36,6 +37,8 @@ pub const FIRST_PIECE: &str = "darner-first-piece";
 pub const PIECE_COUNT: &str = "darner-piece-count";
 /// Response header: the size of the content, checked before the first byte is read.
 pub const CONTENT_SIZE: &str = "darner-content-size";
+/// Response header: the parent's upload limit delays the run.
+pub const THROTTLED: &str = "darner-throttled";
 /// Request header: the child's host id, by which a parent shares its upload queue fairly.
 pub const CHILD: &str = "darner-child";
 /// Request header for pieces that no client waits for: the parent serves other requests first. An availability request
@@ -122,6 +125,8 @@ pub struct Availability {
     pub waiting: Option<Waiting>,
     /// The time since the node that waits has reported it. That node may be several hops away.
     pub waiting_age: Duration,
+    /// What the node that reads upstream has lately waited for most, and the age of that report.
+    pub reader_wait: Option<(WaitCause, Duration)>,
 }
 
 /// How long a [`Waiting`] report is passed on from node to node. A hop takes up to a second, and four hops cross a swarm of
@@ -306,6 +311,14 @@ impl From<&Availability> for wire::Availability {
             }
             .into(),
             waiting_age_ms: millis(frame.waiting_age),
+            reader_wait: match frame.reader_wait {
+                None => wire::ReaderWait::Unspecified,
+                Some((WaitCause::Registry, _)) => wire::ReaderWait::Registry,
+                Some((WaitCause::Limit, _)) => wire::ReaderWait::Limit,
+                Some(_) => wire::ReaderWait::Other,
+            }
+            .into(),
+            reader_wait_age_ms: frame.reader_wait.map_or(0, |(_, age)| millis(age)),
         }
     }
 }
@@ -323,6 +336,13 @@ impl TryFrom<wire::Availability> for Availability {
             wire::Waiting::ForTurn => Some(Waiting::Slot),
             wire::Waiting::ForAnswer => Some(Waiting::Answer),
         };
+        let reader_wait = match frame.reader_wait() {
+            wire::ReaderWait::Unspecified => None,
+            wire::ReaderWait::Registry => Some(WaitCause::Registry),
+            wire::ReaderWait::Limit => Some(WaitCause::Limit),
+            wire::ReaderWait::Other => Some(WaitCause::Peer),
+        };
+        let reader_wait_age = Duration::from_millis(frame.reader_wait_age_ms.into());
         let runs = frame
             .runs
             .into_iter()
@@ -335,6 +355,7 @@ impl TryFrom<wire::Availability> for Availability {
             received_bytes: frame.received_bytes,
             waiting,
             waiting_age: Duration::from_millis(frame.waiting_age_ms.into()),
+            reader_wait: reader_wait.map(|cause| (cause, reader_wait_age)),
         })
     }
 }

@@ -148,7 +148,7 @@ pub struct PullRecord {
     pub detail: String,
     /// Number of requests.
     pub requests: u64,
-    /// Bytes of layers, each counted once, by source.
+    /// Bytes of layers, by source.
     pub bytes: SourceBytes,
     /// The duration, divided by what the pull waited for.
     pub waits_ms: WaitTimes,
@@ -243,7 +243,9 @@ impl PullProblem {
     /// The change of settings after which the mirror would serve such pulls from `registry`.
     pub fn remedy(self, registry: &str) -> Option<String> {
         match self {
-            Self::NotMirrored => Some(format!("add [[upstream]] name = \"{registry}\"")),
+            Self::NotMirrored => Some(format!(
+                "add [[upstream]] name = \"{registry}\", url = \"https://{registry}\""
+            )),
             Self::NoCredentials if registry == crate::hub::REGISTRY => {
                 Some("set HF_TOKEN for the client".to_owned())
             }

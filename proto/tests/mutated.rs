@@ -129,6 +129,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         received_bytes: 9,
         waiting: Some(Waiting::Slot),
         waiting_age: std::time::Duration::from_millis(1500),
+        reader_wait: None,
     };
     let good = [
         encoded::<wire::ResolveRequest>(&request),

@@ -36,6 +36,7 @@ use crate::shutdown::ProcessShutdown;
 pub mod holdings;
 mod manager_problem;
 pub mod orders;
+pub mod pulls;
 mod session;
 mod stored_configuration;
 #[cfg(test)]
@@ -44,6 +45,7 @@ mod tests;
 use holdings::ReportedHoldings;
 use manager_problem::ManagerProblem;
 use orders::Orders;
+use pulls::ReportedPulls;
 use session::ManagerLinks;
 use stored_configuration::StoredConfiguration;
 
@@ -216,6 +218,11 @@ impl Directory {
     /// The images of this host, as reported to the manager.
     pub fn holdings(&self) -> &ReportedHoldings {
         &self.links.holdings
+    }
+
+    /// The pulls and the disk of this host, as reported to the manager.
+    pub fn pulls(&self) -> &ReportedPulls {
+        &self.links.pulls
     }
 
     fn publishing(membership: ClusterView) -> Self {

@@ -174,6 +174,7 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
             received_bytes: layer.size,
             waiting: None,
             waiting_age: std::time::Duration::ZERO,
+            reader_wait: None,
         });
         let length = u32::try_from(frame.encoded_len())?.to_be_bytes();
         let frame = Bytes::from([&length[..], &frame.encode_to_vec()].concat());

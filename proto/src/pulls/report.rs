@@ -11,7 +11,7 @@ pub const HOUR_MS: u64 = 3_600_000;
 /// `(run, sequence)` once.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PullsReport {
-    /// A random number for each process of the node.
+    /// A number that is different for each process of the node.
     pub run: u64,
     /// Grows by one with each new report, from 1.
     pub sequence: u64,

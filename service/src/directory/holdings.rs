@@ -153,7 +153,7 @@ impl ReportedHoldings {
 }
 
 /// A random delay up to `longest`.
-fn random_delay(longest: Duration) -> Duration {
+pub(super) fn random_delay(longest: Duration) -> Duration {
     let mut random = [0];
     // Without random numbers all hosts wait equally long, which is bearable.
     let _ = aws_lc_rs::rand::fill(&mut random);

@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::holdings::ReportedHoldings;
 use super::manager_problem::{ManagerProblem, StatusSummary};
 use super::orders::Orders;
+use super::pulls::{PullsReporter, ReportedPulls};
 use super::stored_configuration::StoredConfiguration;
 use super::{ClusterView, membership, successor};
 use crate::identity::{PeerRole, ProcessIdentity, Protocol, is_refusal};
@@ -69,6 +70,7 @@ pub(super) struct ManagerSession {
 pub(super) struct ManagerLinks {
     pub(super) orders: Orders,
     pub(super) holdings: ReportedHoldings,
+    pub(super) pulls: ReportedPulls,
     /// A problem with following the configuration.
     pub(super) following: ManagerProblem,
     /// A problem with being registered.
@@ -109,17 +111,20 @@ impl ManagerSession {
             mut known,
             links,
         } = self;
+        let mut pulls = PullsReporter::new(&links.pulls, &host, channel.clone());
         let running = async {
             tokio::join!(
                 stay_registered(client.clone(), &host, &links),
                 known.follow(client.clone(), &host, &links.following),
                 links.holdings.report(channel, &host),
+                pulls.report(),
             )
         };
         tokio::select! {
             () = shutdown.draining() => {}
             _ = running => {}
         }
+        pulls.flush().await;
         deregister(client, &host).await;
     }
 }

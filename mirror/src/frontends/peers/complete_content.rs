@@ -51,6 +51,7 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
         received_bytes: 0,
         waiting: Some(Waiting::Slot),
         waiting_age: Duration::ZERO,
+        reader_wait: None,
     })
 }
 
@@ -72,6 +73,7 @@ fn complete_frames(size: u64, mut runs: &[PieceRun]) -> Bytes {
             received_bytes: size,
             waiting: None,
             waiting_age: Duration::ZERO,
+            reader_wait: None,
         }));
     }
     frames.into()

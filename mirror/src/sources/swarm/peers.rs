@@ -438,6 +438,7 @@ mod tests {
             received_bytes: 5,
             waiting: None,
             waiting_age: Duration::ZERO,
+            reader_wait: None,
         }
     }
 
