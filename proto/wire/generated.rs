@@ -2280,6 +2280,12 @@ pub struct Availability {
     /// The age of that report. Nodes pass on the reports of their parents until they expire.
     #[prost(uint32, tag = "8")]
     pub waiting_age_ms: u32,
+    /// What the node that reads upstream has lately waited for most, and the age of that report. Only
+    /// records of pulls use it.
+    #[prost(enumeration = "ReaderWait", tag = "9")]
+    pub reader_wait: i32,
+    #[prost(uint32, tag = "10")]
+    pub reader_wait_age_ms: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveRequest {
@@ -2369,6 +2375,39 @@ pub struct Withdrawal {
     /// Time since upstream's response.
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReaderWait {
+    Unspecified = 0,
+    Registry = 1,
+    Limit = 2,
+    /// Its disk, or its children.
+    Other = 3,
+}
+impl ReaderWait {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "READER_WAIT_UNSPECIFIED",
+            Self::Registry => "READER_WAIT_REGISTRY",
+            Self::Limit => "READER_WAIT_LIMIT",
+            Self::Other => "READER_WAIT_OTHER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "READER_WAIT_UNSPECIFIED" => Some(Self::Unspecified),
+            "READER_WAIT_REGISTRY" => Some(Self::Registry),
+            "READER_WAIT_LIMIT" => Some(Self::Limit),
+            "READER_WAIT_OTHER" => Some(Self::Other),
+            _ => None,
+        }
+    }
 }
 /// What a sender of pieces waits for while it has nothing new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3343,6 +3382,612 @@ pub mod swarms_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "darner.v1.Swarms";
     impl<T> tonic::server::NamedService for SwarmsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PullsReport {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(enumeration = "Role", tag = "2")]
+    pub role: i32,
+    #[prost(uint64, tag = "3")]
+    pub run: u64,
+    #[prost(uint64, tag = "4")]
+    pub sequence: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub ended: ::prost::alloc::vec::Vec<PullRecord>,
+    #[prost(message, repeated, tag = "6")]
+    pub running: ::prost::alloc::vec::Vec<PullRecord>,
+    #[prost(uint64, tag = "7")]
+    pub dropped: u64,
+    #[prost(message, repeated, tag = "8")]
+    pub traffic: ::prost::alloc::vec::Vec<TrafficTotal>,
+    #[prost(message, repeated, tag = "9")]
+    pub problems: ::prost::alloc::vec::Vec<ProblemTotal>,
+    #[prost(message, optional, tag = "10")]
+    pub disk: ::core::option::Option<DiskUsage>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PullsReply {
+    /// The manager does not know what fills the node's disk.
+    #[prost(bool, tag = "1")]
+    pub needs_disk: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PullRecord {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(enumeration = "PullKind", tag = "2")]
+    pub kind: i32,
+    #[prost(message, optional, tag = "3")]
+    pub repository: ::core::option::Option<Source>,
+    #[prost(string, tag = "4")]
+    pub tag: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    pub index: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "7")]
+    pub private: bool,
+    #[prost(string, tag = "8")]
+    pub client: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "9")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "10")]
+    pub duration_ms: u64,
+    #[prost(enumeration = "PullOutcome", tag = "11")]
+    pub outcome: i32,
+    #[prost(enumeration = "PullProblem", tag = "12")]
+    pub problem: i32,
+    #[prost(string, tag = "13")]
+    pub detail: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "14")]
+    pub requests: u64,
+    #[prost(message, optional, tag = "15")]
+    pub bytes: ::core::option::Option<SourceBytes>,
+    #[prost(message, optional, tag = "16")]
+    pub waits: ::core::option::Option<WaitTimes>,
+    #[prost(message, repeated, tag = "17")]
+    pub layers: ::prost::alloc::vec::Vec<PulledLayer>,
+    #[prost(uint64, tag = "18")]
+    pub layers_left_off: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PulledLayer {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    #[prost(uint64, tag = "4")]
+    pub start_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub duration_ms: u64,
+    #[prost(message, optional, tag = "6")]
+    pub bytes: ::core::option::Option<SourceBytes>,
+    #[prost(message, optional, tag = "7")]
+    pub waits: ::core::option::Option<WaitTimes>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SourceBytes {
+    #[prost(uint64, tag = "1")]
+    pub store: u64,
+    #[prost(uint64, tag = "2")]
+    pub same_zone: u64,
+    #[prost(uint64, tag = "3")]
+    pub other_zone: u64,
+    #[prost(uint64, tag = "4")]
+    pub seed: u64,
+    #[prost(uint64, tag = "5")]
+    pub seed_other_zone: u64,
+    #[prost(uint64, tag = "6")]
+    pub registry: u64,
+}
+/// In ms.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitTimes {
+    #[prost(uint64, tag = "1")]
+    pub registry: u64,
+    #[prost(uint64, tag = "2")]
+    pub limit: u64,
+    #[prost(uint64, tag = "3")]
+    pub peer: u64,
+    #[prost(uint64, tag = "4")]
+    pub disk: u64,
+    #[prost(uint64, tag = "5")]
+    pub client: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrafficTotal {
+    #[prost(uint64, tag = "1")]
+    pub hour: u64,
+    #[prost(message, optional, tag = "2")]
+    pub repository: ::core::option::Option<Source>,
+    #[prost(bool, tag = "3")]
+    pub private: bool,
+    #[prost(uint64, tag = "4")]
+    pub pulls: u64,
+    #[prost(message, optional, tag = "5")]
+    pub served: ::core::option::Option<SourceBytes>,
+    #[prost(message, optional, tag = "6")]
+    pub fetched: ::core::option::Option<SourceBytes>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProblemTotal {
+    #[prost(uint64, tag = "1")]
+    pub hour: u64,
+    #[prost(string, tag = "2")]
+    pub registry: ::prost::alloc::string::String,
+    #[prost(enumeration = "PullProblem", tag = "3")]
+    pub problem: i32,
+    #[prost(uint64, tag = "4")]
+    pub pulls: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiskUsage {
+    #[prost(uint64, tag = "1")]
+    pub image_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub model_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub file_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub layer_bytes: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub items: ::prost::alloc::vec::Vec<DiskItem>,
+    #[prost(uint64, tag = "6")]
+    pub left_off: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskItem {
+    #[prost(enumeration = "DiskItemKind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub digest: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "4")]
+    pub private: bool,
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    #[prost(uint64, tag = "6")]
+    pub unique: u64,
+    #[prost(uint64, tag = "7")]
+    pub last_used_ms: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PullKind {
+    Unspecified = 0,
+    Pull = 1,
+    Preheat = 2,
+}
+impl PullKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PULL_KIND_UNSPECIFIED",
+            Self::Pull => "PULL_KIND_PULL",
+            Self::Preheat => "PULL_KIND_PREHEAT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PULL_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "PULL_KIND_PULL" => Some(Self::Pull),
+            "PULL_KIND_PREHEAT" => Some(Self::Preheat),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PullOutcome {
+    Unspecified = 0,
+    Running = 1,
+    Complete = 2,
+    Checked = 3,
+    Cancelled = 4,
+    Failed = 5,
+    Refused = 6,
+    Bypassed = 7,
+}
+impl PullOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PULL_OUTCOME_UNSPECIFIED",
+            Self::Running => "PULL_OUTCOME_RUNNING",
+            Self::Complete => "PULL_OUTCOME_COMPLETE",
+            Self::Checked => "PULL_OUTCOME_CHECKED",
+            Self::Cancelled => "PULL_OUTCOME_CANCELLED",
+            Self::Failed => "PULL_OUTCOME_FAILED",
+            Self::Refused => "PULL_OUTCOME_REFUSED",
+            Self::Bypassed => "PULL_OUTCOME_BYPASSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PULL_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "PULL_OUTCOME_RUNNING" => Some(Self::Running),
+            "PULL_OUTCOME_COMPLETE" => Some(Self::Complete),
+            "PULL_OUTCOME_CHECKED" => Some(Self::Checked),
+            "PULL_OUTCOME_CANCELLED" => Some(Self::Cancelled),
+            "PULL_OUTCOME_FAILED" => Some(Self::Failed),
+            "PULL_OUTCOME_REFUSED" => Some(Self::Refused),
+            "PULL_OUTCOME_BYPASSED" => Some(Self::Bypassed),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PullProblem {
+    Unspecified = 0,
+    NotMirrored = 1,
+    NoCredentials = 2,
+    Busy = 3,
+    PassedOn = 4,
+    Blocked = 5,
+    Denied = 6,
+    NotFound = 7,
+    Unavailable = 8,
+}
+impl PullProblem {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PULL_PROBLEM_UNSPECIFIED",
+            Self::NotMirrored => "PULL_PROBLEM_NOT_MIRRORED",
+            Self::NoCredentials => "PULL_PROBLEM_NO_CREDENTIALS",
+            Self::Busy => "PULL_PROBLEM_BUSY",
+            Self::PassedOn => "PULL_PROBLEM_PASSED_ON",
+            Self::Blocked => "PULL_PROBLEM_BLOCKED",
+            Self::Denied => "PULL_PROBLEM_DENIED",
+            Self::NotFound => "PULL_PROBLEM_NOT_FOUND",
+            Self::Unavailable => "PULL_PROBLEM_UNAVAILABLE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PULL_PROBLEM_UNSPECIFIED" => Some(Self::Unspecified),
+            "PULL_PROBLEM_NOT_MIRRORED" => Some(Self::NotMirrored),
+            "PULL_PROBLEM_NO_CREDENTIALS" => Some(Self::NoCredentials),
+            "PULL_PROBLEM_BUSY" => Some(Self::Busy),
+            "PULL_PROBLEM_PASSED_ON" => Some(Self::PassedOn),
+            "PULL_PROBLEM_BLOCKED" => Some(Self::Blocked),
+            "PULL_PROBLEM_DENIED" => Some(Self::Denied),
+            "PULL_PROBLEM_NOT_FOUND" => Some(Self::NotFound),
+            "PULL_PROBLEM_UNAVAILABLE" => Some(Self::Unavailable),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DiskItemKind {
+    Unspecified = 0,
+    Image = 1,
+    Model = 2,
+    File = 3,
+    Layers = 4,
+}
+impl DiskItemKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DISK_ITEM_KIND_UNSPECIFIED",
+            Self::Image => "DISK_ITEM_KIND_IMAGE",
+            Self::Model => "DISK_ITEM_KIND_MODEL",
+            Self::File => "DISK_ITEM_KIND_FILE",
+            Self::Layers => "DISK_ITEM_KIND_LAYERS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DISK_ITEM_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "DISK_ITEM_KIND_IMAGE" => Some(Self::Image),
+            "DISK_ITEM_KIND_MODEL" => Some(Self::Model),
+            "DISK_ITEM_KIND_FILE" => Some(Self::File),
+            "DISK_ITEM_KIND_LAYERS" => Some(Self::Layers),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod pulls_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct PullsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> PullsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> PullsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            PullsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// The node repeats a report unchanged until it gets a reply.
+        pub async fn report(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PullsReport>,
+        ) -> std::result::Result<tonic::Response<super::PullsReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/darner.v1.Pulls/Report");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("darner.v1.Pulls", "Report"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod pulls_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with PullsServer.
+    #[async_trait]
+    pub trait Pulls: std::marker::Send + std::marker::Sync + 'static {
+        /// The node repeats a report unchanged until it gets a reply.
+        async fn report(
+            &self,
+            request: tonic::Request<super::PullsReport>,
+        ) -> std::result::Result<tonic::Response<super::PullsReply>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct PullsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> PullsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for PullsServer<T>
+    where
+        T: Pulls,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/darner.v1.Pulls/Report" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportSvc<T: Pulls>(pub Arc<T>);
+                    impl<T: Pulls> tonic::server::UnaryService<super::PullsReport>
+                    for ReportSvc<T> {
+                        type Response = super::PullsReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PullsReport>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Pulls>::report(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for PullsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "darner.v1.Pulls";
+    impl<T> tonic::server::NamedService for PullsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
