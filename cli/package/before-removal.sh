@@ -10,3 +10,7 @@ if [ -d /run/systemd/system ]; then
     systemctl stop 'darner@*' 'darner-unpacker@*'
     systemctl disable darner@.service darner-unpacker@.service
 fi
+# Otherwise the manager would report this node as down.
+if [ -f /etc/darner/mirror.toml ]; then
+    runuser -u darner -- darner leave --config /etc/darner/mirror.toml || true
+fi

@@ -27,6 +27,7 @@ mod nodes;
 mod output;
 mod paths;
 mod pins;
+mod rollout;
 mod rules;
 mod status;
 mod table;
@@ -39,7 +40,7 @@ mod waiting;
 
 pub(crate) use login::LoginArgs;
 pub(crate) use output::OutputFlags;
-pub(crate) use tokens::LOCAL_JOIN_TOKENS;
+pub(crate) use tokens::{JoinTokenOutput, LOCAL_JOIN_TOKENS};
 
 use client::{ClientError, ManagerApiClient};
 use collection::ApiSession;
@@ -79,6 +80,8 @@ pub(crate) enum ClusterCommand {
     Nodes(ApiCommand<nodes::NodesArgs>),
     /// List the images on nodes, and remove them
     Images(ApiCommand<images::ImagesCommand>),
+    /// Show which nodes have an image, are pulling it, and lack it
+    Rollout(ApiCommand<rollout::RolloutArgs>),
     /// List the running downloads
     Tasks(ApiCommand<tasks::TasksCommand>),
     /// Show the running downloads, and keep updating
@@ -112,6 +115,7 @@ impl ClusterCommand {
             Self::Status(flags) => return status::run(&flags.session()?).await,
             Self::Preheat(it) => return it.command.run(&it.flags.session()?).await,
             Self::Job(it) => return it.command.run(&it.flags.session()?).await,
+            Self::Rollout(it) => return it.command.run(&it.flags.session()?).await,
             Self::Nodes(it) => it.command.run(&it.flags.session()?).await?,
             Self::Images(it) => it.command.run(&it.flags.session()?).await?,
             Self::Tasks(it) => it.command.run(&it.flags.session()?).await?,

@@ -21,6 +21,8 @@ mod demo;
 mod doctor;
 mod file_lock;
 mod get;
+mod join;
+mod leave;
 mod manager;
 mod manual;
 mod mirror;
@@ -57,7 +59,11 @@ struct Cli {
 #[command(defer = true)]
 enum DarnerCommand {
     /// Run a complete mirror for this host, in one process
-    Up(run::RoleArgs),
+    Up(up::UpArgs),
+    /// Join this host to a cluster, and run its mirror
+    Join(join::JoinArgs),
+    /// Take this host's stopped mirror out of its cluster
+    Leave(leave::LeaveArgs),
     /// Run a mirror, or a seed
     Mirror(run::RoleArgs),
     /// Run a scheduler, which tells nodes where to get each layer
@@ -162,6 +168,8 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     Box::pin(async {
         match command {
             DarnerCommand::Up(args) => up::run(args).await,
+            DarnerCommand::Join(args) => join::run(args).await,
+            DarnerCommand::Leave(args) => leave::run(args).await,
             DarnerCommand::Mirror(args) => mirror::run(args).await,
             DarnerCommand::Scheduler(args) => scheduler::run(args).await,
             DarnerCommand::Manager(args) => manager::run(args).await,

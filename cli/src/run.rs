@@ -73,6 +73,24 @@ pub(crate) struct RoleArgs {
 }
 
 impl RoleArgs {
+    /// Adds a setting that another argument of the command stands for.
+    pub(crate) fn with(mut self, key: &str, value: impl fmt::Display) -> Self {
+        self.set.push(format!("{key}={value}"));
+        self
+    }
+
+    /// On a terminal, narrows the default log to warnings and pulls, so that the summary of the start stands out.
+    pub(crate) fn brief_log(&self) -> impl Fn(&LogSettings) -> LogSettings + use<> {
+        let applies = self.log.is_none() && io::IsTerminal::is_terminal(&io::stderr());
+        move |log| {
+            let mut log = log.clone();
+            if applies && log.filter == LogSettings::default().filter {
+                log.filter = "warn,pull=info".to_owned();
+            }
+            log
+        }
+    }
+
     fn sources(self) -> Sources {
         let mut flags: Vec<_> = self
             .set
@@ -195,7 +213,7 @@ impl RoleProcess {
 
     /// Creates the data directory and locks it against a second process of the same command, which would corrupt this
     /// one's state.
-    async fn lock_data_dir(&self) -> anyhow::Result<Option<File>> {
+    pub(crate) async fn lock_data_dir(&self) -> anyhow::Result<Option<File>> {
         let data_dir = &self.settings.data_dir;
         DirBuilder::new()
             .recursive(true)

@@ -1,10 +1,11 @@
-//! `darner up`: manager, scheduler and one seed in a single process, among themselves on loopback.
+//! `darner up`: manager, scheduler and one seed in a single process, on loopback unless `--listen` is given.
 //!
 //! The parts are those of a cluster, started in the order in which they need each other's address,
 //! so that any of their ports may be 0.
 
+use std::cell::Cell;
 use std::io::{self, IsTerminal as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 
 use darner_manager::server::ManagerInstance;
@@ -13,29 +14,48 @@ use darner_proto::id::Role;
 use darner_scheduler::server::BoundScheduler;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
+use darner_service::secret::Secret;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 use crate::setup::watch;
 
 mod live;
 mod served;
-mod welcome;
+pub(crate) mod welcome;
 
 use live::LiveStatusLine;
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct UpArgs {
+    /// Let other hosts join: serve the cluster's ports on this address, or on all
+    #[arg(long, value_name = "IP", num_args = 0..=1, default_missing_value = "::")]
+    listen: Option<IpAddr>,
+    #[command(flatten)]
+    args: RoleArgs,
+}
+
 /// Runs until a signal.
-pub(crate) async fn run(args: RoleArgs) -> ExitCode {
+pub(crate) async fn run(UpArgs { listen, args }: UpArgs) -> ExitCode {
+    let brief = args.brief_log();
     let live = io::stderr().is_terminal().then(LiveStatusLine::new);
     let start_log = |log: &_| match &live {
-        Some(live) => live.start_log(log),
+        Some(live) => live.start_log(&brief(log)),
         None => run::plain_log(log),
     };
-    let process = match RoleProcess::new(ProcessCommand::Up, args, start_log) {
+    let mut process = match RoleProcess::new(ProcessCommand::Up, args, start_log) {
         Ok(process) => process,
         Err(exit_code) => return exit_code,
     };
+    if let Some(ip) = listen {
+        let settings = &mut process.settings;
+        settings.manager.listen.set_ip(ip);
+        settings.scheduler.listen.set_ip(ip);
+        settings.pieces.listen.set_ip(ip);
+    }
+    let setup_link = Cell::new(None);
+    let start = async |process: &mut RoleProcess| start(process, &setup_link).await;
     let when_ready = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
-        let text = welcome::text(&process.settings, bound);
+        let text = welcome::text(&process.settings, bound, setup_link.take());
         // Standard output may be closed.
         let _ = run::show(format_args!("{text}"));
         if let Some(live) = &live {
@@ -49,7 +69,10 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
     exit_code
 }
 
-async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>> {
+async fn start(
+    process: &mut RoleProcess,
+    setup_link: &Cell<Option<Secret>>,
+) -> anyhow::Result<Vec<NamedListenAddress>> {
     let RoleProcess {
         settings,
         metrics,
@@ -65,7 +88,11 @@ async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddre
     }
     let manager = ManagerInstance::bind(settings, metrics, health, identity, shutdown).await?;
     let mut bound = manager.addresses();
-    crate::manager::print_setup_link(&manager);
+    setup_link.set(manager.setup_link());
+    // On a terminal the summary is enough.
+    if !io::stdout().is_terminal() {
+        crate::manager::print_setup_link(&manager);
+    }
     settings.scheduler.addresses.clear();
     let address = address_of("manager", &bound);
     settings.manager.address = address.map(|address| manager.url(reachable(address)));
@@ -102,8 +129,8 @@ pub(crate) fn address_of(listener: &str, bound: &[NamedListenAddress]) -> Option
 /// `address` as this host can connect to it: a wildcard is reached over loopback.
 pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     let ip = match address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        // A listener on the wildcard of IPv6 accepts IPv4 too, and a host may lack `::1`.
+        ip if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         ip => ip,
     };
     SocketAddr::new(ip, address.port())

@@ -121,6 +121,12 @@ def image_ids(node: Node) -> dict[str, str]:
     }
 
 
+def node_states() -> dict[str, str]:
+    """The mirrors and seeds that the manager counts."""
+    members = json.loads(darner("nodes", "-o", "json"))
+    return {member["id"]: member["state"] for member in members if member["role"] != "scheduler"}
+
+
 def zones(cluster: Cluster) -> None:
     """Mirrors and seeds have the zone of their Node, although this Kubernetes does not give it to pods."""
     install(cluster)
@@ -270,6 +276,7 @@ def pins(cluster: Cluster) -> None:
             f"the new {image}", TIMEOUT, lambda image=image: image_ids(node).get(image) not in (None, before[image])
         )
     cluster.remove_node(node)
+    wait_for("the deleted node to leave the count", TIMEOUT, lambda: node.name not in node_states())
     assert not any(set(PINNED) & image_ids(other).keys() for other in cluster.nodes)
 
 
@@ -301,4 +308,25 @@ def broken_mirror(cluster: Cluster) -> None:
     rolled_out(TIMEOUT)
 
 
-SCENES = [zones, unpack, rights, rollouts, startup_taint, pins, broken_mirror]
+def scale_down(cluster: Cluster) -> None:
+    """A broken mirror stays in the count. Nodes that Kubernetes no longer wants leave it."""
+    install(cluster)
+    kept, broken = (node.name for node in cluster.nodes)
+
+    def expect(states: dict[str, str]) -> None:
+        wait_for(f"the nodes {states}", TIMEOUT, lambda: node_states() == states)
+
+    expect({kept: "up", broken: "up", "darner-seed-0": "up"})
+    mirror = ("--selector=app.kubernetes.io/component=mirror", f"--field-selector=spec.nodeName={broken}")
+    kubectl("set", "image", kubectl("get", "pods", *mirror, "--output=name").strip(), f"mirror={IMAGE}:none")
+    wait_for("an absent mirror", TIMEOUT, lambda: node_states()[broken] != "up")
+    kubectl("scale", "statefulset/darner-seed", "--replicas=0")
+    wait_for("the seed to leave", TIMEOUT, lambda: node_states().keys() == {kept, broken})
+    run("kubectl", "taint", "node", broken, "karpenter.sh/disrupted:NoSchedule")
+    expect({kept: "up"})
+    run("kubectl", "taint", "node", broken, "karpenter.sh/disrupted-")
+    kubectl("delete", "daemonset/darner-mirror")
+    expect({})
+
+
+SCENES = [zones, unpack, rights, rollouts, startup_taint, pins, broken_mirror, scale_down]

@@ -18,6 +18,7 @@ use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 
 use crate::authority::Authority;
+use crate::authority::join_address::JoinAddress;
 use crate::clusters::Clusters;
 use crate::console;
 use crate::database::ManagerDatabase;
@@ -55,6 +56,7 @@ pub(crate) mod people;
 pub(crate) mod pins;
 pub(crate) mod problem;
 pub(crate) mod removals;
+pub(crate) mod rollout;
 pub(crate) mod schedules;
 pub(crate) mod session;
 pub(crate) mod tasks;
@@ -106,6 +108,7 @@ pub struct Api {
     pub passwords: PasswordHasher,
     /// Login with an identity provider, if configured.
     pub oidc: Option<OidcLogin>,
+    pub(crate) join_address: JoinAddress,
     throttle: Arc<Mutex<Throttle>>,
     started_at: Instant,
     pub(crate) streams: EventStreams,
@@ -169,6 +172,7 @@ impl Api {
             database,
             passwords,
             oidc,
+            join_address: JoinAddress::default(),
             throttle: Arc::default(),
             started_at: Instant::now(),
             streams: EventStreams::new(shutdown.clone()),
@@ -234,6 +238,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(get, "/upstreams", overview::upstreams),
         route!(get, "/images", images::list),
         route!(get, "/images/{digest}", images::show),
+        route!(get, "/rollout", rollout::show),
         route!(get, "/tasks", tasks::list),
         route!(get, "/tasks/events", tasks::all_events),
         route!(get, "/tasks/{id}", tasks::show),
@@ -263,6 +268,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
     ];
     let operator = vec![
         route!(delete, "/images/{digest}", removals::remove),
+        route!(delete, "/nodes/{id}", members::remove_node),
         route!(get, "/removals", removals::list),
         route!(get, "/removals/{number}", removals::show),
         route!(get, "/removals/{number}/events", removals::events),

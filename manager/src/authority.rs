@@ -33,6 +33,7 @@ use crate::members::Members;
 use crate::users::audit::AuditEntry;
 
 pub mod issue;
+pub mod join_address;
 mod local;
 mod revoke;
 pub(crate) mod rpc;

@@ -34,6 +34,7 @@ mod overview;
 mod people;
 mod picture;
 mod removals;
+mod rollout;
 mod search;
 mod settings;
 mod tasks;
@@ -70,6 +71,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/nodes/{id}", nodes::show),
         get("/images", images::list),
         get("/images/{digest}", images::show),
+        get("/rollout", rollout::show),
         get("/tasks", tasks::list),
         get("/tasks/{id}", tasks::show),
         get("/swarm", tasks::swarm),
@@ -88,6 +90,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/new/job", jobs::new),
         get("/new/schedule", triggers::new_schedule),
         post("/images/{digest}/remove", removals::remove),
+        post("/nodes/{id}/remove", nodes::remove),
         get("/removals", removals::list),
         get("/removals/{number}", removals::show),
         post("/jobs", jobs::create),

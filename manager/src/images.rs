@@ -15,6 +15,7 @@ use crate::members::Members;
 use crate::membership::MemberKey;
 
 pub mod catalog;
+pub(crate) mod rollout;
 #[cfg(test)]
 pub(crate) mod tests;
 mod views;

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
+use crate::membership::roster::NodePresence;
 use crate::membership::{MemberKey, MembershipState};
 use crate::random;
 
@@ -244,7 +245,13 @@ impl Jobs {
         let created_ms = now_ms();
         let of_image = |image| {
             let nodes = nodes.iter();
-            nodes.map(move |(node, seed)| job_request.item(image, node.clone(), *seed))
+            nodes.map(move |(node, (seed, presence))| {
+                let mut item = job_request.item(image, node.clone(), *seed);
+                if *presence == NodePresence::Down {
+                    item.fail_absent();
+                }
+                item
+            })
         };
         Ok(Job {
             id: format!("{created_ms:011x}{}", random::hexadecimal::<4>()),
@@ -342,14 +349,21 @@ impl Jobs {
             .with_state(|members| hosts(members).any(has))
     }
 
-    /// The current target nodes: names, and whether each is a seed.
-    fn nodes(&self, to: &TargetNodes) -> Vec<(String, bool)> {
+    /// The target nodes by name, absent ones too: whether each is a seed, and its presence.
+    fn nodes(&self, to: &TargetNodes) -> BTreeMap<String, (bool, NodePresence)> {
         let labels = self.shared.node_labels.lock();
         self.shared.members.with_state(|members| {
-            let targets = hosts(members).filter(|host| to.includes(host, &labels));
+            let targets = members
+                .nodes()
+                .filter(|(it, _)| to.includes(&it.host, &labels));
             // A seed and a mirror with the same name are one node here.
-            let targets = targets.map(|host| (host.id.to_string(), host.role == Role::Seed));
-            targets.collect::<BTreeMap<_, _>>().into_iter().collect()
+            let targets = targets.map(|(it, presence)| {
+                (
+                    it.host.id.to_string(),
+                    (it.host.role == Role::Seed, presence),
+                )
+            });
+            targets.collect()
         })
     }
 
@@ -371,9 +385,7 @@ impl Jobs {
 
 /// The nodes that hold content: mirrors and seeds.
 fn hosts(members: &MembershipState) -> impl Iterator<Item = &Arc<Host>> {
-    let roles = [Role::Mirror, Role::Seed].into_iter();
-    let records = roles.flat_map(|role| members.of_role(role, None));
-    records.map(|record| &record.host)
+    members.nodes().map(|(record, _)| &record.host)
 }
 
 fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(), JobError> {

@@ -18,12 +18,14 @@ use futures_util::{StreamExt as _, stream};
 use kube::Client;
 
 use crate::jobs::Jobs;
+use crate::members::Members;
 
 mod driver;
 mod objects;
 mod pull;
 mod queue;
 mod rollouts;
+mod scale_down;
 mod taint;
 #[cfg(test)]
 mod tests;
@@ -47,6 +49,7 @@ pub enum ControllerStartError {
 /// Starts what `[kubernetes]` asks of the manager.
 pub(crate) fn start_in_manager(
     settings: &Settings,
+    members: &Members,
     jobs: &Jobs,
     health: &ProcessHealth,
     shutdown: &ProcessShutdown,
@@ -56,10 +59,19 @@ pub(crate) fn start_in_manager(
     if unpacks {
         jobs.use_kubelets();
     }
-    if unpacks || kubernetes.follow_rollouts || kubernetes.node_labels {
-        let watch = start_watch(settings, health, shutdown)?;
+    let watches = unpacks || kubernetes.follow_rollouts || kubernetes.node_labels;
+    let watch = watches
+        .then(|| start_watch(settings, health, shutdown))
+        .transpose()?;
+    if let Some(watch) = watch.clone() {
         let driver = PullDriver::new(watch, kubernetes, Some(jobs.clone()));
         spawn(shutdown, driver.run());
+    }
+    if kubernetes.mirror_daemon_set.is_some() || kubernetes.seed_stateful_set.is_some() {
+        spawn(
+            shutdown,
+            scale_down::run(settings.clone(), members.clone(), watch),
+        );
     }
     Ok(())
 }

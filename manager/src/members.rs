@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::id::Host;
+use darner_proto::id::{Host, HostId};
 use darner_proto::manager::Configuration;
 use darner_proto::trust::Trust;
 use darner_service::clock::now_ms;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::clusters::assignment::ClusterSet;
+use crate::membership::roster::{Departure, RosterChanges};
 use crate::membership::{
     EventTime, MemberKey, MembershipAction, MembershipEvent, MembershipRefusal, MembershipSnapshot,
     MembershipState, ROLES, RemoteMembers, Timing,
@@ -103,6 +104,20 @@ impl Members {
     /// Removes a host that shuts down.
     pub fn deregister(&self, key: MemberKey) {
         self.apply(MembershipEvent::Deregister(key));
+    }
+
+    /// Takes an absent node out of the cluster's count. It counts again if it returns.
+    pub fn leave(&self, id: HostId, why: &str) {
+        tracing::info!(host = %id, why, "a node has left for good");
+        self.apply(MembershipEvent::Leave(id));
+    }
+
+    pub fn roster_stored(&self, written: RosterChanges) {
+        self.apply(MembershipEvent::RosterStored(written));
+    }
+
+    pub fn roster_read(&self, stored: Vec<Departure>) {
+        self.apply(MembershipEvent::RosterRead(stored));
     }
 
     /// Publishes the trusted authorities and revocations, if they changed.

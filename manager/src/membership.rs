@@ -12,6 +12,7 @@
 //!   and then receives a version above its own.
 //! - A host is a member until it deregisters or misses [`Timing::missed`] keep-alives in a row. If
 //!   two processes register with one id and role, the later one replaces the earlier.
+//! - A node that is no member any more stays in the [`roster`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -25,11 +26,13 @@ use darner_proto::trust::Trust;
 use crate::clusters::assignment::ClusterSet;
 
 mod events;
+pub mod roster;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod timing;
 
 pub use events::{MembershipAction, MembershipEvent, MembershipRefusal};
+use roster::{Departure, DepartureCause, NodePresence, Roster};
 pub use timing::{KEEP_ALIVE, MISSED_KEEP_ALIVES, REPORT_TIME, Timing};
 
 /// More mirrors are refused: four times the largest cluster that the design is measured for.
@@ -51,6 +54,9 @@ pub struct EventTime {
 
 /// All roles that a member can have.
 pub const ROLES: [Role; 3] = [Role::Mirror, Role::Seed, Role::Scheduler];
+
+/// The roles of nodes: the members that hold content.
+const NODE_ROLES: [Role; 2] = [Role::Mirror, Role::Seed];
 
 /// Identifies a member. A seed and a scheduler on one node share an id but are two members.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,6 +117,7 @@ pub struct MembershipState {
     start: MembershipStartPhase,
     ticked: Duration,
     others: RemoteView,
+    roster: Roster,
 }
 
 /// The last report from the database about other managers' members.
@@ -129,6 +136,7 @@ impl RemoteView {
             record: record.clone(),
             deadline,
             remote: true,
+            is_heard: false,
         })
     }
 }
@@ -139,6 +147,8 @@ struct TrackedMember {
     deadline: Duration,
     /// Another manager receives its keep-alives and stores it.
     remote: bool,
+    /// It has reported to this process.
+    is_heard: bool,
 }
 
 /// What this process knows about the versions that members hold.
@@ -166,6 +176,7 @@ impl MembershipState {
                 record,
                 deadline: ends,
                 remote,
+                is_heard: false,
             };
             members.entry(role).or_default().insert(id, member);
         }
@@ -182,6 +193,7 @@ impl MembershipState {
                 published: BTreeSet::new(),
             },
             ticked: now.up,
+            roster: Roster::default(),
             others: RemoteView {
                 hosts: Arc::default(),
                 at: now.up,
@@ -226,6 +238,52 @@ impl MembershipState {
         of_role.is_some_and(|members| members.contains_key(&key.id))
     }
 
+    /// All mirrors and seeds that the cluster should have: those that are up, then the others.
+    pub fn nodes(&self) -> impl Iterator<Item = (&MemberRecord, NodePresence)> {
+        let up = NODE_ROLES
+            .into_iter()
+            .flat_map(|role| self.of_role(role, None));
+        up.map(|record| (record, NodePresence::Up))
+            .chain(self.absent_nodes())
+    }
+
+    /// The nodes that are away or down.
+    pub fn absent_nodes(&self) -> impl Iterator<Item = (&MemberRecord, NodePresence)> {
+        self.departed()
+            .filter_map(|(record, presence)| Some((record, presence?)))
+    }
+
+    /// The nodes that have recently left for good.
+    pub fn left_nodes(&self) -> impl Iterator<Item = &HostId> {
+        let left = self.departed().filter(|(_, presence)| presence.is_none());
+        left.map(|(record, _)| &record.host.id)
+    }
+
+    /// A seed and a mirror with the same id are one node here; the seed wins.
+    pub fn node(&self, id: &HostId) -> Option<(&MemberRecord, NodePresence)> {
+        let up = self
+            .node_member(id)
+            .map(|it| (&it.record, NodePresence::Up));
+        up.or_else(|| {
+            self.absent_nodes()
+                .find(|(record, _)| record.host.id == *id)
+        })
+    }
+
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    fn departed(&self) -> impl Iterator<Item = (&MemberRecord, Option<NodePresence>)> {
+        let departed = self.roster.departed();
+        departed.filter(|(record, _)| self.node_member(&record.host.id).is_none())
+    }
+
+    fn node_member(&self, id: &HostId) -> Option<&TrackedMember> {
+        let mut roles = NODE_ROLES.iter().rev();
+        roles.find_map(|role| self.members.get(role)?.get(id))
+    }
+
     /// The keep-alive interval for a role with its current number of members.
     pub fn keep_alive_interval(&self, role: Role) -> Duration {
         self.timing.keep_alive_interval(role, self.count(role))
@@ -250,7 +308,20 @@ impl MembershipState {
 
     /// Applies an event and returns the resulting actions in order.
     pub fn apply(&mut self, now: EventTime, event: MembershipEvent) -> Vec<MembershipAction> {
+        self.roster.now = now.unix_ms;
         match event {
+            MembershipEvent::Leave(id) => {
+                self.roster.leave(&id);
+                vec![MembershipAction::Store]
+            }
+            MembershipEvent::RosterStored(written) => {
+                self.roster.mark_stored(&written);
+                Vec::new()
+            }
+            MembershipEvent::RosterRead(stored) => {
+                self.load_roster(stored);
+                Vec::new()
+            }
             MembershipEvent::Register(host) => self.register(now, host),
             MembershipEvent::KeepAlive(key) => self.keep_alive(now, &key),
             MembershipEvent::Deregister(key) => self.deregister(now, &key),
@@ -284,7 +355,11 @@ impl MembershipState {
             record,
             deadline,
             remote: false,
+            is_heard: true,
         };
+        if NODE_ROLES.contains(&role) {
+            self.roster.forget(&id);
+        }
         of_role.insert(id, member);
         self.changed(now)
     }
@@ -297,6 +372,7 @@ impl MembershipState {
             Some(member) if !member.remote => {
                 member.deadline = member.deadline.max(deadline);
                 member.record.last_seen = now.unix_ms;
+                member.is_heard = true;
                 Vec::new()
             }
             _ => vec![MembershipAction::Unknown],
@@ -306,9 +382,27 @@ impl MembershipState {
     fn deregister(&mut self, now: EventTime, key: &MemberKey) -> Vec<MembershipAction> {
         let of_role = self.members.get_mut(&key.role);
         match of_role.and_then(|members| members.remove(&key.id)) {
-            Some(_) => self.changed(now),
+            Some(member) => {
+                self.depart(member.record, DepartureCause::ShutDown);
+                self.changed(now)
+            }
             None => Vec::new(),
         }
+    }
+
+    fn depart(&mut self, record: MemberRecord, cause: DepartureCause) {
+        // A mirror may have become a seed, or the reverse.
+        if NODE_ROLES.contains(&record.host.role) && self.node_member(&record.host.id).is_none() {
+            self.roster.depart(record, cause);
+        }
+    }
+
+    fn load_roster(&mut self, stored: Vec<Departure>) {
+        let ids = stored.iter().map(|it| it.record.host.id.clone());
+        let is_back = |id: &HostId| self.node_member(id).is_some_and(|it| it.is_heard);
+        let back: Vec<_> = ids.filter(is_back).collect();
+        self.roster.load(stored);
+        back.iter().for_each(|id| self.roster.forget(id));
     }
 
     fn watch(&mut self, now: EventTime, known: u64) -> Vec<MembershipAction> {
@@ -358,6 +452,7 @@ impl MembershipState {
                         record: record.clone(),
                         deadline,
                         remote: true,
+                        is_heard: false,
                     };
                     of_role.insert(key.id.clone(), member);
                 }
@@ -386,7 +481,7 @@ impl MembershipState {
         // not a missed keep-alive.
         let is_database_silent =
             now.up.saturating_sub(self.others.at) > self.timing.keep_alive * self.timing.missed;
-        let mut missed = false;
+        let mut missed = Vec::new();
         for members in self.members.values_mut() {
             members.retain(|_, member| {
                 member.deadline += pause;
@@ -396,15 +491,23 @@ impl MembershipState {
                 if member.deadline > now.up {
                     return true;
                 }
-                missed = true;
+                let cause = match member.is_heard {
+                    true => DepartureCause::MissedKeepAlives,
+                    false => DepartureCause::Unobserved,
+                };
+                missed.push((member.record.clone(), cause));
                 let moved = self.others.handed_over(member, remote_until);
                 moved.map(|moved| *member = moved).is_some()
             });
         }
         let mut actions = Vec::new();
-        if missed {
+        if !missed.is_empty() {
             actions.extend(self.changed(now));
         }
+        for (record, cause) in missed {
+            self.depart(record, cause);
+        }
+        self.roster.tick(&self.trust);
         if matches!(self.start, MembershipStartPhase::Recent { ends, .. } if ends <= now.up) {
             self.start = MembershipStartPhase::Over;
             actions.extend(self.publish_above_floor(now));

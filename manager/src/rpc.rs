@@ -227,7 +227,10 @@ impl Manager for ManagerService {
         caller.require_member(key.role, &key.id)?;
         tracing::info!(host = %key.id, role = %key.role, "deregistered");
         self.counters.mark_stopped(&key);
-        self.members.deregister(key);
+        self.members.deregister(key.clone());
+        if request.for_good && key.role != Role::Scheduler {
+            self.members.leave(key.id, "darner leave");
+        }
         Ok(Response::new(wire::DeregisterReply {}))
     }
 

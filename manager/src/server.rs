@@ -21,10 +21,11 @@ use tokio_util::sync::CancellationToken;
 use crate::api::listener::ApiListener;
 use crate::api::tls::{Tls, TlsError, TlsFiles};
 use crate::api::{Api, ApiParts};
+use crate::authority::join_address::JoinAddress;
 use crate::authority::seal::Seal;
 use crate::authority::{self, Authority, ClusterAuthorityError};
 use crate::clusters::{ClusterError, Clusters};
-use crate::database::members::StoredMembers;
+use crate::database::members::{StoredMembers, departures};
 use crate::database::members_writer::MembersWriter;
 use crate::database::{DatabaseError, DatabaseLocation, ManagerDatabase};
 use crate::figures::NodeCounterTracker;
@@ -140,6 +141,9 @@ impl ManagerInstance {
             .await
             .map_err(ManagerStartError::Database)?;
         let members = Members::new(stored, shared, Timing::default(), metrics.clone());
+        departures::load(&database, &members)
+            .await
+            .map_err(ManagerStartError::Database)?;
         let (identity, authority) =
             authority::identity(&database, settings, identity_metrics, shutdown).await?;
         if let Some(authority) = &authority {
@@ -182,9 +186,10 @@ impl ManagerInstance {
             passwords,
             oidc: oidc.transpose().map_err(ManagerStartError::Oidc)?,
         };
-        let served = Api::new(parts, shutdown.clone());
+        let mut served = Api::new(parts, shutdown.clone());
+        served.join_address = JoinAddress::new(manager, rpc.address());
         let tls = tls(manager)?;
-        kubernetes::start_in_manager(settings, &jobs, health, shutdown)?;
+        kubernetes::start_in_manager(settings, &members, &jobs, health, shutdown)?;
         Ok(Self {
             served,
             invitation,

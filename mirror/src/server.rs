@@ -123,7 +123,9 @@ pub enum MirrorStartError {
         source: io::Error,
     },
     /// The listener's address is a wildcard, so the address to advertise cannot be derived from it.
-    #[error("[pieces] advertise is needed where [pieces] listen is {0}")]
+    #[error(
+        "[pieces] advertise is needed where [pieces] listen is {0} and no route leads to a manager"
+    )]
     Advertise(SocketAddr),
     #[error("[pieces] advertise cannot be used")]
     BadAdvertise(#[source] Invalid),
@@ -144,7 +146,7 @@ impl MirrorServer {
         let upstreams = upstreams(settings, metrics, shutdown)?.limited(bandwidth.clone());
         let signer = signer(settings)?;
         let (listener, pieces_address) = listen_for_peers(settings).await?;
-        let me = host(settings, pieces_address, &signer)?;
+        let me = host(settings, pieces_address, &signer).await?;
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
         let offers = PrivateOffers::default();

@@ -1654,6 +1654,9 @@ pub struct DeregisterRequest {
     pub id: ::prost::alloc::string::String,
     #[prost(enumeration = "Role", tag = "2")]
     pub role: i32,
+    /// The node will not return.
+    #[prost(bool, tag = "3")]
+    pub for_good: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeregisterReply {}

@@ -15,6 +15,7 @@ use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::{AcceptedCallers, PeerRole, ProcessIdentity};
 use darner_service::listener::{AcceptPolicy, Listener};
 use darner_service::metrics::MetricsRegistry;
+use darner_service::own_address;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use tonic::service::Routes;
@@ -63,7 +64,9 @@ pub enum SchedulerStartError {
         source: io::Error,
     },
     /// The listener's address is a wildcard, so the address to advertise cannot be derived from it.
-    #[error("[scheduler] advertise is needed where [scheduler] listen is {0}")]
+    #[error(
+        "[scheduler] advertise is needed where [scheduler] listen is {0} and no route leads to the manager"
+    )]
     Advertise(SocketAddr),
     #[error("[scheduler] advertise cannot be used")]
     BadAdvertise(#[source] Invalid),
@@ -83,7 +86,7 @@ impl BoundScheduler {
         let mut scheduler =
             Self::bind_embedded(settings, metrics, health, identity, shutdown).await?;
         let bound = scheduler.listener.address();
-        scheduler.directory = directory(settings, bound, &scheduler.identity, shutdown)?;
+        scheduler.directory = directory(settings, bound, &scheduler.identity, shutdown).await?;
         if let Some(directory) = scheduler.directory.clone() {
             directory.orders().report_health(health);
             health.add_check("membership", move || directory.problem());
@@ -170,7 +173,7 @@ impl BoundScheduler {
 }
 
 /// Registers the scheduler with the manager; `None` without one.
-fn directory(
+async fn directory(
     settings: &Settings,
     bound: SocketAddr,
     identity: &ProcessIdentity,
@@ -181,8 +184,10 @@ fn directory(
     };
     let address = match &settings.scheduler.advertise {
         Some(advertise) => advertise.clone(),
-        None if bound.ip().is_unspecified() => return Err(SchedulerStartError::Advertise(bound)),
-        None => bound.to_string(),
+        None => own_address::advertised(bound, Some(manager))
+            .await
+            .ok_or(SchedulerStartError::Advertise(bound))?
+            .to_string(),
     };
     let host = Host {
         id: settings.node.id.clone(),

@@ -34,6 +34,7 @@ use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 
 pub mod holdings;
+pub mod leave;
 mod manager_problem;
 pub mod orders;
 pub mod pulls;

@@ -128,7 +128,7 @@ impl KubernetesApi {
 
     /// Takes `namespace/name`, or a `name` in the namespace of the pod. Returns the objects of that namespace, and the
     /// name alone.
-    pub(crate) fn locate<'a, K>(&self, name: &'a str) -> Result<(Api<K>, &'a str), KubernetesError>
+    pub fn locate<'a, K>(&self, name: &'a str) -> Result<(Api<K>, &'a str), KubernetesError>
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
     {

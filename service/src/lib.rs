@@ -16,6 +16,7 @@ pub mod identity;
 pub mod kubernetes;
 pub mod listener;
 pub mod metrics;
+pub mod own_address;
 pub mod pem;
 pub mod postgres_url;
 pub mod printable;

@@ -294,8 +294,8 @@ pub struct ModelsSettings {
 pub struct PiecesSettings {
     /// Address at which other nodes fetch pieces. Default: `"[::]:7421"`; in `darner up` `"127.0.0.1:7421"`.
     pub listen: SocketAddr,
-    /// `host:port` at which other nodes reach `listen`. Required if `listen` is a wildcard address. Default:
-    /// the address of `listen`.
+    /// `host:port` at which other nodes reach `listen`. Required with a wildcard address and no manager. Default:
+    /// the address of `listen`; for a wildcard, the one from which this host reaches the manager.
     pub advertise: Option<String>,
     /// Pieces sent to other nodes at once. Default: `16`.
     pub upload_slots: u32,
@@ -306,8 +306,7 @@ pub struct PiecesSettings {
 pub struct SchedulerSettings {
     /// Address at which nodes reach the scheduler. Default: `"[::]:7422"`; in `darner up` `"127.0.0.1:7422"`.
     pub listen: SocketAddr,
-    /// `host:port` at which nodes reach `listen`. Required if `listen` is a wildcard address and there is a
-    /// manager. Default: the address of `listen`.
+    /// `host:port` at which nodes reach `listen`. Default: as for `[pieces] advertise`.
     pub advertise: Option<String>,
     /// URLs of the schedulers, such as `["https://10.0.0.3:7422"]`, for a mirror without a manager.
     pub addresses: Vec<String>,
@@ -330,7 +329,8 @@ pub struct ManagerSettings {
     pub api_certificate: Option<PathBuf>,
     /// Key of `api_certificate` (PEM).
     pub api_key: Option<PathBuf>,
-    /// URL of the manager, such as `https://10.0.0.2:7423`, for mirrors and schedulers.
+    /// URL of the manager, such as `https://10.0.0.2:7423`, for mirrors and schedulers. A manager puts it
+    /// in the join commands that it prints.
     pub address: Option<String>,
     /// SQLite file. Default: the file `manager.db` in the data directory.
     pub database: Option<PathBuf>,
@@ -391,6 +391,11 @@ pub struct KubernetesSettings {
     pub node: Option<String>,
     /// For the manager: jobs and pins also select nodes by the labels of their Node. Default: `false`.
     pub node_labels: bool,
+    /// For the manager: the DaemonSet of all mirrors, `name` or `namespace/name`. An absent mirror that it no longer
+    /// wants has left for good.
+    pub mirror_daemon_set: Option<String>,
+    /// For the manager: the same for the StatefulSet of the seeds.
+    pub seed_stateful_set: Option<String>,
     /// For the manager: namespaces in which jobs may create the pods that unpack images. The first is for jobs
     /// that name none.
     pub unpack_namespaces: Vec<String>,

@@ -97,6 +97,10 @@ helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
 {{- $name := printf "%s-mirror" (include "darner.name" (index . 0)) -}}
 {{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets") "resourceNames" (list $name) "verbs" (list "get" "watch")) -}}
 {{- end -}}
+{{- if eq (index . 1) "manager" -}}
+{{- $name := include "darner.name" (index . 0) -}}
+{{- $rules = append $rules (dict "apiGroups" (list "apps") "resources" (list "daemonsets" "statefulsets") "resourceNames" (list (print $name "-mirror") (print $name "-seed")) "verbs" (list "get")) -}}
+{{- end -}}
 {{ with $rules }}{{ toJson . }}{{ end }}
 {{- end }}
 

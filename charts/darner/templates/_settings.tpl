@@ -64,6 +64,8 @@ join = ["{{ $name }}-mirrors.{{ $root.Release.Namespace }}.svc:{{ $root.Values.m
 follow_rollouts = {{ include "darner.followsRollouts" . | default "false" }}
 {{- if eq $role "manager" }}
 node_labels = {{ ($root.Values.nodeLabels).enabled | default false }}
+mirror_daemon_set = "{{ $name }}-mirror"
+seed_stateful_set = "{{ $name }}-seed"
 unpack_namespaces = {{ include "darner.unpackNamespaces" $root }}
 {{- include "darner.pins" $root }}
 {{- else if $root.Values.startupTaint.enabled }}

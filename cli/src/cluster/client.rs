@@ -50,7 +50,10 @@ pub(crate) enum ClientError {
         manager: String,
         cause: reqwest::Error,
     },
-    /// There is not a login file.
+    #[error(
+        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup LINK, with the link that Darner printed at its start"
+    )]
+    NoLogin,
     #[error("{path} cannot be read: {cause}; log in first: darner login [URL] --user NAME")]
     NotLoggedIn { path: PathBuf, cause: io::Error },
     /// Other users can read the login file.
@@ -113,7 +116,7 @@ impl ClientError {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 ..
             } => UNREACHABLE,
-            Self::NotLoggedIn { .. } | Self::Exposed { .. } => DENIED,
+            Self::NoLogin | Self::NotLoggedIn { .. } | Self::Exposed { .. } => DENIED,
             Self::Refused {
                 status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
                 ..
@@ -216,9 +219,12 @@ impl ManagerApiClient {
 
 impl LoginFile {
     fn read(path: &Path) -> Result<Self, ClientError> {
-        let absent = |cause| ClientError::NotLoggedIn {
-            path: path.to_owned(),
-            cause,
+        let absent = |cause: io::Error| match cause.kind() {
+            io::ErrorKind::NotFound => ClientError::NoLogin,
+            _ => ClientError::NotLoggedIn {
+                path: path.to_owned(),
+                cause,
+            },
         };
         let mode = fs::metadata(path).map_err(absent)?.mode() & 0o777;
         if mode & 0o077 != 0 {

@@ -28,7 +28,7 @@ const IMAGES: ApiCollection = ApiCollection {
             formatted("IMAGE", "", name_cell).or(Shorten),
             column("PLATFORM", "/platform").or(Omit),
             formatted("SIZE", "/size_bytes", cells::bytes),
-            formatted("COMPLETE", "", |it| fraction(it, "complete_nodes", "nodes")),
+            formatted("COMPLETE", "", complete_cell),
             column("DIGEST", "/digest"),
         ],
     },
@@ -72,6 +72,12 @@ const BLOBS: CliTable = CliTable {
         column("CONFIG", "/config"),
     ],
 };
+
+fn complete_cell(image: &Value) -> String {
+    // Managers of earlier versions count only the holders.
+    let nodes = image.get("cluster_nodes").unwrap_or(&image["nodes"]);
+    format!("{}/{nodes}", image["complete_nodes"])
+}
 
 fn name_cell(image: &Value) -> String {
     let repository = text(&image["repository"]);
@@ -248,7 +254,7 @@ fn only_match(
         (Some((digest, _)), 1) => collection.item(digest),
         (None, _) => Err(ClientError::Refused {
             status: StatusCode::NOT_FOUND,
-            detail: format!("there is no {given}"),
+            detail: format!("there is no {given} on any node that is up"),
         }),
         (_, count) => {
             let choices = digests.iter().take(MAX_LISTED).map(|(digest, platform)| {

@@ -69,6 +69,7 @@ pub(super) fn item_state(item: &Value) -> String {
         (Some("done"), Some("unpacked")) => "unpacked".to_owned(),
         (Some("done"), Some("skipped")) if item["blobs"] == 0 => "skipped".to_owned(),
         (Some("done"), Some("skipped")) => "downloaded".to_owned(),
+        _ if item["left"] == true => "left".to_owned(),
         _ => text(&item["state"]),
     }
 }

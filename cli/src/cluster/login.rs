@@ -52,7 +52,10 @@ impl LoginArgs {
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
         let client = ManagerApiClient::anonymous(manager)?;
-        let password = read_password("Password")?;
+        let password = read_password(match link {
+            Some(_) => "New password, of at least 12 characters",
+            None => "Password",
+        })?;
         let (at, body) = match link {
             Some((_, token)) => (
                 "/api/v1/setup",

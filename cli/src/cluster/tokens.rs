@@ -1,8 +1,9 @@
 //! `darner token`.
 
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::cells;
@@ -10,8 +11,10 @@ use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
 use super::live_names;
 use super::nodes::MemberRoleArg;
+use super::output::OutputFlags;
 use super::table::ColumnFit::Shorten;
 use super::table::{CliTable, column, formatted};
+use crate::run::say;
 
 const TOKENS: ApiCollection = ApiCollection {
     path: "/api/v1/tokens",
@@ -57,6 +60,37 @@ fn uses(token: &Value) -> String {
     }
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct JoinTokenOutput {
+    /// Print the command that joins a host instead of the token; a terminal shows both
+    #[arg(long)]
+    print_join_command: bool,
+}
+
+impl JoinTokenOutput {
+    /// Scripts get the secret only on standard output: they may log standard error.
+    pub(crate) fn print(&self, output: &OutputFlags, token: &Value) {
+        output.bare(
+            token,
+            if self.print_join_command {
+                "command"
+            } else {
+                "token"
+            },
+        );
+        let explains = !self.print_join_command && output.is_text() && io::stdout().is_terminal();
+        if let Some(command) = token["command"].as_str().filter(|_| explains) {
+            super::output::print_line(&format!(
+                "\nOn the new host, run:\n  {}",
+                cells::printable(command)
+            ));
+        }
+        if let Some(warning) = token["warning"].as_str() {
+            say(format_args!("warning: {warning}"));
+        }
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenSubcommand {
     /// Manage the tokens that processes join the cluster with
@@ -79,8 +113,10 @@ pub(crate) enum JoinTokenSubcommand {
     /// Create a join token, and print it; it is not shown again
     Create {
         /// Role of the processes that join with it
-        #[arg(long)]
+        #[arg(long, default_value = "mirror")]
         role: MemberRoleArg,
+        #[command(flatten)]
+        shown: JoinTokenOutput,
         /// How many processes may join with it
         #[arg(long, value_name = "COUNT", default_value_t = 1)]
         uses: u32,
@@ -117,13 +153,14 @@ impl JoinTokenSubcommand {
             Self::Revoke { id } => api.remove(&JOIN_TOKENS, &id).await,
             Self::Create {
                 role,
+                shown,
                 uses,
                 expires,
             } => {
                 let seconds = expires.as_secs();
                 let body = json!({ "role": role, "uses": uses, "expires_in_seconds": seconds });
                 let token = api.create(&JOIN_TOKENS, &body).await?;
-                api.output.bare(&token, "token");
+                shown.print(&api.output, &token);
                 Ok(())
             }
         }

@@ -6,14 +6,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
+use darner_manager::authority::join_address::JoinAddress;
 use darner_manager::authority::{Authority, RevokeOutcome};
 use darner_manager::database::{DatabaseLocation, ManagerDatabase};
 use darner_proto::id::{HostId, Role};
 use darner_service::config::ProcessCommand;
+use darner_service::settings::Settings;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::json;
 
-use crate::cluster::{LOCAL_JOIN_TOKENS, OutputFlags, live_names};
+use crate::cluster::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, live_names};
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
@@ -26,8 +28,10 @@ pub(super) enum ManagerTokenSubcommand {
         #[command(flatten)]
         settings: RoleArgs,
         /// Role of the processes that join with it
-        #[arg(long)]
+        #[arg(long, default_value = "mirror")]
         role: JoinRole,
+        #[command(flatten)]
+        shown: JoinTokenOutput,
         /// How many processes may join with it
         #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         uses: u32,
@@ -99,22 +103,32 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
         ManagerTokenSubcommand::Create {
             settings,
             role,
+            shown,
             uses,
             expires,
             output,
         } => {
-            let create = async |authority: Authority| {
+            let create = async |authority: Authority, settings: &Settings| {
                 let token = authority.create_token(role.into(), Some(uses), expires, AUDIT_ACTOR);
-                output.bare(&json!({ "token": token.await?.reveal() }), "token");
+                let token = token.await?.reveal();
+                let address = JoinAddress::new(&settings.manager, settings.manager.listen);
+                let (command, warning) = (address.command(&token), address.warning());
+                shown.print(
+                    &output,
+                    &json!({ "token": token, "command": command, "warning": warning }),
+                );
                 Ok(())
             };
             with_authority(settings, create).await
         }
         ManagerTokenSubcommand::List { settings, output } => {
-            with_authority(settings, async |authority| list(authority, &output).await).await
+            with_authority(settings, async |authority, _| {
+                list(authority, &output).await
+            })
+            .await
         }
         ManagerTokenSubcommand::Remove { settings, number } => {
-            let remove = async |authority: Authority| match authority
+            let remove = async |authority: Authority, _: &Settings| match authority
                 .remove_token(&number, AUDIT_ACTOR)
                 .await?
             {
@@ -132,7 +146,7 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
         node,
         anyway,
     } = revoke;
-    let revoke = async |authority: Authority| {
+    let revoke = async |authority: Authority, _: &Settings| {
         let revoked = match anyway {
             true => authority.revoke_unlisted(&node, AUDIT_ACTOR).await?,
             false => authority.revoke(&node, AUDIT_ACTOR).await?,
@@ -151,9 +165,10 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
 }
 
 pub(super) async fn rotate(rotate: Rotate) -> ExitCode {
-    with_authority(rotate.settings, async |authority: Authority| {
-        Ok(authority.rotate(AUDIT_ACTOR).await?)
-    })
+    with_authority(
+        rotate.settings,
+        async |authority: Authority, _: &Settings| Ok(authority.rotate(AUDIT_ACTOR).await?),
+    )
     .await
 }
 
@@ -175,7 +190,7 @@ async fn list(authority: Authority, output: &OutputFlags) -> anyhow::Result<()> 
 /// Runs `act` with the certificate authority of the manager that `args` configure.
 async fn with_authority(
     args: RoleArgs,
-    act: impl AsyncFnOnce(Authority) -> anyhow::Result<()>,
+    act: impl AsyncFnOnce(Authority, &Settings) -> anyhow::Result<()>,
 ) -> ExitCode {
     let settings = match run::settings(ProcessCommand::Manager, args) {
         Ok(settings) => settings,
@@ -189,7 +204,7 @@ async fn with_authority(
         let database =
             ManagerDatabase::open(DatabaseLocation::of(&settings), Counter::default()).await?;
         let acted = match Authority::open(database.clone(), &settings).await {
-            Ok(authority) => act(authority).await,
+            Ok(authority) => act(authority, &settings).await,
             Err(error) => Err(error.into()),
         };
         database.close().await;

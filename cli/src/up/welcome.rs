@@ -1,80 +1,69 @@
-//! What `darner up` says once it serves: where it listens and how to point a container runtime at it.
+//! What `darner up` and `darner join` say once they serve: where, and what to do next.
 
+use darner_proto::id::Role;
+use darner_service::secret::Secret;
 use darner_service::settings::Settings;
 
 use super::{address_of, reachable};
 use crate::run::NamedListenAddress;
 
-pub(super) fn text(settings: &Settings, bound: &[NamedListenAddress]) -> String {
-    let mut text = String::from("Darner is ready.\n\n");
-    for (listener, address) in bound {
-        text.push_str(&format!("  {listener:<10} {address}\n"));
-    }
-    text.push_str(&format!(
-        "  {:<10} {}\n",
-        "data",
-        settings.data_dir.display()
-    ));
-    if let Some(registry) = address_of("registry", bound) {
-        text.push_str(&runtimes(&reachable(registry).to_string()));
+/// `setup_link` is `None` once there is an account.
+pub(super) fn text(
+    settings: &Settings,
+    bound: &[NamedListenAddress],
+    setup_link: Option<Secret>,
+) -> String {
+    let api = url("api", settings.manager.api_certificate.is_some(), bound).unwrap_or_default();
+    let (login, console) = match &setup_link {
+        Some(link) => (
+            "darner login --setup LINK, with the link below".to_owned(),
+            format!(
+                "Open the console, and create its first account:\n  {}",
+                link.reveal()
+            ),
+        ),
+        None => (
+            format!("darner login {api} --user NAME"),
+            format!("Console: {api}"),
+        ),
+    };
+    let add = match settings.manager.listen.ip().is_loopback() {
+        true => "restart as darner up --listen",
+        false => "log in, then darner token join create",
+    };
+    let lines = [
+        node(settings, bound),
+        line("log in", &login),
+        line("add a host", add),
+    ]
+    .concat();
+    format!("Darner is ready. Ctrl-C ends it, and keeps its data.\n\n{lines}\n{console}\n\n")
+}
+
+pub(crate) fn joined(settings: &Settings, role: Role, bound: &[NamedListenAddress]) -> String {
+    let (id, lines) = (&settings.node.id, node(settings, bound));
+    format!(
+        "{id} has joined as a {role}. Ctrl-C ends it; the same command starts it again.\n\n{lines}\n"
+    )
+}
+
+fn node(settings: &Settings, bound: &[NamedListenAddress]) -> String {
+    let mut text = line("data", &settings.data_dir.to_string_lossy());
+    if let Some(mirror) = url("registry", false, bound) {
+        text += &line("mirror", &mirror);
+        text += &line("use it", &format!("sudo darner setup --mirror {mirror}"));
     }
     text
 }
 
-fn runtimes(registry: &str) -> String {
-    format!(
-        r#"
-To let the runtimes of this host pull through it: sudo darner setup --mirror http://{registry}
-To take that back: sudo darner teardown. By hand:
-
-containerd: /etc/containerd/certs.d/_default/hosts.toml (with config_path = "/etc/containerd/certs.d")
-
-  [host."http://{registry}"]
-    capabilities = ["pull", "resolve"]
-
-Docker: first the same text in /etc/docker/certs.d/docker.io/hosts.toml, without which Docker 28 and later accept any
-certificate for Docker Hub; then /etc/docker/daemon.json, and kill -HUP $(pidof dockerd); for images of Docker Hub
-
-  {{ "registry-mirrors": ["http://{registry}"] }}
-
-podman: /etc/containers/registries.conf.d/50-darner.conf; one such pair of tables for each registry
-
-  [[registry]]
-  prefix = "docker.io"
-  location = "docker.io"
-  [[registry.mirror]]
-  location = "{registry}/docker.io"
-  insecure = true
-
-Ctrl-C ends it; what it holds is kept.
-
-"#
-    )
+fn line(name: &str, value: &str) -> String {
+    format!("  {name:<12}{value}\n")
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_runtimes_snippet_is_in_its_own_format() {
-        let text = runtimes("127.0.0.1:7420");
-        let between = |from: &str, to: &str| {
-            let (_, rest) = text.split_once(from).unwrap();
-            rest.split_once(to).unwrap().0.to_owned()
-        };
-        let docker = between("Docker Hub\n", "podman:");
-        let docker: serde_json::Value = serde_json::from_str(&docker).unwrap();
-        assert_eq!(docker["registry-mirrors"][0], "http://127.0.0.1:7420");
-        let hosts = between("certs.d\")\n", "Docker:");
-        assert!(
-            hosts.contains("[host.\"http://127.0.0.1:7420\"]"),
-            "{hosts}"
-        );
-        let podman = between("each registry\n", "Ctrl-C");
-        assert!(
-            podman.contains("location = \"127.0.0.1:7420/docker.io\""),
-            "{podman}"
-        );
-    }
+fn url(listener: &str, has_tls: bool, bound: &[NamedListenAddress]) -> Option<String> {
+    let scheme = if has_tls { "https" } else { "http" };
+    Some(format!(
+        "{scheme}://{}",
+        reachable(address_of(listener, bound)?)
+    ))
 }

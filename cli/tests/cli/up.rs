@@ -153,14 +153,48 @@ fn up_serves_logs_its_addresses_and_stops_on_request() {
             up.signal(signal);
             let (status, text) = up.wait_for_exit();
             assert_eq!(status.code(), Some(0));
-            for runtime in [
-                format!("[host.\"http://{registry}\"]"),
-                format!("\"registry-mirrors\": [\"http://{registry}\"]"),
-                format!("location = \"{registry}/docker.io\""),
-            ] {
-                assert!(text.contains(&runtime), "no {runtime} in {text}");
-            }
+            assert!(
+                text.contains(&format!("darner setup --mirror http://{registry}")),
+                "{text}"
+            );
+            let console = format!("http://{}/setup#", address(&log, "api"));
+            assert!(text.contains(&console), "{text}");
         }
+    });
+}
+
+#[test]
+fn a_terminal_shows_only_the_summary_which_ends_with_the_link() {
+    with_timeout(|| {
+        let data_dir = tempfile::tempdir().unwrap();
+        let darner = assert_cmd::cargo::cargo_bin!("darner").display();
+        let line = format!(
+            "exec {darner} up --data-dir {} {}",
+            data_dir.path().display(),
+            FREE_PORTS.join(" ")
+        );
+        let mut script = Command::new("script");
+        script
+            .args(["--quiet", "--command", &line, "/dev/null"])
+            .env_clear();
+        let mut terminal = script
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(terminal.stdout.take().unwrap())
+            .lines()
+            .map(Result::unwrap);
+        let screen: Vec<_> = lines
+            .by_ref()
+            .take_while(|line| !line.contains("/setup#"))
+            .collect();
+        terminal.stdin.as_mut().unwrap().write_all(b"\x03").unwrap();
+        lines.for_each(drop);
+        terminal.wait().unwrap();
+        // A full disk, for example, is worth its warning.
+        let shown = screen.iter().filter(|line| !line.contains("WARN"));
+        assert_eq!(shown.count(), 9, "{screen:#?}");
     });
 }
 

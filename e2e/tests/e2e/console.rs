@@ -37,6 +37,7 @@ const PAGES: &[&str] = &[
     "/nodes",
     "/nodes/seed-1",
     "/images",
+    "/rollout?image=redis:7",
     "/removals",
     "/tasks",
     "/swarm",
@@ -177,6 +178,11 @@ async fn watch_a_pull(
     browser
         .until("the preheat to have saved bytes", &saved)
         .await?;
+    let agree = format!(
+        "Math.abs(parseFloat({}) + parseFloat(document.querySelector('li:has(rect.of-registry) strong').textContent) - 100) <= 1",
+        figure("Cache hit ratio")
+    );
+    check(browser, "hits and registries add up to 100 %", &agree).await?;
     let figures = texts(browser, ".figures dt").await?;
     let expected = [
         "Bytes saved",
@@ -193,6 +199,9 @@ async fn watch_a_pull(
             "!({still}) && [...document.querySelectorAll('td progress')].some((one) => one.value > 30)"
         );
         browser.until("the pull to be seen", &moves).await?;
+        let name = darner_e2e::preheating::name(&upstream.images.big);
+        let named = format!("{} !== undefined", cell(&name, "Layer"));
+        browser.until("downloads named by image", &named).await?;
         let parts = texts(browser, "main :is(h2, caption)").await?;
         ensure!(
             parts[..4] == ["Running now", "Downloads", "Needs attention", "Traffic"],
@@ -258,9 +267,15 @@ async fn check_table(browser: &mut Browser, site: &str) -> Result<()> {
         cell("seed-1", "Last seen")
     );
     check(browser, "times are relative and take one line", &time).await?;
+    let link = browser.evaluate("[...document.querySelectorAll('a.sort')].find((one) => one.textContent === 'From registries').href").await?;
+    browser.open(link.as_str().context("no link")?).await?;
+    let rows = texts(browser, "tbody th a").await?;
+    ensure!(rows[0] == "seed-1", "the seed has read most: {rows:?}");
+    let disk = format!("/MiB of /.test({})", cell("seed-1", "Disk"));
+    check(browser, "nodes show their disks", &disk).await?;
     browser.fill("#id", "seed").await?;
     browser.press("Filter").await?;
-    let rows = texts(browser, "tbody th").await?;
+    let rows = texts(browser, "tbody th a").await?;
     ensure!(rows == ["seed-1"], "{rows:?}");
     resize(browser, 375, 900).await?;
     let cards = "getComputedStyle(document.querySelector('tbody tr')).display === 'block' && getComputedStyle(document.querySelector('td'), '::before').content === '\"State\"'";
@@ -311,6 +326,8 @@ async fn check_image_page(browser: &mut Browser, site: &str, image: &TestImage) 
     browser
         .until("all nodes to have all layers", &whole)
         .await?;
+    let done = "document.querySelector('.health strong').textContent === 'Rolled out'";
+    browser.until("the rollout to be done", done).await?;
     let digest = browser
         .evaluate("document.querySelector('.facts code').textContent")
         .await?;

@@ -3,6 +3,7 @@
 //! Tests with tight deadlines, or with enough nodes to time out on a busy machine, are in modules called `timed`:
 //! `./test` runs those last, a few at a time.
 
+mod absent_nodes;
 mod api_description;
 mod bad_input;
 mod blocks;
@@ -30,6 +31,7 @@ mod hostile_upstream;
 mod identity;
 mod idle_connections;
 mod images;
+mod joining;
 mod large_files;
 mod layering;
 mod lazy_ranges;

@@ -30,6 +30,7 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("size of a token service's response", "mirror/src/sources/upstream/token.rs", "MAX_REPLY"),
     ("images and files of a job or pin", "manager/src/jobs.rs", "MAX_IMAGES"),
     ("pins", "proto/src/preheat.rs", "MAX_PINS"),
+    ("absent nodes", "manager/src/membership.rs", "MAX_MIRRORS"),
     ("tags in a list", "mirror/src/frontends/registry/tags.rs", "MAX_TAGS"),
     ("size of a list of tags", "mirror/src/frontends/registry/tags.rs", "MAX_LIST"),
     ("size of a directory listing", "cli/src/get/tree.rs", "MAX_PAGE"),

@@ -7,18 +7,15 @@ use darner_proto::invalid::Invalid;
 use serde::Serialize;
 
 use super::Api;
-use crate::figures::{CounterBoard, FormerMember};
+use crate::figures::CounterBoard;
 use crate::jobs::MAX_RUNNING;
+use crate::membership::roster::{NodePresence, RESTART_MS};
 use crate::membership::{MemberKey, MembershipState};
 
 /// Maximum number of problems that members report.
 const MAX_SHORTCOMINGS: usize = 20;
 /// How many members with the same problem are named.
 const MAX_NAMED: usize = 5;
-/// A node that vanished counts as one of the cluster's for this long, in ms.
-const ABSENCE_MS: i64 = 24 * 3_600_000;
-/// A vanished node is reported as a problem for this long; by then the operator knows of it.
-const ALARM_MS: i64 = 3_600_000;
 /// The longest time from a failed read until it is counted here.
 const REPORT_LAG_MS: u64 = 15_000;
 
@@ -66,8 +63,8 @@ pub(crate) struct HealthProblem {
 pub(crate) struct NodeCount {
     /// Nodes that are members now.
     pub(crate) up: usize,
-    /// Nodes that vanished within a day without shutting down, the most recent first.
-    pub(crate) down: Vec<FormerMember>,
+    away: Vec<MemberKey>,
+    down: Vec<MemberKey>,
 }
 
 /// The facts from which the cluster's health is derived.
@@ -84,28 +81,20 @@ pub(crate) struct HealthFacts<'a> {
 }
 
 impl NodeCount {
-    pub(crate) fn new(membership: &MembershipState, former: Vec<FormerMember>, now: i64) -> Self {
-        let roles = [Role::Mirror, Role::Seed];
-        let is_member = |key: &MemberKey| {
-            let mut keys = roles.into_iter().map(|role| MemberKey {
-                role,
-                id: key.id.clone(),
-            });
-            keys.any(|key| membership.has(&key))
-        };
-        let down = former.into_iter().filter(|former| {
-            let counts = !former.stopped && now - former.since_ms < ABSENCE_MS;
-            // A node may have become a seed, or a mirror again.
-            counts && roles.contains(&former.key.role) && !is_member(&former.key)
-        });
-        Self {
-            up: roles.map(|role| membership.count(role)).iter().sum(),
-            down: down.collect(),
+    pub(crate) fn new(membership: &MembershipState) -> Self {
+        let mut count = Self::default();
+        for (record, presence) in membership.nodes() {
+            match presence {
+                NodePresence::Up => count.up += 1,
+                NodePresence::Away => count.away.push(MemberKey::of(&record.host)),
+                NodePresence::Down => count.down.push(MemberKey::of(&record.host)),
+            }
         }
+        count
     }
 
     pub(crate) fn all(&self) -> usize {
-        self.up + self.down.len()
+        self.up + self.away.len() + self.down.len()
     }
 }
 
@@ -147,7 +136,7 @@ pub(crate) fn problems(
     facts: &HealthFacts<'_>,
     now: i64,
 ) -> Vec<HealthProblem> {
-    let mut problems = member_problems(facts, now);
+    let mut problems = member_problems(facts);
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
     shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
     let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
@@ -181,11 +170,11 @@ pub(crate) fn problems(
     problems
 }
 
-fn member_problems(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
-    let NodeCount { up, down } = facts.nodes;
+fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
+    let NodeCount { up, away, down } = facts.nodes;
     let mut problems = Vec::new();
     if *up == 0 {
-        let (what, next) = match down.is_empty() {
+        let (what, next) = match facts.nodes.all() == 0 {
             true => (
                 "no node has joined the cluster",
                 "create a join token, and start a mirror with it on each node",
@@ -196,17 +185,31 @@ fn member_problems(facts: &HealthFacts<'_>, now: i64) -> Vec<HealthProblem> {
             ),
         };
         problems.push(problem(Severity::Down, what).next(next).page("/nodes"));
-    } else {
-        let recent = down
-            .iter()
-            .filter(|former| now - former.since_ms < ALARM_MS);
-        let recent: Vec<_> = recent.map(|former| &former.key).collect();
-        if !recent.is_empty() {
-            let verb = if recent.len() == 1 { "is" } else { "are" };
-            let what = format!("{} {verb} down", format_members(&recent));
-            let next = "start it again, or stop it with SIGTERM if it is to leave";
-            problems.push(problem(Severity::Degraded, what).next(next).page("/nodes"));
-        }
+    }
+    let restart = format!(
+        "away, as in a restart; after {} minutes that counts as down",
+        RESTART_MS / 60_000
+    );
+    for (nodes, severity, state) in [
+        (down, Severity::Degraded, "down"),
+        (away, Severity::Note, &*restart),
+    ] {
+        let (verb, id) = match &nodes[..] {
+            [] => continue,
+            [one] => ("is", one.id.as_str()),
+            _ => ("are", "ID"),
+        };
+        let what = format!(
+            "{} {verb} {state}",
+            format_members(&nodes.iter().collect::<Vec<_>>())
+        );
+        let next =
+            format!("start the node again, or if it has left for good: darner nodes rm {id}");
+        problems.push(
+            problem(severity, what)
+                .next(next)
+                .page("/nodes?order=state"),
+        );
     }
     if facts.schedulers == 0 {
         let what = "no scheduler is up: nodes read from registries by themselves";

@@ -65,6 +65,8 @@ pub(crate) struct ImageSummary {
     pub(crate) nodes: usize,
     /// Nodes that hold all of it.
     pub(crate) complete_nodes: usize,
+    /// All mirrors and seeds of the cluster, also those that are away or down.
+    pub(crate) cluster_nodes: usize,
 }
 
 /// A list of images.
@@ -163,11 +165,15 @@ pub(crate) async fn list(
     let after =
         after.map_err(|()| Problem::bad_request("after: is not a `next` value of this list"))?;
     let visibility = visibility_of(&caller);
+    let cluster_nodes = api.members.with_state(|it| it.nodes().count());
     let list = api.images.with_state(|catalog| {
         let rows = catalog.list(visibility, &filter, after.as_ref(), limit + 1);
         let List { items, next } = List::of(rows, limit, |row| row.at.to_string());
         ImageList {
-            items: items.iter().map(ImageSummary::from).collect(),
+            items: items
+                .iter()
+                .map(|row| ImageSummary::new(row, cluster_nodes))
+                .collect(),
             next,
             reporting: catalog.nodes(),
             left_off: catalog.left_off(),
@@ -320,8 +326,8 @@ fn split_digest(name: String) -> (String, Option<Digest>) {
     (repository.to_owned(), Some(digest))
 }
 
-impl From<&ImageRow> for ImageSummary {
-    fn from(row: &ImageRow) -> Self {
+impl ImageSummary {
+    fn new(row: &ImageRow, cluster_nodes: usize) -> Self {
         let facts = row.facts.as_deref();
         let blobs = facts.map(|facts| &facts.blobs);
         let size = blobs.map(|blobs| blobs.iter().map(|blob| blob.size));
@@ -335,6 +341,7 @@ impl From<&ImageRow> for ImageSummary {
             layers: blobs.map(|blobs| blobs.iter().filter(|blob| !blob.config).count()),
             nodes: row.nodes,
             complete_nodes: row.complete,
+            cluster_nodes,
         }
     }
 }

@@ -71,6 +71,10 @@ pub(crate) struct MadeJoinToken {
     pub(crate) info: JoinTokenInfo,
     /// The token itself. It is shown only once.
     pub(crate) token: String,
+    /// The command that joins a host with this token.
+    pub(crate) command: String,
+    /// Why the command cannot work on another host.
+    pub(crate) warning: Option<String>,
 }
 
 /// Join tokens that have not expired
@@ -123,6 +127,8 @@ pub(crate) async fn create(
             expires_ms: expires * 1000,
         },
         token: token.reveal(),
+        command: api.join_address.command(&token.reveal()),
+        warning: api.join_address.warning().map(str::to_owned),
     };
     Ok((StatusCode::CREATED, JsonResponse(created)))
 }

@@ -1,9 +1,11 @@
 //! The cluster's members and their configuration.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::State;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::shortcoming::Shortcoming;
 use serde::{Deserialize, Serialize};
@@ -13,8 +15,11 @@ use super::body::Query;
 use super::page::{List, Page, text};
 use super::problem::Problem;
 use crate::clusters::assignment::ClusterSet;
+use crate::database::members::departures;
 use crate::figures::CounterBoard;
-use crate::membership::{MemberKey, MemberRecord, MembershipState};
+use crate::membership::roster::NodePresence;
+use crate::membership::{MemberKey, MemberRecord};
+use crate::users::credentials::ApiCaller;
 
 /// Maximum number of labels to filter by.
 const MAX_LABELS: usize = 32;
@@ -43,6 +48,9 @@ pub(crate) struct NodeQuery {
     /// Only nodes of this role.
     #[cfg_attr(test, param(inline))]
     pub(crate) role: Option<NodeRole>,
+    /// Only nodes in this state.
+    #[cfg_attr(test, param(inline))]
+    pub(crate) state: Option<NodePresence>,
     /// Only members of this cluster.
     #[cfg_attr(test, param(min_length = 1, max_length = 512))]
     pub(crate) cluster: Option<String>,
@@ -91,6 +99,8 @@ pub(crate) struct MemberInfo {
     pub(crate) id: String,
     /// `mirror`, `seed` or `scheduler`
     pub(crate) role: String,
+    /// A mirror or seed is listed until it has left for good; a scheduler only while it is up.
+    pub(crate) state: NodePresence,
     /// The `host:port` where others reach it.
     pub(crate) address: String,
     /// Its labels, such as `zone`.
@@ -141,12 +151,33 @@ pub(crate) async fn nodes(
     State(api): State<Api>,
     Query(query): Query<NodeQuery>,
 ) -> Result<Json<List<MemberInfo>>, Problem> {
-    let roles: &[Role] = match query.role {
-        None => &[Role::Mirror, Role::Seed],
-        Some(NodeRole::Mirror) => &[Role::Mirror],
-        Some(NodeRole::Seed) => &[Role::Seed],
-    };
-    list(&api, roles, &query.into())
+    list(
+        &api,
+        NodeRole::or_both(query.role),
+        query.state,
+        &query.into(),
+    )
+}
+
+/// Remove a node that has left for good; it counts again if it returns
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/nodes/{id}", tag = "cluster",
+    params(("id" = String, Path, description = "The node's id")),
+    responses((status = 204))))]
+pub(crate) async fn remove_node(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, Problem> {
+    let node: HostId = id.parse().map_err(|_| Problem::not_found(&id))?;
+    let presence = api.members.with_state(|it| Some(it.node(&node)?.1));
+    if presence.ok_or_else(|| Problem::not_found(&id))? == NodePresence::Up {
+        return Err(Problem::conflict(format!(
+            "{id} is up: stop its mirror first"
+        )));
+    }
+    departures::audit_removal(&api.database, &node, &caller.actor()).await?;
+    api.members.leave(node, "an operator removed it");
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Seeds: mirrors that read upstream for the others
@@ -156,7 +187,7 @@ pub(crate) async fn seeds(
     State(api): State<Api>,
     Query(query): Query<MemberQuery>,
 ) -> Result<Json<List<MemberInfo>>, Problem> {
-    list(&api, &[Role::Seed], &query)
+    list(&api, &[Role::Seed], None, &query)
 }
 
 /// Schedulers
@@ -166,7 +197,7 @@ pub(crate) async fn schedulers(
     State(api): State<Api>,
     Query(query): Query<MemberQuery>,
 ) -> Result<Json<List<MemberInfo>>, Problem> {
-    list(&api, &[Role::Scheduler], &query)
+    list(&api, &[Role::Scheduler], None, &query)
 }
 
 /// The configuration of members
@@ -184,8 +215,12 @@ pub(crate) async fn configuration(State(api): State<Api>) -> Json<ConfigurationI
     })
 }
 
-fn list(api: &Api, roles: &[Role], query: &MemberQuery) -> Result<Json<List<MemberInfo>>, Problem> {
-    let filter = query.filter()?;
+fn list(
+    api: &Api,
+    roles: &[Role],
+    state: Option<NodePresence>,
+    query: &MemberQuery,
+) -> Result<Json<List<MemberInfo>>, Problem> {
     let page = Page {
         limit: query.limit,
         after: query.after.clone(),
@@ -193,40 +228,65 @@ fn list(api: &Api, roles: &[Role], query: &MemberQuery) -> Result<Json<List<Memb
     let limit = page.limit()?;
     let after = page.after.as_deref().map(|after| parse_after(after, roles));
     let after = after.transpose()?;
-    let (records, clusters) = api.members.with_state(|membership| {
-        let matches_filter = |record: &MemberRecord| filter.matches(record, membership.clusters());
-        let records = records(membership, roles, after.as_ref(), matches_filter);
-        let records: Vec<_> = records.take(limit + 1).cloned().collect();
-        (records, membership.clusters().clone())
+    let (mut records, clusters) = select(api, roles, query)?;
+    records.retain(|(record, presence)| {
+        state.is_none_or(|state| state == *presence)
+            && after
+                .as_ref()
+                .is_none_or(|after| MemberKey::of(&record.host) > *after)
     });
-    if let Some(name) = filter.cluster.filter(|name| !clusters.has(name)) {
-        let why = format!("cluster: there is none called {name:?}");
-        return Err(Problem::bad_request(why));
-    }
-    let key = |record: &MemberRecord| format!("{}:{}", record.host.role, record.host.id);
-    let List { items, next } = List::of(records, limit, key);
+    let List { items, next } = List::of(records, limit, |(it, _)| {
+        format!("{}:{}", it.host.role, it.host.id)
+    });
     let items = api.counters.with_state(|board| {
         let items = items.iter();
-        let items = items.map(|record| MemberInfo::new(record, &clusters, board));
+        let items =
+            items.map(|(record, presence)| MemberInfo::new(record, *presence, &clusters, board));
         items.collect()
     });
     Ok(Json(List { items, next }))
 }
 
-fn records<'a>(
-    membership: &'a MembershipState,
-    roles: &'a [Role],
-    after: Option<&'a MemberKey>,
-    matches_filter: impl Fn(&MemberRecord) -> bool,
-) -> impl Iterator<Item = &'a MemberRecord> {
-    let from = after.and_then(|after| roles.iter().position(|role| *role == after.role));
-    roles[from.unwrap_or(0)..]
-        .iter()
-        .flat_map(move |role| {
-            let after = after.filter(|after| after.role == *role);
-            membership.of_role(*role, after.map(|after| &after.id))
-        })
-        .filter(move |record| matches_filter(record))
+type SelectedMembers = Vec<(MemberRecord, NodePresence)>;
+
+/// The members and absent nodes that match the filters of `query`, by role and id.
+pub(super) fn select(
+    api: &Api,
+    roles: &[Role],
+    query: &MemberQuery,
+) -> Result<(SelectedMembers, Arc<ClusterSet>), Problem> {
+    let filter = query.filter()?;
+    let (mut records, clusters): (Vec<_>, _) = api.members.with_state(|membership| {
+        let schedulers = membership.of_role(Role::Scheduler, None);
+        let all = membership
+            .nodes()
+            .chain(schedulers.map(|it| (it, NodePresence::Up)));
+        let clusters = membership.clusters();
+        let selected =
+            all.filter(|(it, _)| roles.contains(&it.host.role) && filter.matches(it, clusters));
+        (
+            selected
+                .map(|(it, presence)| (it.clone(), presence))
+                .collect(),
+            clusters.clone(),
+        )
+    });
+    if let Some(name) = filter.cluster.filter(|name| !clusters.has(name)) {
+        let why = format!("cluster: there is none called {name:?}");
+        return Err(Problem::bad_request(why));
+    }
+    records.sort_by_key(|(record, _)| MemberKey::of(&record.host));
+    Ok((records, clusters))
+}
+
+impl NodeRole {
+    pub(super) fn or_both(role: Option<Self>) -> &'static [Role] {
+        match role {
+            None => &[Role::Mirror, Role::Seed],
+            Some(Self::Mirror) => &[Role::Mirror],
+            Some(Self::Seed) => &[Role::Seed],
+        }
+    }
 }
 
 fn parse_after(text: &str, roles: &[Role]) -> Result<MemberKey, Problem> {
@@ -283,7 +343,12 @@ impl MemberFilter<'_> {
 
 impl MemberInfo {
     /// Describes a member with its cluster and what it has reported.
-    pub(crate) fn new(record: &MemberRecord, clusters: &ClusterSet, board: &CounterBoard) -> Self {
+    pub(crate) fn new(
+        record: &MemberRecord,
+        state: NodePresence,
+        clusters: &ClusterSet,
+        board: &CounterBoard,
+    ) -> Self {
         let Host {
             id,
             address,
@@ -297,6 +362,7 @@ impl MemberInfo {
         Self {
             id: id.to_string(),
             role: role.to_string(),
+            state,
             address: address.clone(),
             labels: labels.clone(),
             cluster: clusters.of(&record.host).to_owned(),

@@ -46,7 +46,7 @@ pub(crate) struct Overview {
     pub(crate) problems: Vec<HealthProblem>,
     /// Mirrors and seeds that are up.
     pub(crate) nodes_up: usize,
-    /// The same, with those that vanished within a day without shutting down.
+    /// The same, with those that are away or down.
     pub(crate) nodes: usize,
     /// The version of the members' configuration.
     pub(crate) version: u64,
@@ -322,21 +322,13 @@ pub(crate) async fn node(
 ) -> Result<Json<NodeDetails>, Problem> {
     let absent = || Problem::not_found(&id);
     let host: HostId = id.parse().map_err(|_| absent())?;
-    let of = |role| MemberKey {
-        role,
-        id: host.clone(),
-    };
-    // A seed and a mirror with the same id are one node here; the seed wins.
     let found = api.members.with_state(|membership| {
-        let roles = [Role::Seed, Role::Mirror];
-        roles.into_iter().find_map(|role| {
-            let record = membership.get(&of(role))?;
-            Some((record.clone(), membership.clusters().clone()))
-        })
+        let (record, presence) = membership.node(&host)?;
+        Some((record.clone(), presence, membership.clusters().clone()))
     });
-    let (record, clusters) = found.ok_or_else(absent)?;
+    let (record, presence, clusters) = found.ok_or_else(absent)?;
     let node = api.counters.with_state(|board| NodeDetails {
-        member: MemberInfo::new(&record, &clusters, board),
+        member: MemberInfo::new(&record, presence, &clusters, board),
         counted: board
             .node(&MemberKey::of(&record.host))
             .map(NodeCounters::from),
@@ -360,7 +352,7 @@ fn build_overview(api: &Api) -> Overview {
     let ineffective_rules = api
         .members
         .with_state(|it| it.clusters().ineffective_rules().to_vec());
-    let nodes = nodes(api, now);
+    let nodes = api.members.with_state(NodeCount::new);
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
         let (needed, upstream_bytes) = (totals.needed_bytes(), totals.upstream_bytes());
@@ -422,13 +414,6 @@ fn build_overview(api: &Api) -> Overview {
             open_repositories_unlisted: unlisted,
         }
     })
-}
-
-/// The nodes that are up, and those that vanished.
-pub(crate) fn nodes(api: &Api, now: i64) -> NodeCount {
-    let membership = api.members.clone();
-    let gone = api.counters.with_state(CounterBoard::former_members);
-    membership.with_state(|membership| NodeCount::new(membership, gone, now))
 }
 
 fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {

@@ -66,6 +66,8 @@ pub(super) struct TaskFilter {
 pub(crate) struct TaskSummary {
     /// The digest of a layer, or the key of a file.
     pub(crate) id: String,
+    /// A public image or model that has this layer; null while no node has reported one.
+    pub(crate) image: Option<String>,
     /// Its size.
     pub(crate) size_bytes: u64,
     /// Number of its pieces.
@@ -197,7 +199,29 @@ pub(crate) async fn list(
     let from =
         from.map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?;
     let snapshot = api.swarms.all().await;
-    Ok(Json(listed(&snapshot, &filter, from.unwrap_or(0), limit)))
+    let mut list = listed(&snapshot, &filter, from.unwrap_or(0), limit);
+    add_images(&api, &mut list.items);
+    Ok(Json(list))
+}
+
+fn add_images(api: &Api, tasks: &mut [TaskSummary]) {
+    if tasks.is_empty() {
+        return;
+    }
+    let blobs = tasks
+        .iter()
+        .filter_map(|task| task.id.parse().ok())
+        .collect();
+    let mut names = api
+        .images
+        .with_state(|catalog| catalog.names_of_blobs(&blobs));
+    for task in tasks {
+        task.image = task
+            .id
+            .parse::<TaskId>()
+            .ok()
+            .and_then(|blob| names.remove(&blob));
+    }
 }
 
 /// The largest tasks, sent again whenever they change
@@ -210,7 +234,8 @@ pub(crate) async fn all_events(State(api): State<Api>) -> Result<Response, Probl
         let api = api.clone();
         async move {
             let snapshot = api.swarms.all().await;
-            let list = listed(&snapshot, &TaskFilter::default(), 0, MAX_STREAMED_TASKS);
+            let mut list = listed(&snapshot, &TaskFilter::default(), 0, MAX_STREAMED_TASKS);
+            add_images(&api, &mut list.items);
             Ok(LiveState::json("tasks", &list))
         }
     };
@@ -263,7 +288,9 @@ async fn find_task(api: &Api, id: &str) -> Result<ShownTask, Problem> {
     let absent = || Problem::not_found(id);
     let task = TaskId::parse_key(id).map_err(|_| absent())?;
     let snapshot = api.swarms.task(&task).await.ok_or_else(absent)?;
-    Ok(ShownTask::from(&*snapshot))
+    let mut shown = ShownTask::from(&*snapshot);
+    add_images(api, std::slice::from_mut(&mut shown.task));
+    Ok(shown)
 }
 
 pub(super) fn listed(
@@ -363,6 +390,7 @@ fn summary(view: &TaskView, bytes_per_second: Option<u64>) -> TaskSummary {
     let wanted = u64::from(pieces) * u64::from(view.participants);
     TaskSummary {
         id: view.task.to_string(),
+        image: None,
         size_bytes: view.size,
         pieces,
         sources: view.repositories.iter().map(ToString::to_string).collect(),

@@ -10,15 +10,16 @@ use super::layout::{
     ConsoleColumn, ConsolePage, PageVisit, action, next_page_link, secondary_action, table,
 };
 use super::picture::heat::{HeatRow, heat};
-use super::search::{Filter, FilterKind, ListQuery};
-use super::text;
+use super::search::{Filter, FilterKind, ListQuery, SortKeys, link};
+use super::{jobs, rollout, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::images::{
-    self as api_images, ImageHolder, ImageList, ImageName, ImageQuery, ImageSummary, ShownImage,
+    self as api_images, ImageHolder, ImageName, ImageQuery, ImageSummary, ShownImage,
 };
 use crate::api::page::{List, Page as PageQuery};
 use crate::api::problem::Problem;
+use crate::api::rollout::{self as api_rollout, RolloutQuery};
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
@@ -40,6 +41,14 @@ const FILTERS: &[Filter] = &[
     },
 ];
 
+const SORTS: SortKeys<ImageSummary> = &[
+    ("Image", |it| display_name(&it.repository, &it.tags).into()),
+    ("Platform", |it| it.platform.as_deref().into()),
+    ("Size", |it| it.size_bytes.into()),
+    ("Layers", |it| it.layers.into()),
+    ("Complete on", |it| it.complete_nodes.into()),
+];
+
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -53,27 +62,39 @@ pub(super) async fn list(
     };
     visit
         .live(&api, listing, move |api, visit, listing| async move {
-            let wanted = Query(listing.query.clone());
-            let images = api_images::list(State(api), visit.extension(), wanted)
-                .await?
-                .0;
+            let read = |query| async {
+                let list = api_images::list(State(api.clone()), visit.extension(), query)
+                    .await?
+                    .0;
+                Ok(List {
+                    items: list.items,
+                    next: list.next,
+                })
+            };
+            let images = listing.load(SORTS, read).await?;
+            let left_off = api.images.with_state(|catalog| catalog.left_off());
             Ok(ConsolePage {
                 title: "Images".to_owned(),
                 actions: html! {
+                    (secondary_action("/rollout", "Check a rollout"))
                     @if visit.has_role(UserRole::Operator) {
                         (secondary_action("/removals", "Removals"))
                         (action("/new/job", "Preheat images"))
                     }
                 },
                 filters: listing.filters(FILTERS),
-                main: image_table(&images, &listing),
+                main: image_table(&images, left_off, &listing),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn image_table(images: &ImageList, listing: &ListQuery<ImageQuery>) -> Markup {
+fn image_table(
+    images: &List<ImageSummary>,
+    left_off: u64,
+    listing: &ListQuery<ImageQuery>,
+) -> Markup {
     let columns = [
         ConsoleColumn::Text("Image"),
         ConsoleColumn::Text("Platform"),
@@ -89,10 +110,10 @@ fn image_table(images: &ImageList, listing: &ListQuery<ImageQuery>) -> Markup {
         }
     };
     html! {
-        @if images.left_off > 0 {
-            p { (images.left_off) " images are not listed: nodes report only those that they used last." }
+        @if left_off > 0 {
+            p { (left_off) " images are not listed: nodes report only those that they used last." }
         }
-        (table("Images on nodes", columns, images.items.iter().map(image_row), &empty))
+        (listing.table("Images on nodes", columns, SORTS, images.items.iter().map(image_row), &empty))
         (next_page_link(&listing.path(), images.next.as_deref()))
     }
 }
@@ -106,7 +127,7 @@ fn image_row(image: &ImageSummary) -> [Markup; 6] {
         html! { (image.platform.as_deref().unwrap_or("–")) },
         html! { (image.size_bytes.map_or("–".to_owned(), text::bytes)) },
         html! { (image.layers.map_or("–".to_owned(), |layers| layers.to_string())) },
-        html! { (image.complete_nodes) " of " (image.nodes) " nodes" },
+        html! { (image.complete_nodes) " of " (image.cluster_nodes) " nodes" },
         html! { code title=(image.digest) { (text::short(&image.digest)) } },
     ]
 }
@@ -133,17 +154,45 @@ pub(super) async fn show(
             let at = Path(digest.clone());
             let image = api_images::show(State(api.clone()), visit.extension(), at);
             let image = image.await?.0;
+            let name = pulled_name(&image);
+            let wanted = Query(RolloutQuery {
+                image: name.clone(),
+                ..RolloutQuery::default()
+            });
+            let state = api_rollout::show(State(api.clone()), visit.extension(), wanted)
+                .await?
+                .0;
             let holders = api_images::nodes(State(api), visit.extension(), Path(digest), query);
             let holders = holders.await?.0;
             Ok(ConsolePage {
                 title: title(&image),
-                actions: super::removals::remove_button(&visit, &image.digest, &title(&image)),
-                main: image_details(&image, &holders),
+                actions: html! {
+                    @if let Some(first) = image.names.first() { (secondary_action(&link("/pulls", "name", &first.repository), "Pulls")) }
+                    (super::removals::remove_button(&visit, &image.digest, &title(&image)))
+                    (jobs::preheat_button(&visit, &name))
+                },
+                main: html! {
+                    (rollout::answer(&state, &html! { a href=(link("/rollout", "image", &name)) { "All nodes" } }))
+                    (image_details(&image, &holders))
+                },
                 ..ConsolePage::default()
             })
         }
     };
     visit.list(&api, query, make).await
+}
+
+/// The name by which nodes pull the image: a tag if it has one, which stands for all platforms.
+fn pulled_name(image: &ShownImage) -> String {
+    let tagged = image
+        .names
+        .iter()
+        .find_map(|it| Some(format!("{}:{}", it.repository, it.tags.first()?)));
+    let by_digest = image
+        .names
+        .first()
+        .map(|it| format!("{}@{}", it.repository, image.digest));
+    tagged.or(by_digest).unwrap_or_else(|| image.digest.clone())
 }
 
 fn title(image: &ShownImage) -> String {
@@ -165,7 +214,6 @@ fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
             div { dt { "Platform" } dd { (image.platform.as_deref().unwrap_or("–")) } }
             div { dt { "Size" } dd { (text::bytes(image.size_bytes)) } }
             div { dt { "On all nodes together" } dd { (text::bytes(image.held_bytes)) } }
-            div { dt { "On nodes" } dd { (image.nodes) ", complete on " (image.complete_nodes) } }
         }
         (map(image, &holders.items))
         (next_page_link(&format!("/images/{}", image.digest), holders.next.as_deref()))

@@ -11,10 +11,11 @@ use maud::{Markup, html};
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, see_other, table,
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, SortLink, action, badge, see_other,
+    table,
 };
 use super::picture::{self, Square};
-use super::search::{Filter, FilterKind, ListQuery};
+use super::search::{Filter, FilterKind, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -45,6 +46,16 @@ const FILTERS: &[Filter] = &[
     },
 ];
 
+const SORTS: SortKeys<JobSummary> = &[
+    ("Images and files", |it| {
+        it.images.first().or(it.files.first()).cloned().into()
+    }),
+    ("State", |it| it.phase.as_str().into()),
+    ("To", |it| it.to.as_str().into()),
+    ("By", |it| it.by.as_str().into()),
+    ("Created", |it| it.created_ms.into()),
+];
+
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -58,8 +69,8 @@ pub(super) async fn list(
     };
     visit
         .live(&api, listing, move |api, visit, listing| async move {
-            let query = Query(listing.query.clone());
-            let jobs = api_jobs::list(State(api), query).await?.0;
+            let read = |query| async { Ok(api_jobs::list(State(api.clone()), query).await?.0) };
+            let jobs = listing.load(SORTS, read).await?;
             let empty = match listing.is_filtered() {
                 true => html! { "No job matches these filters. " a href="/jobs" { "Show all" } },
                 false => html! { "A job loads images and files onto nodes before any client pulls them. " a href="/new/job" { "Create the first one" } "." },
@@ -69,7 +80,7 @@ pub(super) async fn list(
                 actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Create a job")) } },
                 filters: listing.filters(FILTERS),
                 main: html! {
-                    (summaries("Jobs, latest first", &jobs.items, &empty))
+                    (summaries("Jobs", &jobs.items, &empty, |column| listing.sort_link(SORTS, column)))
                     (layout::next_page_link(&listing.path(), jobs.next.as_deref()))
                 },
                 ..ConsolePage::default()
@@ -78,7 +89,12 @@ pub(super) async fn list(
         .await
 }
 
-pub(super) fn summaries(caption: &str, jobs: &[JobSummary], empty: &Markup) -> Markup {
+pub(super) fn summaries(
+    caption: &str,
+    jobs: &[JobSummary],
+    empty: &Markup,
+    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
+) -> Markup {
     let columns = [
         ConsoleColumn::Text("Images and files"),
         ConsoleColumn::Text("State"),
@@ -104,7 +120,7 @@ pub(super) fn summaries(caption: &str, jobs: &[JobSummary], empty: &Markup) -> M
             text::time(job.created_ms),
         ]
     });
-    table(caption, columns, rows, empty)
+    layout::sortable_table(caption, columns, rows, empty, link)
 }
 
 /// The name of an image or file, with its digest if that is known and not part of the name.
@@ -120,10 +136,10 @@ fn named(name: &str, digest: Option<&Option<String>>) -> Markup {
 
 /// The form to create a job. It has an idempotency key, so that submitting it twice creates one
 /// job.
-fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
+fn create_page(visit: &PageVisit, images: &str, submitted: &SubmittedForm) -> ConsolePage {
     let form = ConsoleForm::new("/jobs", "Create the job")
         .hidden("key", random::hexadecimal::<16>())
-        .with([content()])
+        .with([content().value(images)])
         .with(target_fields());
     ConsolePage {
         title: "Create a job".to_owned(),
@@ -135,9 +151,32 @@ fn create_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
     }
 }
 
-pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
+#[derive(Debug, serde::Deserialize)]
+pub(super) struct NewJobQuery {
+    #[serde(default)]
+    images: String,
+}
+
+pub(super) async fn new(
+    Extension(caller): Extension<ApiCaller>,
+    query: Result<Query<NewJobQuery>, Problem>,
+) -> Response {
     let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
-    visit.page(&create_page(&visit, &SubmittedForm::default()))
+    match query {
+        Ok(Query(query)) => visit.page(&create_page(
+            &visit,
+            &query.images,
+            &SubmittedForm::default(),
+        )),
+        Err(problem) => visit.problem(&problem),
+    }
+}
+
+/// A link to the form for a job, filled in with `image`.
+pub(super) fn preheat_button(visit: &PageVisit, image: &str) -> Markup {
+    html! {
+        @if visit.has_role(UserRole::Operator) { (action(&super::search::link("/new/job", "images", image), "Preheat")) }
+    }
 }
 
 /// The field for images and files.
@@ -180,7 +219,7 @@ pub(super) async fn create(
     let visit = PageVisit::new(caller, "/jobs", &HeaderMap::new());
     match begin(api, &visit, &submitted).await {
         Ok(place) => see_other(&place),
-        Err(problem) => visit.rejected(&problem, create_page(&visit, &submitted)),
+        Err(problem) => visit.rejected(&problem, create_page(&visit, "", &submitted)),
     }
 }
 
@@ -379,6 +418,7 @@ fn stage_name(item: &JobItem) -> &'static str {
     match item.state {
         ItemState::Running if item.is_past_download() => "unpacking",
         ItemState::Done if item.unpack == Some(UnpackStage::Unpacked) => "unpacked",
+        ItemState::Cancelled if item.left => "left",
         _ => state_name(item),
     }
 }

@@ -315,7 +315,7 @@ pub(super) enum ConsoleColumn {
 }
 
 impl ConsoleColumn {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Text(name) | Self::Number(name) => name,
         }
@@ -333,6 +333,35 @@ pub(super) fn table<const N: usize>(
     rows: impl IntoIterator<Item = [Markup; N]>,
     empty: &Markup,
 ) -> Markup {
+    sortable_table(caption, columns, rows, empty, |_| None)
+}
+
+/// The link in the head of a column that sorts a list by it.
+#[derive(Debug, Clone)]
+pub(super) struct SortLink {
+    pub(super) href: String,
+    /// The list's direction; `None` unless it is sorted by this column now.
+    pub(super) is_descending: Option<bool>,
+}
+
+fn column_head(column: ConsoleColumn, link: Option<SortLink>) -> Markup {
+    let is_descending = link.as_ref().and_then(|link| link.is_descending);
+    let order = is_descending.map(|is| if is { "descending" } else { "ascending" });
+    html! {
+        th scope="col" class=[column.class()] aria-sort=[order] {
+            @if let Some(link) = link { a.sort href=(link.href) { (column.name()) } } @else { (column.name()) }
+        }
+    }
+}
+
+/// A [`table`] with links in the heads of its columns.
+pub(super) fn sortable_table<const N: usize>(
+    caption: &str,
+    columns: [ConsoleColumn; N],
+    rows: impl IntoIterator<Item = [Markup; N]>,
+    empty: &Markup,
+    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
+) -> Markup {
     let mut rows = rows.into_iter().peekable();
     if rows.peek().is_none() {
         return html! {
@@ -344,7 +373,7 @@ pub(super) fn table<const N: usize>(
             table {
                 caption { (caption) }
                 thead {
-                    tr { @for column in columns { th scope="col" class=[column.class()] { (column.name()) } } }
+                    tr { @for column in columns { (column_head(column, link(column))) } }
                 }
                 tbody {
                     @for row in rows {
@@ -371,16 +400,26 @@ pub(super) enum BadgeTone {
     Calm,
 }
 
+impl BadgeTone {
+    fn class(self) -> &'static str {
+        match self {
+            Self::Good => "good",
+            Self::Busy => "busy",
+            Self::Warning => "warning",
+            Self::Bad => "bad",
+            Self::Calm => "calm",
+        }
+    }
+}
+
 /// A state in words and colour.
 pub(super) fn badge(tone: BadgeTone, words: &str) -> Markup {
-    let class = match tone {
-        BadgeTone::Good => "badge good",
-        BadgeTone::Busy => "badge busy",
-        BadgeTone::Warning => "badge warning",
-        BadgeTone::Bad => "badge bad",
-        BadgeTone::Calm => "badge calm",
-    };
-    html! { span class=(class) { (words) } }
+    html! { span class={ "badge " (tone.class()) } { (words) } }
+}
+
+/// The answer of a page in one line, at its top.
+pub(super) fn banner(tone: BadgeTone, word: &str, rest: &Markup) -> Markup {
+    html! { p class={ "health " (tone.class()) } { strong { (word) } span { (rest) } } }
 }
 
 /// A meter with its numbers.

@@ -4,7 +4,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use darner_proto::id::{HostId, Role as MemberRole};
+use darner_proto::id::Role as MemberRole;
 use maud::{Markup, html};
 
 use super::confirm;
@@ -12,19 +12,19 @@ use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{
     self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link,
-    table,
 };
-use super::search::{Filter, FilterKind, ListQuery};
+use super::search::{Filter, FilterKind, ListQuery, SortKeys};
 use super::{overview, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::join::{self, RevokedNode};
-use crate::api::members::{self, Degraded, MemberInfo, MemberQuery, NodeQuery, NodeRole};
+use crate::api::members::{self, Degraded, MemberInfo, MemberQuery, NodeQuery};
 use crate::api::overview::{self as api_overview, NodeCounters, NodeDetails, PastQuery, PastSpan};
 use crate::api::problem::Problem;
-use crate::figures::FormerMember;
+use crate::clusters::assignment::DEFAULT;
 use crate::figures::history::Point;
 use crate::membership::MemberKey;
+use crate::membership::roster::NodePresence;
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
@@ -38,6 +38,11 @@ const FILTERS: &[Filter] = &[
         name: "role",
         label: "Role",
         kind: FilterKind::OneOf(&["mirror", "seed"]),
+    },
+    Filter {
+        name: "state",
+        label: "State",
+        kind: FilterKind::OneOf(&["up", "away", "down"]),
     },
     Filter {
         name: "cluster",
@@ -64,24 +69,17 @@ pub(super) async fn list(
     };
     visit
         .live(&api, listing, move |api, visit, listing| async move {
-            let query = listing.query.clone();
-            let (down, schedulers) = match listing.is_first() {
-                true => (down(&api, &query), schedulers(&api, &query).await?),
-                false => (Vec::new(), Vec::new()),
-            };
-            let nodes = members::nodes(State(api), Query(query)).await?.0;
-            let down = down.iter().map(row_of_former);
-            let members = schedulers.iter().chain(&nodes.items).map(row);
+            let nodes = listing.page(SORTS, all_rows(&api, &listing).await?)?;
             let empty = match listing.is_filtered() {
                 true => html! { "No node matches these filters. " a href="/nodes" { "Show all" } },
-                false => html! { "No node has joined yet. " a href="/new/join-token" { "Create a join token" } " and start a mirror with it." },
+                false => html! { "No node has joined yet. " a href="/new/join-token" { "Create a join token" } " for the command that adds one." },
             };
             Ok(ConsolePage {
                 title: "Nodes".to_owned(),
                 actions: html! { @if visit.has_role(UserRole::Admin) { (action("/new/join-token", "Add nodes")) } },
                 filters: listing.filters(FILTERS),
                 main: html! {
-                    (table("Nodes and schedulers", COLUMNS, down.chain(members), &empty))
+                    (listing.table("Nodes and schedulers", COLUMNS, SORTS, nodes.items.iter().map(row), &empty))
                     (next_page_link(&listing.path(), nodes.next.as_deref()))
                 },
                 forms: revoke_form(&visit),
@@ -90,20 +88,70 @@ pub(super) async fn list(
         .await
 }
 
-const COLUMNS: [ConsoleColumn; 8] = [
+const COLUMNS: [ConsoleColumn; 9] = [
     ConsoleColumn::Text("Node"),
     ConsoleColumn::Text("State"),
     ConsoleColumn::Text("Role"),
-    ConsoleColumn::Text("Cluster"),
-    ConsoleColumn::Text("Address"),
-    ConsoleColumn::Text("Labels"),
+    ConsoleColumn::Number("Disk"),
+    ConsoleColumn::Number("To clients"),
+    ConsoleColumn::Number("To nodes"),
+    ConsoleColumn::Number("From registries"),
     ConsoleColumn::Text("Version"),
     ConsoleColumn::Number("Last seen"),
 ];
 
+const SORTS: SortKeys<NodeDetails> = &[
+    ("Node", |it| it.member.id.as_str().into()),
+    ("State", |it| {
+        (2 * it.member.state as u64 + u64::from(it.member.degraded.is_empty())).into()
+    }),
+    ("Role", |it| it.member.role.as_str().into()),
+    ("Disk", |it| {
+        it.counted.as_ref().map(|it| it.held_bytes).into()
+    }),
+    ("To clients", |it| {
+        it.counted.as_ref().map(|it| it.served_bytes.total()).into()
+    }),
+    ("To nodes", |it| {
+        it.counted.as_ref().map(|it| it.uploaded_bytes).into()
+    }),
+    ("From registries", |it| {
+        it.counted.as_ref().map(|it| it.upstream_bytes).into()
+    }),
+    ("Version", |it| it.member.version.as_deref().into()),
+    ("Last seen", |it| it.member.last_seen_ms.into()),
+];
+
+/// The nodes and schedulers that match the search, absent nodes first.
+async fn all_rows(api: &Api, listing: &ListQuery<NodeQuery>) -> Result<Vec<NodeDetails>, Problem> {
+    let read = |query| async { Ok(members::nodes(State(api.clone()), query).await?.0) };
+    let mut all = schedulers(api, &listing.query).await?;
+    all.extend(listing.load_all(read).await?);
+    all.sort_by_key(|member| member.state);
+    Ok(api.counters.with_state(|board| {
+        let rows = all.into_iter().map(|member| NodeDetails {
+            counted: key(&member)
+                .and_then(|key| board.node(&key))
+                .map(NodeCounters::from),
+            member,
+        });
+        rows.collect()
+    }))
+}
+
+/// `None` for a scheduler, which has no counters.
+fn key(node: &MemberInfo) -> Option<MemberKey> {
+    let mut roles = [MemberRole::Mirror, MemberRole::Seed].into_iter();
+    let role = roles.find(|role| role.to_string() == node.role)?;
+    Some(MemberKey {
+        role,
+        id: node.id.parse().ok()?,
+    })
+}
+
 /// The schedulers that match the search; none if the search is for mirrors or seeds.
 async fn schedulers(api: &Api, query: &NodeQuery) -> Result<Vec<MemberInfo>, Problem> {
-    if query.role.is_some() {
+    if query.role.is_some() || query.state.is_some_and(|state| state != NodePresence::Up) {
         return Ok(Vec::new());
     }
     let query = MemberQuery {
@@ -115,58 +163,42 @@ async fn schedulers(api: &Api, query: &NodeQuery) -> Result<Vec<MemberInfo>, Pro
     Ok(found.0.items)
 }
 
-/// The nodes that vanished and match the search. Their clusters and labels are not known any more.
-fn down(api: &Api, query: &NodeQuery) -> Vec<FormerMember> {
-    if query.cluster.is_some() || query.label.is_some() {
-        return Vec::new();
-    }
-    let role = query.role.map(|role| match role {
-        NodeRole::Mirror => MemberRole::Mirror,
-        NodeRole::Seed => MemberRole::Seed,
-    });
-    let mut down = api_overview::nodes(api, crate::users::now()).down;
-    let id = query.id.as_deref().unwrap_or_default();
-    down.retain(|gone| {
-        gone.key.id.as_str().starts_with(id) && role.is_none_or(|role| role == gone.key.role)
-    });
-    down
-}
-
-fn row(node: &MemberInfo) -> [Markup; 8] {
-    let has_page = node.role != "scheduler";
+fn row(
+    NodeDetails {
+        member: node,
+        counted,
+    }: &NodeDetails,
+) -> [Markup; 9] {
+    let bytes = |of: fn(&NodeCounters) -> u64| html! { (counted.as_ref().map(of).map_or("–".to_owned(), text::bytes)) };
     [
         html! {
-            @if has_page { a href={ "/nodes/" (node.id) } { (node.id) } } @else { (node.id) }
+            @if key(node).is_some() { a href={ "/nodes/" (node.id) } { (node.id) } } @else { (node.id) }
+            p.reason { (node.address) @if !node.labels.is_empty() { ", " (labels(node)) } }
             (reasons(&node.degraded))
         },
         state(node),
-        html! { (node.role) },
-        html! { (node.cluster) },
-        html! { (node.address) },
-        html! { (labels(node)) },
+        html! { (node.role) @if node.cluster != DEFAULT { p.reason { "in " (node.cluster) } } },
+        html! {
+            (bytes(|it| it.held_bytes))
+            @if let Some(it) = counted {
+                span.note { " of " (text::bytes(it.capacity_bytes)) }
+                meter max=(it.capacity_bytes) value=(it.held_bytes) aria-label={ "Store of " (node.id) } {}
+            }
+        },
+        bytes(|it| it.served_bytes.total()),
+        bytes(|it| it.uploaded_bytes),
+        bytes(|it| it.upstream_bytes),
         html! { (node.version.as_deref().unwrap_or("–")) },
         text::time(node.last_seen_ms),
     ]
 }
 
-fn row_of_former(node: &FormerMember) -> [Markup; 8] {
-    let unknown = || html! { "–" };
-    [
-        html! { a href={ "/nodes/" (node.key.id) } { (node.key.id) } },
-        badge(BadgeTone::Bad, "down"),
-        html! { (node.key.role) },
-        unknown(),
-        unknown(),
-        unknown(),
-        html! { (node.version) },
-        text::time(node.since_ms.unsigned_abs()),
-    ]
-}
-
 fn state(node: &MemberInfo) -> Markup {
-    match node.degraded.is_empty() {
-        true => badge(BadgeTone::Good, "up"),
-        false => badge(BadgeTone::Warning, "degraded"),
+    match node.state {
+        NodePresence::Down => badge(BadgeTone::Bad, "down"),
+        NodePresence::Away => badge(BadgeTone::Calm, "away"),
+        NodePresence::Up if node.degraded.is_empty() => badge(BadgeTone::Good, "up"),
+        NodePresence::Up => badge(BadgeTone::Warning, "degraded"),
     }
 }
 
@@ -200,17 +232,16 @@ pub(super) async fn show(
     };
     visit
         .live(&api, (id, span), move |api, visit, (id, span)| async move {
-            let found = api_overview::node(State(api.clone()), Path(id.clone())).await;
-            let main = match found {
-                Ok(node) => node_details(&api, &node.0, span),
-                Err(problem) => {
-                    let mut down = api_overview::nodes(&api, crate::users::now()).down.into_iter();
-                    let gone = down.find(|gone| gone.key.id.as_str() == id);
-                    former_node_details(&api, &gone.ok_or(problem)?, span)
-                }
-            };
+            let node = api_overview::node(State(api.clone()), Path(id.clone())).await?.0;
+            let main = node_details(&api, &node, span);
             Ok(ConsolePage {
                 actions: html! {
+                    (layout::secondary_action(&format!("/images?node={id}"), "Images"))
+                    (layout::secondary_action(&format!("/pulls?node={id}"), "Pulls"))
+                    (layout::secondary_action(&format!("/nodes/{id}/disk"), "Disk"))
+                    @if visit.has_role(UserRole::Operator) && node.member.state != NodePresence::Up {
+                        form method="post" action={ "/nodes/" (id) "/remove" } { (visit.csrf()) button.quiet { "Remove from the cluster" } }
+                    }
                     @if visit.has_role(UserRole::Admin) { (confirm::confirm_button(&visit, "/revocations", "Revoke certificates", &id)) }
                 },
                 title: id,
@@ -223,19 +254,16 @@ pub(super) async fn show(
 
 fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
     let member = &node.member;
-    let history = member.id.parse().ok().and_then(|id: HostId| {
-        let keys = [MemberRole::Seed, MemberRole::Mirror].map(|role| MemberKey {
-            role,
-            id: id.clone(),
-        });
-        api.counters.with_state(|board| {
-            let mut histories = keys.iter().map(|key| board.node_history(key, span.into()));
-            histories.find(|history| !history.is_empty())
-        })
+    let history = key(member).map(|key| {
+        api.counters
+            .with_state(|board| board.node_history(&key, span.into()))
     });
     html! {
         p { (state(member)) }
         (reasons(&member.degraded))
+        @if member.state != NodePresence::Up {
+            p { "It does not report to the manager. Check its host and its mirror's log, or remove it if it has left for good." }
+        }
         @match &node.counted {
             Some(counted) => { (counters(&member.id, counted, span, &history.unwrap_or_default())) }
             None => { p { "It has not reported counters to this manager yet." } }
@@ -249,7 +277,6 @@ fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
             div { dt { "Version" } dd { (member.version.as_deref().unwrap_or("–")) } }
             div { dt { "Upload slots" } dd { (member.upload_slots) } }
             div { dt { "Last seen" } dd { (text::time(member.last_seen_ms)) } }
-            div { dt { "Images" } dd { a href={ "/images?node=" (member.id) } { "Images on this node" } } }
         }
     }
 }
@@ -272,20 +299,17 @@ fn counters(id: &str, counted: &NodeCounters, span: PastSpan, history: &[Point<3
     }
 }
 
-fn former_node_details(api: &Api, node: &FormerMember, span: PastSpan) -> Markup {
-    let history = api
-        .counters
-        .with_state(|board| board.node_history(&node.key, span.into()));
-    html! {
-        p { (badge(BadgeTone::Bad, "down")) " since " (text::time(node.since_ms.unsigned_abs())) }
-        p { "It does not report to the manager. Check its host and service: "
-            code { "systemctl status darner@mirror" } }
-        (overview::spans(&format!("/nodes/{}", node.key.id), span))
-        (overview::of_node(&history, span.into()))
-    }
+pub(super) async fn remove(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    id: Path<String>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/nodes", &HeaderMap::new());
+    let removed = members::remove_node(State(api), visit.extension(), id).await;
+    visit.redirect(removed, "/nodes")
 }
 
-/// The form to revoke certificates by a node's id: a node that is away may have no page.
+/// The form to revoke certificates by a node's id: a node that has left has no page.
 fn revoke_form(visit: &PageVisit) -> Markup {
     let form = ConsoleForm::new("/revocations", "Revoke certificates")
         .with([FormField::text("id", "Node id").required()]);

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use super::layout::{
     self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, table,
 };
-use super::picture::{self, BarPart};
+use super::picture::{self, BarPart, Traffic};
 use super::{jobs, tasks, text};
 use crate::api::Api;
 use crate::api::body::Query;
@@ -25,6 +25,8 @@ use crate::users::credentials::ApiCaller;
 
 /// Downloads and jobs on this page, at most.
 const RUNNING: usize = 8;
+const SENT: (&str, Traffic) = ("Sent to clients", Traffic::Client);
+pub(super) const READ: (&str, Traffic) = ("Read from registries", Traffic::Registry);
 
 pub(super) async fn show(
     State(api): State<Api>,
@@ -71,28 +73,28 @@ pub(super) async fn show(
 
 /// One line: the state of the cluster, the worst problem, and where to look.
 fn health(now: &Overview) -> Markup {
-    let (class, word) = match now.health {
-        ClusterHealth::Ok => ("health good", "OK"),
-        ClusterHealth::Degraded => ("health warning", "Degraded"),
-        ClusterHealth::Down => ("health bad", "Down"),
+    let (tone, word) = match now.health {
+        ClusterHealth::Ok => (BadgeTone::Good, "OK"),
+        ClusterHealth::Degraded => (BadgeTone::Warning, "Degraded"),
+        ClusterHealth::Down => (BadgeTone::Bad, "Down"),
     };
     let matters = |problem: &&HealthProblem| problem.severity > Severity::Note;
     let mut problems = now.problems.iter().filter(matters);
     let worst = problems.next();
     let more = problems.count();
-    html! {
-        p class=(class) {
-            strong { (word) }
-            @match worst {
-                Some(problem) => {
-                    span { (problem.what) }
-                    @if let Some(page) = &problem.page { a href=(page) { "Show" } }
-                    @if more > 0 { a href="#attention" { "and " (text::count(more, "more problem", "more problems")) } }
-                }
-                None => { span { "All nodes and registries work." } }
-            }
+    let rest = html! {
+        @if let Some(problem) = worst {
+            (problem.what) " "
+            @if let Some(page) = &problem.page { a href=(page) { "Show" } " " }
+            @if more > 0 { a href="#attention" { "and " (text::count(more, "more problem", "more problems")) } }
+        } @else if now.nodes_up < now.nodes {
+            (text::count(now.nodes - now.nodes_up, "node is", "nodes are")) " away, as in a restart. "
+            a href="/nodes?state=away" { "Show" }
+        } @else {
+            "All nodes and registries work."
         }
-    }
+    };
+    layout::banner(tone, word, &rest)
 }
 
 fn headline(now: &Overview) -> Markup {
@@ -102,12 +104,12 @@ fn headline(now: &Overview) -> Markup {
         (
             "Bytes saved",
             text::bytes(now.saved_bytes),
-            format!("of {} that nodes and clients got", text::bytes(needed)),
+            format!("of {} since the manager started", text::bytes(needed)),
         ),
         (
             "Cache hit ratio",
             now.hit_ratio.map_or("–".to_owned(), text::percent),
-            "by bytes".to_owned(),
+            format!("registries sent {}", text::bytes(now.upstream_bytes)),
         ),
         (
             "Throughput now",
@@ -119,7 +121,7 @@ fn headline(now: &Overview) -> Markup {
             format!("{} of {}", now.nodes_up, now.nodes),
             match down {
                 0 => text::count(now.schedulers, "scheduler", "schedulers"),
-                down => format!("{down} down"),
+                down => format!("{down} away or down"),
             },
         ),
     ])
@@ -128,8 +130,8 @@ fn headline(now: &Overview) -> Markup {
 fn running(tasks: &TaskList, jobs: &[JobSummary]) -> Markup {
     html! {
         h2 { "Running now" }
-        @if !jobs.is_empty() { (jobs::summaries("Jobs", jobs, &html! {})) }
-        (tasks::downloads("Downloads", tasks))
+        @if !jobs.is_empty() { (jobs::summaries("Jobs", jobs, &html! {}, |_| None)) }
+        (tasks::downloads("Downloads", tasks, |_| None))
         @if tasks.tasks > u64::try_from(tasks.items.len()).unwrap_or(u64::MAX) {
             p { a href="/tasks" { "All " (text::number(tasks.tasks)) " downloads" } }
         }
@@ -168,16 +170,21 @@ fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
         let [store, peer, seed, upstream, read, _] = *totals;
         (*at, [store + peer + seed + upstream, read])
     });
+    // The same bytes as in the hit ratio: what a seed reads for a mirror comes from the registry.
+    let sources = [
+        part("Saved by stores and peers", now.saved_bytes, Traffic::Saved),
+        part("Registries", now.upstream_bytes, Traffic::Registry),
+    ];
     html! {
         h2 { "Traffic" }
         (spans("/", span))
         (picture::chart(
             "Throughput",
-            ["Sent to clients", "Read from registries"],
+            [SENT, READ],
             span.into(),
             &points.collect::<Vec<_>>(),
         ))
-        (served("Sources of the bytes sent to clients", now.served_bytes))
+        (picture::bar("Sources of the bytes that nodes and clients got", &sources))
         (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
     }
 }
@@ -198,26 +205,29 @@ pub(super) fn spans(path: &str, chosen: PastSpan) -> Markup {
     }
 }
 
-/// A bar with the sources of bytes sent to clients.
+fn part(name: &'static str, value: u64, traffic: Traffic) -> BarPart {
+    BarPart {
+        name,
+        value,
+        traffic,
+    }
+}
+
+/// A bar with the sources of the bytes that one node sent to clients.
 pub(super) fn served(name: &str, bytes: ServedBytes) -> Markup {
-    let part = |name, value| BarPart { name, value };
     picture::bar(
         name,
         &[
-            part("The node's store", bytes.store),
-            part("Other nodes", bytes.peer),
-            part("Seeds", bytes.seed),
-            part("Registries", bytes.upstream),
+            part("The node's store", bytes.store, Traffic::Store),
+            part("Other nodes", bytes.peer, Traffic::Peer),
+            part("Seeds", bytes.seed, Traffic::Seed),
+            part("Registries, directly", bytes.upstream, Traffic::Registry),
         ],
     )
 }
 
 /// The chart of one node.
 pub(super) fn of_node(points: &[Point<3>], span: ChartSpan) -> Markup {
-    let lines = [
-        "Sent to clients",
-        "Sent to other nodes",
-        "Read from registries",
-    ];
+    let lines = [SENT, ("Sent to other nodes", Traffic::Peer), READ];
     picture::chart("Throughput", lines, span, points)
 }

@@ -9,11 +9,11 @@ use maud::{Markup, html};
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
-use super::search::{Filter, FilterKind, ListQuery};
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other};
+use super::search::{Filter, FilterKind, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
-use crate::api::body::{Json, Query};
+use crate::api::body::Json;
 use crate::api::named::{ResourceChange, name_in_path};
 use crate::api::page::List;
 use crate::api::people::{self as api_people, ChangedUser, NewUser, UserQuery};
@@ -28,6 +28,12 @@ const FILTERS: &[Filter] = &[Filter {
     kind: FilterKind::OneOf(&["viewer", "operator", "admin"]),
 }];
 
+const SORTS: SortKeys<Account> = &[
+    ("Name", |it| it.name.as_str().into()),
+    ("Role", |it| it.role.as_str().into()),
+    ("Created", |it| it.created_ms.unsigned_abs().into()),
+];
+
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -36,13 +42,13 @@ pub(super) async fn list(
     let visit = PageVisit::new(caller, "/users", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let users = api_people::list(State(api), Query(listing.query.clone()));
-        let users = users.await?.0;
+        let read = |query| async { Ok(api_people::list(State(api.clone()), query).await?.0) };
+        let users = listing.load(SORTS, read).await?;
         Ok(ConsolePage {
             title: "Users".to_owned(),
             actions: action("/new/user", "Create an account"),
             filters: listing.filters(FILTERS),
-            main: account_table(&users, &listing.path()),
+            main: account_table(&users, &listing),
             ..ConsolePage::default()
         })
     };
@@ -52,7 +58,7 @@ pub(super) async fn list(
     }
 }
 
-fn account_table(users: &List<Account>, path: &str) -> Markup {
+fn account_table(users: &List<Account>, listing: &ListQuery<UserQuery>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Name"),
         ConsoleColumn::Text("Role"),
@@ -66,8 +72,8 @@ fn account_table(users: &List<Account>, path: &str) -> Markup {
         ]
     });
     html! {
-        (table("Accounts", columns, rows, &html! { "No account has this role." }))
-        (layout::next_page_link(path, users.next.as_deref()))
+        (listing.table("Accounts", columns, SORTS, rows, &html! { "No account has this role." }))
+        (layout::next_page_link(&listing.path(), users.next.as_deref()))
     }
 }
 

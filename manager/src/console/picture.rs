@@ -15,10 +15,41 @@ const HEIGHT: u64 = 160;
 /// Maximum number of grid lines in a chart.
 const TICKS: u64 = 4;
 
+/// A kind of traffic. Each has one colour on all pages, which nothing else has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Traffic {
+    Store,
+    Peer,
+    /// A peer in another zone.
+    FarPeer,
+    Seed,
+    Registry,
+    /// Sent to clients, from any source.
+    Client,
+    /// From any source but a registry.
+    Saved,
+}
+
+impl Traffic {
+    /// Its class in `console.css`, which sets `color`.
+    pub(super) fn class(self) -> &'static str {
+        match self {
+            Self::Store => "of-store",
+            Self::Peer => "of-peer",
+            Self::FarPeer => "of-far-peer",
+            Self::Seed => "of-seed",
+            Self::Registry => "of-registry",
+            Self::Client => "of-client",
+            Self::Saved => "of-saved",
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BarPart {
     pub(super) name: &'static str,
     pub(super) value: u64,
+    pub(super) traffic: Traffic,
 }
 
 /// A divided bar.
@@ -45,13 +76,13 @@ pub(super) fn bar(name: &str, parts: &[BarPart]) -> Markup {
                 preserveAspectRatio="none" {
                 rect.empty width=(WIDTH) height="24" {}
                 @for (at, from, width) in pieces {
-                    rect class={ "part part" (at) } x=(from) width=(width) height="24" {}
+                    rect class={ "part " (parts[at].traffic.class()) } x=(from) width=(width) height="24" {}
                 }
             }
             ul.legend {
-                @for (at, (part, share)) in parts.iter().zip(&shares).enumerate() {
+                @for (part, share) in parts.iter().zip(&shares) {
                     li {
-                        svg.key viewBox="0 0 12 12" aria-hidden="true" { rect class={ "part part" (at) } width="12" height="12" {} }
+                        svg.key viewBox="0 0 12 12" aria-hidden="true" { rect class={ "part " (part.traffic.class()) } width="12" height="12" {} }
                         (part.name) " " strong { (share) " %" } " (" (text::bytes(part.value)) ")"
                     }
                 }
@@ -63,7 +94,7 @@ pub(super) fn bar(name: &str, parts: &[BarPart]) -> Markup {
 /// Lines for totals that grow over time: bytes per second.
 pub(super) fn chart<const N: usize>(
     name: &str,
-    lines: [&str; N],
+    lines: [(&str, Traffic); N],
     span: ChartSpan,
     points: &[Point<N>],
 ) -> Markup {
@@ -87,22 +118,22 @@ pub(super) fn chart<const N: usize>(
                         @let y = HEIGHT * at / ticks;
                         path.tick d={ "M0 " (y) "H" (WIDTH) } {}
                     }
-                    @for series in 0..N {
-                        path class={ "line line" (series) } d=(path(&steps, series, from, span.ms(), tick * ticks)) {}
+                    @for (series, (_, traffic)) in lines.iter().enumerate() {
+                        path class={ "line " (traffic.class()) } d=(path(&steps, series, from, span.ms(), tick * ticks)) {}
                     }
                 }
                 ol.times aria-hidden="true" { @for time in times { li { (time) } } }
             }
             ul.legend {
-                @for (at, line) in lines.iter().enumerate() {
+                @for (line, traffic) in lines {
                     li {
-                        svg.key viewBox="0 0 12 12" aria-hidden="true" { path class={ "line line" (at) } d="M0 6h12" {} }
+                        svg.key viewBox="0 0 12 12" aria-hidden="true" { path class={ "line " (traffic.class()) } d="M0 6h12" {} }
                         (line)
                     }
                 }
                 li { "Times are UTC" }
             }
-            (data(lines, span, points, from, to))
+            (data(lines.map(|(name, _)| name), span, points, from, to))
         }
     }
 }
@@ -289,7 +320,13 @@ mod tests {
         // Two of thirty minutes are the last fifteenth of the width.
         let path = path(&steps, 0, from, ChartSpan::HalfHour.ms(), MIB);
         assert_eq!(path, "M560.0 160.0H580.0L580.0 0.0H600.0");
-        let drawn = chart("Traffic", ["Sent"], ChartSpan::HalfHour, &points).into_string();
+        let drawn = chart(
+            "Traffic",
+            [("Sent", Traffic::Client)],
+            ChartSpan::HalfHour,
+            &points,
+        )
+        .into_string();
         for part in ["<li>1 MiB/s</li>", "<li>512 KiB/s</li>", "<li>0</li>"] {
             assert!(drawn.contains(part), "{part}: {drawn}");
         }
@@ -302,11 +339,18 @@ mod tests {
 
     #[test]
     fn the_table_has_the_busy_minute() {
-        let drawn = chart("Traffic", ["Sent"], ChartSpan::HalfHour, &short()).into_string();
+        let drawn = chart(
+            "Traffic",
+            [("Sent", Traffic::Client)],
+            ChartSpan::HalfHour,
+            &short(),
+        )
+        .into_string();
         // A row for the two minutes that there are, with their average.
         assert_eq!(drawn.matches("512.0 KiB/s").count(), 1, "{drawn}");
         assert_eq!(drawn.matches("<tr>").count(), 2, "{drawn}");
-        let none = chart::<1>("Traffic", ["Sent"], ChartSpan::Day, &[]).into_string();
+        let none =
+            chart::<1>("Traffic", [("Sent", Traffic::Client)], ChartSpan::Day, &[]).into_string();
         assert_eq!(none.matches("<tr>").count(), 1);
     }
 
@@ -325,7 +369,11 @@ mod tests {
 
     #[test]
     fn a_bar_is_full() {
-        let part = |name, value| BarPart { name, value };
+        let part = |name, value| BarPart {
+            name,
+            value,
+            traffic: Traffic::Store,
+        };
         let parts = [part("a", 1), part("b", 1), part("c", 1)];
         let drawn = bar("Sources", &parts).into_string();
         assert!(drawn.contains("x=\"400\" width=\"200\""), "{drawn}");

@@ -7,6 +7,11 @@ use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 use url::form_urlencoded;
 
+mod sorting;
+
+use sorting::ORDER;
+pub(super) use sorting::SortKeys;
+
 use super::layout::ROWS;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
@@ -46,6 +51,10 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQue
             .collect();
         let at = parts.uri.path().to_owned();
         let mut with_limit = parameters.clone();
+        // The console pages a sorted list itself.
+        if parameters.iter().any(|(name, _)| name == ORDER) {
+            with_limit.retain(|(name, _)| is_filter(name));
+        }
         with_limit.push(("limit".to_owned(), ROWS.to_string()));
         let uri = address(&at, &with_limit).parse();
         parts.uri = uri.map_err(|_| Problem::bad_request("the address is too long"))?;
@@ -86,6 +95,7 @@ impl<T> ListQuery<T> {
                         }
                     }
                 }
+                @if self.is_sorted() { input type="hidden" name=(ORDER) value=(self.parameters(ORDER)); }
                 button.quiet { "Filter" }
                 @if self.is_filtered() { a href=(self.at) { "Show all" } }
             }
@@ -94,12 +104,7 @@ impl<T> ListQuery<T> {
 
     /// Whether a filter is set, so that an empty list does not mean that there are no items.
     pub(super) fn is_filtered(&self) -> bool {
-        self.parameters.iter().any(|(name, _)| name != "after")
-    }
-
-    /// Whether this is the first page of the list.
-    pub(super) fn is_first(&self) -> bool {
-        self.parameters("after").is_empty()
+        self.parameters.iter().any(|(name, _)| is_filter(name))
     }
 
     fn parameters(&self, field: &str) -> &str {
@@ -110,6 +115,10 @@ impl<T> ListQuery<T> {
     }
 }
 
+fn is_filter(name: &str) -> bool {
+    name != "after" && name != ORDER
+}
+
 fn address<'a>(at: &str, parameters: impl IntoIterator<Item = &'a (String, String)>) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(parameters.into_iter().map(|(name, value)| (name, value)));
@@ -117,4 +126,9 @@ fn address<'a>(at: &str, parameters: impl IntoIterator<Item = &'a (String, Strin
         query if query.is_empty() => at.to_owned(),
         query => format!("{at}?{query}"),
     }
+}
+
+/// The address of a page with one parameter.
+pub(super) fn link(at: &str, name: &str, value: &str) -> String {
+    address(at, [&(name.to_owned(), value.to_owned())])
 }

@@ -7,11 +7,12 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, next_page_link, secondary_action, table,
+    ConsoleColumn, ConsolePage, PageVisit, SortLink, next_page_link, secondary_action,
+    sortable_table, table,
 };
 use super::picture::pieces::{Bar, piece_map};
 use super::picture::topology::{self, TopologyLink, topology};
-use super::search::{Filter, FilterKind, ListQuery};
+use super::search::{Filter, FilterKind, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -44,6 +45,14 @@ const FILTERS: &[Filter] = &[
     },
 ];
 
+const SORTS: SortKeys<TaskSummary> = &[
+    ("Image", |it| name(it).into()),
+    ("Size", |it| it.size_bytes.into()),
+    ("Nodes", |it| u64::from(it.nodes).into()),
+    ("Progress", |it| ((it.progress * 1000.0) as u64).into()),
+    ("Speed", |it| it.bytes_per_second.into()),
+];
+
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -57,15 +66,17 @@ pub(super) async fn list(
     };
     visit
         .live(&api, listing, move |api, _, listing| async move {
-            let tasks = api_tasks::list(State(api), Query(listing.query.clone()))
-                .await?
-                .0;
+            // One page of the API has the thousand downloads with the most nodes.
+            let all = TaskQuery { limit: None, after: None, ..listing.query.clone() };
+            let mut tasks = api_tasks::list(State(api), Query(all)).await?.0;
+            let page = listing.page(SORTS, tasks.items)?;
+            (tasks.items, tasks.next) = (page.items, page.next);
             Ok(ConsolePage {
                 title: "Downloads".to_owned(),
                 actions: secondary_action("/swarm", "Links between nodes"),
                 filters: listing.filters(FILTERS),
                 main: html! {
-                    (downloads("Running downloads", &tasks))
+                    (downloads("Running downloads", &tasks, |column| listing.sort_link(SORTS, column)))
                     (next_page_link(&listing.path(), tasks.next.as_deref()))
                 },
                 ..ConsolePage::default()
@@ -75,10 +86,14 @@ pub(super) async fn list(
 }
 
 /// The downloads, or why none are known.
-pub(super) fn downloads(caption: &str, tasks: &TaskList) -> Markup {
+pub(super) fn downloads(
+    caption: &str,
+    tasks: &TaskList,
+    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
+) -> Markup {
     let columns = [
-        ConsoleColumn::Text("Content"),
-        ConsoleColumn::Text("From"),
+        ConsoleColumn::Text("Image"),
+        ConsoleColumn::Text("Layer"),
         ConsoleColumn::Number("Size"),
         ConsoleColumn::Number("Nodes"),
         ConsoleColumn::Text("Progress"),
@@ -87,8 +102,8 @@ pub(super) fn downloads(caption: &str, tasks: &TaskList) -> Markup {
     ];
     let rows = tasks.items.iter().map(|task| {
         [
-            html! { a href={ "/tasks/" (task.id) } { code { (text::short(&task.id)) } } },
-            html! { @for source in &task.sources { (text::breakable(source)) br; } },
+            html! { a href={ "/tasks/" (task.id) } { (text::breakable(name(task))) } },
+            html! { code title=(task.id) { (text::short(&task.id)) } },
             html! { (text::bytes(task.size_bytes)) },
             html! { (task.complete_nodes) " of " (task.nodes) " done" },
             progress(task),
@@ -110,7 +125,13 @@ pub(super) fn downloads(caption: &str, tasks: &TaskList) -> Markup {
             html! { "No node is downloading anything. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
         }
     };
-    table(caption, columns, rows, &empty)
+    sortable_table(caption, columns, rows, &empty, link)
+}
+
+/// Schedulers learn no names of files and private layers.
+fn name(task: &TaskSummary) -> &str {
+    let name = task.image.as_ref().or(task.sources.first());
+    name.map_or("a file or private layer", String::as_str)
 }
 
 fn progress(task: &TaskSummary) -> Markup {
@@ -138,7 +159,7 @@ pub(super) async fn show(
         .live(&api, id, move |api, _, id| async move {
             let task = api_tasks::show(State(api), Path(id)).await?.0;
             Ok(ConsolePage {
-                title: "Download".to_owned(),
+                title: format!("Download of {}", name(&task.task)),
                 main: task_details(&task),
                 ..ConsolePage::default()
             })

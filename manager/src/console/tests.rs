@@ -625,7 +625,7 @@ async fn a_page_without_a_scheduler_says_that_it_does_not_know() {
 }
 
 #[tokio::test]
-async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
+async fn an_absent_node_stays_in_the_list_until_it_is_removed() {
     let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("n", MemberRole::Mirror)]).await;
     let key = |id: &str| crate::membership::MemberKey {
         role: MemberRole::Mirror,
@@ -642,13 +642,98 @@ async fn a_node_that_vanished_stays_in_the_list_and_is_marked() {
     let browser = Browser::of(&fixture, "viewer").await;
     for (page, expected) in [
         ("/nodes", "/nodes/m"),
-        ("/nodes", "badge bad"),
+        ("/nodes", "badge calm"),
         ("/nodes/m", "It does not report to the manager"),
         ("/", "1 of 2"),
-        ("/", "m is down"),
+        ("/", "m is away"),
     ] {
         let text = browser.page(page).await;
         assert!(text.contains(expected), "{expected}: {text}");
     }
-    assert!(!browser.page("/nodes?id=n").await.contains("badge bad"));
+    assert!(!browser.page("/nodes?id=n").await.contains("badge calm"));
+    let operator = Browser::of(&fixture, "operator").await;
+    assert_eq!(
+        operator.fill("/nodes/m", "/nodes/m/remove", &[]).await.to,
+        "/nodes"
+    );
+    assert!(browser.page("/").await.contains("1 of 1"));
+}
+
+/// The address of the link with this text.
+fn link(page: &str, text: &str) -> String {
+    let (before, _) = page.split_once(&format!(">{text}</a>")).expect(page);
+    let (_, href) = before.rsplit_once("href=\"").unwrap();
+    href.split('"').next().unwrap().replace("&amp;", "&")
+}
+
+#[tokio::test]
+async fn a_list_is_sorted_across_its_own_pages_and_those_of_the_api() {
+    let names: Vec<_> = (0..=1100).map(|at| format!("m-{at}")).collect();
+    let names = names.iter().map(String::as_str).chain(["other"]);
+    let hosts: Vec<_> = names.map(|name| (name, MemberRole::Mirror)).collect();
+    let fixture = ApiFixture::with(&hosts).await;
+    let browser = Browser::of(&fixture, "viewer").await;
+    let mut page = browser.page("/nodes?id=m-").await;
+    for (click, first) in [
+        ("Node", [0, 1]),
+        ("Node", [1100, 1099]),
+        ("Next page", [1000, 999]),
+    ] {
+        page = browser.page(&link(&page, click)).await;
+        let rows = page.split("href=\"/nodes/").skip(1).take(2);
+        let rows: Vec<_> = rows.filter_map(|row| row.split('"').next()).collect();
+        assert_eq!(rows, first.map(|number| format!("m-{number}")));
+    }
+    for list in ["nodes", "images", "tasks", "jobs", "upstreams"] {
+        assert_eq!(
+            browser.get(&format!("/{list}?order=luck")).await.status,
+            400
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_images_page_names_the_nodes_that_lack_it_and_preheats_it() {
+    use crate::images::tests::{facts, full_report, held, node};
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("n", MemberRole::Mirror)]).await;
+    let report = full_report(vec![held("x", "a/x", true, &[])], vec![facts("x")]);
+    fixture.api.images.report(&node("m"), report);
+    fixture
+        .api
+        .images
+        .report(&node("n"), full_report(vec![], vec![]));
+    let (browser, name) = (
+        Browser::of(&fixture, "operator").await,
+        "docker.io/a/x:latest",
+    );
+    let list = browser.page("/images?order=-size").await;
+    assert!(list.contains("1 of 2 nodes"), "{list}");
+    let page = browser.page(&link(&list, name)).await;
+    assert!(page.contains("is on 1 of 2 nodes; 1 missing (n)"), "{page}");
+    let form = link(&page, "Preheat");
+    assert!(
+        browser
+            .page(&form)
+            .await
+            .contains(&format!(">{name}</textarea>"))
+    );
+    let created = browser
+        .fill(&form, "/jobs", &[("images", name), ("to", "nodes")])
+        .await;
+    assert!(browser.page(&created.to).await.contains(name));
+}
+
+#[tokio::test]
+async fn a_new_join_token_comes_with_its_command() {
+    let mut fixture = ApiFixture::with(&[]).await;
+    let authority = crate::authority::tests::open_authority(fixture.api.database.clone()).await;
+    fixture.api.authority = Some(authority);
+    let browser = Browser::of(&fixture, "admin").await;
+    let fields = [("role", "seed"), ("uses", "1"), ("life", "3600")];
+    let page = browser
+        .fill("/new/join-token", "/join-tokens", &fields)
+        .await
+        .text;
+    let command = fixture.api.join_address.command("darner-join.seed.");
+    assert!(page.contains(&command), "{page}");
 }

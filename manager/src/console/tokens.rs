@@ -231,7 +231,13 @@ pub(super) async fn create_join(
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
     match make_join(api, &visit, &submitted).await {
         Ok(created) => {
-            visit.form_result(&once("/join-tokens", "Join token created", &created.token))
+            let mut page = once("/join-tokens", "Join token created", &created.token);
+            page.main = html! {
+                @if let Some(warning) = &created.warning { p role="alert" { "Warning: " (warning) } }
+                p { label for="command" { "Run this on the new host" } textarea #command .secret readonly rows="2" { (created.command) } }
+                (page.main)
+            };
+            visit.form_result(&page)
         }
         Err(problem) => visit.rejected(&problem, create_join_page(&visit, &submitted)),
     }

@@ -7,12 +7,12 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::layout::{
-    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, secondary_action, table,
+    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, next_page_link, secondary_action,
 };
+use super::search::{ListQuery, SortKeys};
 use super::{overview as first_page, picture, text};
 use crate::api::Api;
-use crate::api::body::Query;
-use crate::api::overview::{self, PastQuery, PastSpan, UpstreamInfo};
+use crate::api::overview::{self, PastSpan, UpstreamInfo};
 use crate::api::problem::Problem;
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
@@ -20,26 +20,41 @@ use crate::users::credentials::ApiCaller;
 /// Registries with a chart: those with the most bytes.
 const CHARTS: usize = 12;
 
+const SORTS: SortKeys<UpstreamInfo> = &[
+    ("Registry", |it| it.registry.as_str().into()),
+    ("Requests", |it| it.requests.into()),
+    ("Read", |it| it.bytes.into()),
+    ("Failed reads", |it| it.errors.into()),
+];
+
+#[derive(Debug, Clone, serde::Deserialize)]
+pub(super) struct RegistriesQuery {
+    #[serde(default)]
+    span: PastSpan,
+}
+
 pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    query: Result<Query<PastQuery>, Problem>,
+    listing: Result<ListQuery<RegistriesQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/upstreams", &headers);
-    let span = match query {
-        Ok(Query(query)) => query.span,
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(problem) => return visit.problem(&problem),
     };
     visit
-        .live(&api, span, move |api, visit, span| async move {
+        .live(&api, listing, move |api, visit, listing| async move {
             let upstreams = overview::upstreams(State(api.clone())).await.0.items;
+            let page = listing.page(SORTS, upstreams.clone())?;
             Ok(ConsolePage {
                 title: "Registries".to_owned(),
                 actions: html! { @if visit.has_role(UserRole::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
                 main: html! {
-                    (registries(&upstreams))
-                    @if !upstreams.is_empty() { (charts(&api, upstreams, span)) }
+                    (registries(&page.items, &listing))
+                    (next_page_link(&listing.path(), page.next.as_deref()))
+                    @if !upstreams.is_empty() { (charts(&api, upstreams, listing.query.span)) }
                 },
                 ..ConsolePage::default()
             })
@@ -47,7 +62,7 @@ pub(super) async fn show(
         .await
 }
 
-fn registries(upstreams: &[UpstreamInfo]) -> Markup {
+fn registries(upstreams: &[UpstreamInfo], listing: &ListQuery<RegistriesQuery>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Registry"),
         ConsoleColumn::Text("State"),
@@ -79,7 +94,13 @@ fn registries(upstreams: &[UpstreamInfo]) -> Markup {
         "No node has sent a request to a registry since this manager started. Pull an image through a mirror, or "
         a href="/new/job" { "preheat one" } "."
     };
-    table("Registries that nodes read from", columns, rows, &empty)
+    listing.table(
+        "Registries that nodes read from",
+        columns,
+        SORTS,
+        rows,
+        &empty,
+    )
 }
 
 fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {
@@ -135,7 +156,7 @@ fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: PastSpan) -> Markup
         h2 { "Traffic" }
         (first_page::spans("/upstreams", span))
         div.charts {
-            @for (registry, points) in charts { (picture::chart(registry, ["Read by nodes"], span.into(), &points)) }
+            @for (registry, points) in charts { (picture::chart(registry, [first_page::READ], span.into(), &points)) }
         }
     }
 }

@@ -11,7 +11,7 @@ use darner_service::telemetry::with_causes;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::members::StoredMembers;
+use super::members::{StoredMembers, departures};
 use super::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 
@@ -124,6 +124,8 @@ impl MembersWriter {
             self.database.probe_write().await?;
         }
         let wanted = members.snapshot();
+        // First, so that a node is in one of the two tables whenever the process ends.
+        departures::sync(&self.database, members).await?;
         let remote = self.stored_members.write(&self.database, &wanted).await?;
         if let Some(remote) = remote {
             members.update_remote(remote);

@@ -2,7 +2,7 @@
 //!
 //! Private images are included only for users with [`Visibility::All`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use darner_proto::blocked::{Blocked, RepositorySpellings};
@@ -12,6 +12,7 @@ use darner_proto::id::{HostId, Role};
 use darner_proto::name::{RegistryName, Repository, RepositoryName};
 
 use super::catalog::{Catalog, CatalogImage};
+use crate::membership::MemberKey;
 
 /// Which images a user can see.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,7 +187,7 @@ impl Catalog {
 
     /// The nodes that hold an image, by name.
     pub fn holders(&self, visibility: Visibility, digest: &Digest) -> Vec<CatalogHolderView> {
-        let mut holders = std::collections::BTreeMap::new();
+        let mut holders = BTreeMap::new();
         for image in self.visible_entries(visibility, digest) {
             let blobs = image.facts.as_ref().map_or(0, |facts| facts.blobs.len());
             for (id, blob_mask) in &image.holders {
@@ -204,6 +205,35 @@ impl Catalog {
             }
         }
         holders.into_values().collect()
+    }
+
+    /// Whether the node reports its images to this manager.
+    pub fn has_report_of(&self, node: &MemberKey) -> bool {
+        self.node_ids.contains_key(node)
+    }
+
+    /// For each blob, the name of a public image that has it. One that some nodes hold only in part goes first.
+    pub fn names_of_blobs(&self, blobs: &BTreeSet<Digest>) -> BTreeMap<Digest, String> {
+        let mut found = BTreeMap::new();
+        let public = self.by_name.iter().filter(|((_, key), _)| !key.private);
+        for (repository, image) in
+            public.filter_map(|((repository, _), id)| Some((repository, self.images.get(id)?)))
+        {
+            let own = image.facts.iter().flat_map(|facts| &facts.blobs);
+            for blob in own.filter(|blob| blobs.contains(&blob.digest)) {
+                if image.complete < image.holders.len() || !found.contains_key(&blob.digest) {
+                    found.insert(blob.digest, (repository, image));
+                }
+            }
+        }
+        let names = found.into_iter().map(|(blob, (repository, image))| {
+            let tag = self
+                .tags_of(image, repository)
+                .first()
+                .and_then(|tag| tag.parse().ok());
+            (blob, display_name(repository, tag.as_ref(), None))
+        });
+        names.collect()
     }
 
     /// The image's entries: the public and the private one, as far as they exist and are visible.
@@ -303,4 +333,8 @@ impl std::str::FromStr for ImageCursor {
             key: ImageKey { digest, private },
         })
     }
+}
+
+fn display_name(r: &Repository, t: Option<&darner_proto::name::Tag>, _: Option<()>) -> String {
+    t.map_or(r.to_string(), |t| format!("{r}:{t}"))
 }

@@ -40,6 +40,8 @@ pub enum BoardEvent {
         reports: Vec<OrderReport>,
     },
     KubeletEnded(KubeletPull, KubeletOutcome),
+    /// These nodes have left the cluster for good.
+    Left(BTreeSet<String>),
     /// Checks for absent nodes.
     Tick {
         /// The names of the nodes in the cluster; empty while there are no jobs.
@@ -112,6 +114,13 @@ impl JobBoard {
                 let item = items.find(|item| item.node == node && item.image == id.image);
                 if item.is_some_and(|item| item.kubelet_ended(now, id.attempt, &outcome)) {
                     changed.insert(id.job);
+                }
+            }
+            BoardEvent::Left(nodes) => {
+                for (id, known) in &mut self.jobs {
+                    if known.job.release(|node| nodes.contains(node)) {
+                        changed.insert(id.clone());
+                    }
                 }
             }
             BoardEvent::Tick { present, synced_ms } => {
@@ -288,11 +297,7 @@ impl JobBoard {
                 if present.contains(&item.node) {
                     *seen = now;
                 } else if now.saturating_sub(*seen) >= ABSENT_MS {
-                    item.coming.clear();
-                    item.state = ItemState::Failed {
-                        why: "the node has left the cluster".to_owned(),
-                        for_good: false,
-                    };
+                    item.fail_absent();
                     changed.insert(id.clone());
                 }
             }

@@ -99,6 +99,9 @@ pub struct JobItem {
     /// Missing unless the image is to be unpacked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unpack: Option<UnpackStage>,
+    /// The item is cancelled because its node has left the cluster for good. The job can be done without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub left: bool,
     /// Its state.
     #[serde(flatten)]
     pub state: ItemState,
@@ -294,6 +297,7 @@ impl JobItem {
             held: HeldContent::default(),
             coming: Vec::new(),
             unpack: None,
+            left: false,
             state: ItemState::Waiting {
                 not_before_ms: 0,
                 why: None,
@@ -332,6 +336,14 @@ impl JobItem {
         self.state = ItemState::Waiting {
             not_before_ms: now + if left > 1 { BACKOFF_MS } else { 2 * BACKOFF_MS },
             why: Some(why),
+        };
+    }
+
+    pub(super) fn fail_absent(&mut self) {
+        self.coming.clear();
+        self.state = ItemState::Failed {
+            why: "the node is not up".to_owned(),
+            for_good: false,
         };
     }
 
@@ -462,20 +474,36 @@ impl Job {
         }
     }
 
+    /// Cancels the unfinished items of nodes that have left for good. Returns whether there were any.
+    pub(super) fn release(&mut self, has_left: impl Fn(&str) -> bool) -> bool {
+        let mut any = false;
+        for item in &mut self.items {
+            if !matches!(item.state, ItemState::Done | ItemState::Cancelled) && has_left(&item.node)
+            {
+                (item.state, item.left, any) = (ItemState::Cancelled, true, true);
+                item.coming.clear();
+            }
+        }
+        any
+    }
+
     /// Retries all failed and cancelled items.
     pub fn retry(&mut self) {
         for item in &mut self.items {
-            if matches!(item.state, ItemState::Failed { .. } | ItemState::Cancelled) {
+            if matches!(item.state, ItemState::Failed { .. } | ItemState::Cancelled) && !item.left {
                 item.reset();
             }
         }
     }
 
     pub fn phase(&self) -> JobPhase {
-        let any = |is: fn(&ItemState) -> bool| self.items.iter().any(|item| is(&item.state));
+        let any = |is: fn(&ItemState) -> bool| {
+            self.items.iter().any(|item| !item.left && is(&item.state))
+        };
+        let have_all_left = !self.items.is_empty() && !any(|_| true);
         if !self.is_ended() {
             JobPhase::Running
-        } else if any(|state| *state == ItemState::Cancelled) {
+        } else if have_all_left || any(|state| *state == ItemState::Cancelled) {
             JobPhase::Cancelled
         } else if any(|state| matches!(state, ItemState::Failed { .. })) {
             JobPhase::Failed
@@ -503,7 +531,7 @@ impl Job {
             files: self.shown_files(),
             to: self.to.clone(),
             phase: self.phase(),
-            items: self.items.len(),
+            items: self.items.iter().filter(|item| !item.left).count(),
             done: count(|state| *state == ItemState::Done),
             downloaded: if_unpacking(JobItem::is_downloaded),
             unpacked: if_unpacking(|item| item.unpack == Some(UnpackStage::Unpacked)),

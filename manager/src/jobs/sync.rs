@@ -12,6 +12,7 @@ use super::board::BoardEvent;
 use super::{Jobs, TargetNodes, rows};
 use crate::database::DatabaseError;
 use crate::database::poll::poll_every;
+use crate::membership::roster::NodePresence;
 
 /// Interval between two rounds.
 const TICK: Duration = Duration::from_secs(1);
@@ -78,7 +79,16 @@ impl Jobs {
         // Skipped without jobs: the list has all nodes of the cluster.
         let jobs = self.shared.board.lock().count();
         let present = (jobs > 0).then(|| self.nodes(&TargetNodes::Nodes));
-        let present = present.into_iter().flatten().map(|(id, _)| id).collect();
+        let present = present
+            .into_iter()
+            .flatten()
+            .filter(|(_, (_, presence))| *presence == NodePresence::Up);
+        let present = present.map(|(id, _)| id).collect();
+        let left = self
+            .shared
+            .members
+            .with_state(|it| it.left_nodes().map(ToString::to_string).collect());
+        self.apply(BoardEvent::Left(left));
         self.apply(BoardEvent::Tick { present, synced_ms });
         self.write().await
     }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use darner_proto::id::{Host, Role};
+use darner_proto::id::{Host, HostId, Role};
 use darner_proto::manager::Configuration;
 use darner_proto::trust::Trust;
 
+use super::roster::{Departure, RosterChanges};
 use super::{MemberKey, RemoteMembers};
 use crate::clusters::assignment::ClusterSet;
 
@@ -15,6 +16,12 @@ pub enum MembershipEvent {
     Register(Host),
     KeepAlive(MemberKey),
     Deregister(MemberKey),
+    /// An absent node has left for good.
+    Leave(HostId),
+    /// The database has these changes of the roster now.
+    RosterStored(RosterChanges),
+    /// The departures were read from the database.
+    RosterRead(Vec<Departure>),
     /// A member subscribes to the configuration.
     Watch {
         /// The version that the member holds; 0 for none.

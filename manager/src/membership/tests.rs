@@ -13,7 +13,7 @@ fn at(seconds: f64) -> EventTime {
     }
 }
 
-fn host(id: &str, role: Role) -> Host {
+pub(crate) fn host(id: &str, role: Role) -> Host {
     Host {
         id: id.parse().unwrap(),
         address: "10.0.0.1:7422".into(),
@@ -477,4 +477,69 @@ fn in_a_large_cluster_only_mirrors_get_longer_deadlines() {
         "twelve after most were"
     );
     assert_eq!(tick_until(13, 14), (false, false, 0));
+}
+
+/// The presence of all nodes, by id, after a tick in each of these seconds.
+fn presence_after(
+    members: &mut MembershipState,
+    seconds: std::ops::Range<u32>,
+) -> Vec<NodePresence> {
+    for second in seconds {
+        members.apply(at(second.into()), MembershipEvent::Tick);
+    }
+    members.nodes().map(|(_, presence)| presence).collect()
+}
+
+#[test]
+fn nodes_count_until_they_leave_and_a_restart_is_no_failure() {
+    use NodePresence::{Away, Down, Up};
+    let mut members = started(stored(1, &[host("unheard", Role::Mirror)]));
+    for (id, role) in [
+        ("killed", Role::Mirror),
+        ("stopped", Role::Seed),
+        ("s", Role::Scheduler),
+    ] {
+        members.apply(at(0.0), MembershipEvent::Register(host(id, role)));
+    }
+    members.apply(
+        at(0.0),
+        MembershipEvent::Deregister(key("stopped", Role::Seed)),
+    );
+    assert_eq!(presence_after(&mut members, 0..299), [Down, Away, Away]);
+    assert_eq!(presence_after(&mut members, 299..4000), [Down; 3]);
+
+    let revoked = [
+        ("unheard".parse().unwrap(), NOW_MS / 1000),
+        ("stopped".parse().unwrap(), 1),
+    ];
+    let trust = Trust {
+        revoked: revoked.into(),
+        ..Trust::default()
+    };
+    members.apply(at(4000.0), MembershipEvent::Trust(trust));
+    members.apply(
+        at(4000.0),
+        MembershipEvent::Leave("killed".parse().unwrap()),
+    );
+    assert_eq!(presence_after(&mut members, 4000..8000), [Down]);
+    assert_eq!(
+        members.left_nodes().count(),
+        0,
+        "their records have expired"
+    );
+    members.apply(
+        at(8000.0),
+        MembershipEvent::Register(host("stopped", Role::Mirror)),
+    );
+    assert_eq!(presence_after(&mut members, 8000..8001), [Up]);
+}
+
+#[test]
+fn absent_nodes_are_bounded() {
+    let mut members = started(MembershipSnapshot::default());
+    for id in (0..=MAX_MIRRORS).map(|number| number.to_string()) {
+        members.apply(at(0.0), MembershipEvent::Register(host(&id, Role::Mirror)));
+        members.apply(at(0.0), MembershipEvent::Deregister(key(&id, Role::Mirror)));
+    }
+    assert_eq!(presence_after(&mut members, 0..1).len(), MAX_MIRRORS);
 }

@@ -12,6 +12,7 @@ use darner_service::gossip::{self, GossipHandle, GossipMetrics};
 use darner_service::health::ProcessHealth;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
+use darner_service::own_address;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::error::RecvError;
@@ -24,15 +25,17 @@ use crate::frontends::peers::PiecesMetrics;
 use crate::sources::swarm::sessions::SessionInput;
 use crate::sources::swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
 
-pub(super) fn host(
+pub(super) async fn host(
     settings: &Settings,
     bound: SocketAddr,
     signer: &PieceSigner,
 ) -> Result<Host, MirrorStartError> {
     let address = match &settings.pieces.advertise {
         Some(advertise) => advertise.clone(),
-        None if bound.ip().is_unspecified() => return Err(MirrorStartError::Advertise(bound)),
-        None => bound.to_string(),
+        None => own_address::advertised(bound, settings.manager.address.as_deref())
+            .await
+            .ok_or(MirrorStartError::Advertise(bound))?
+            .to_string(),
     };
     let mut labels = settings.node.labels.clone();
     if settings.mirror.weight != DEFAULT_WEIGHT {

@@ -228,11 +228,11 @@ async fn another_protocol_version_and_a_session_without_hello_are_refused() {
 }
 
 #[tokio::test]
-async fn a_wildcard_needs_an_address_to_advertise_when_there_is_a_manager() {
+async fn a_wildcard_needs_no_address_to_advertise_when_there_is_a_manager() {
     let mut settings = settings("0.0.0.0:0");
     settings.manager.address = Some("http://127.0.0.1:1".to_owned());
     let shutdown = ProcessShutdown::default();
     let (metrics, health) = (MetricsRegistry::default(), ProcessHealth::default());
     let bound = BoundScheduler::bind(&settings, &metrics, &health, insecure(), &shutdown).await;
-    assert!(matches!(bound, Err(SchedulerStartError::Advertise(_))));
+    assert!(bound.is_ok());
 }

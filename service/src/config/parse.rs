@@ -180,6 +180,10 @@ pub(super) fn kubernetes_daemon_set(item: &SettingItem) -> Result<String, String
     )
 }
 
+pub(super) fn kubernetes_stateful_set(item: &SettingItem) -> Result<String, String> {
+    kubernetes_name(item, "a StatefulSet such as \"darner/darner-seed\"")
+}
+
 /// `name` or `namespace/name` of a Kubernetes Secret.
 pub(super) fn kubernetes_secret(item: &SettingItem) -> Result<String, String> {
     kubernetes_name(

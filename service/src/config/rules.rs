@@ -251,38 +251,24 @@ fn listed_tokens(
     }
 }
 
-/// A process that listens on a wildcard address has to advertise another one.
+/// A process that listens on a wildcard address advertises the one from which it reaches its manager, if it has one.
 fn wildcard_has_advertise(
     command: ProcessCommand,
     settings: &Settings,
     file: Option<&Path>,
     reader: &SettingsReader,
 ) {
-    let serves_pieces = matches!(command, ProcessCommand::Mirror | ProcessCommand::Up);
-    // A scheduler without a manager does not advertise its address.
-    let schedules = command == ProcessCommand::Up
-        || (command == ProcessCommand::Scheduler && settings.manager.address.is_some());
-    let (pieces, scheduler) = (&settings.pieces, &settings.scheduler);
-    for (applies, setting, listen, advertise) in [
-        (
-            serves_pieces,
-            "pieces.advertise",
-            pieces.listen,
-            &pieces.advertise,
-        ),
-        (
-            schedules,
-            "scheduler.advertise",
-            scheduler.listen,
-            &scheduler.advertise,
-        ),
-    ] {
-        let lacks_advertise = listen.ip().is_unspecified() && advertise.is_none();
-        if applies && lacks_advertise && !reader.is_bad(setting) {
-            let message = format!(
-                "must be set to host:port that others reach this one at, since it listens on {listen}"
-            );
-            reader.fault_of(setting, file, message);
-        }
+    let (setting, listen) = ("pieces.advertise", settings.pieces.listen);
+    let has_manager = settings.manager.address.is_some() || reader.is_bad("manager.address");
+    let lacks_advertise = listen.ip().is_unspecified() && settings.pieces.advertise.is_none();
+    if command == ProcessCommand::Mirror
+        && !has_manager
+        && lacks_advertise
+        && !reader.is_bad(setting)
+    {
+        let message = format!(
+            "must be set to host:port that others reach this one at, since it listens on {listen} and has no manager"
+        );
+        reader.fault_of(setting, file, message);
     }
 }

@@ -230,6 +230,8 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
 fn kubernetes(mut section: Section<'_>) -> KubernetesSettings {
     let node: Option<HostId> = section.read("node", parse::named);
     let node_labels = section.read("node_labels", parse::boolean);
+    let mirror_daemon_set = section.read("mirror_daemon_set", parse::kubernetes_daemon_set);
+    let seed_stateful_set = section.read("seed_stateful_set", parse::kubernetes_stateful_set);
     let unpack_namespaces = section.read("unpack_namespaces", parse::kubernetes_namespaces);
     let follow_rollouts = section.read("follow_rollouts", parse::boolean);
     let startup_taint = section.read("startup_taint", parse::taint_key);
@@ -239,6 +241,8 @@ fn kubernetes(mut section: Section<'_>) -> KubernetesSettings {
     KubernetesSettings {
         node: node.map(|node| node.to_string()),
         node_labels: node_labels.unwrap_or(false),
+        mirror_daemon_set,
+        seed_stateful_set,
         unpack_namespaces: unpack_namespaces.unwrap_or_default(),
         follow_rollouts: follow_rollouts.unwrap_or(false),
         startup_taint,

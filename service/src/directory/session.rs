@@ -217,6 +217,7 @@ async fn deregister(mut client: ManagerClient<Channel>, host: &Host) {
     let request = wire::DeregisterRequest {
         id: host.id.to_string(),
         role: wire::Role::from(host.role).into(),
+        for_good: false,
     };
     match timeout(DEREGISTER_TIMEOUT, client.deregister(request)).await {
         Ok(Ok(_)) => tracing::debug!(host = %host.id, "deregistered"),

@@ -103,6 +103,14 @@ async fn the_overview_adds_up_what_nodes_count() {
     let seeds = get(&fixture, "/api/v1/seeds").await;
     assert_eq!(seeds["items"][0]["version"], "0.1.0");
     fixture.api.members.deregister(key("m", MemberRole::Mirror));
+    assert_eq!(get(&fixture, "/api/v1/nodes/m").await["state"], "away");
+    for (node, status) in [("seed", 409), ("m", 204), ("m", 404)] {
+        let uri = format!("/api/v1/nodes/{node}");
+        let (head, _) = fixture
+            .request_as(UserRole::Operator, "DELETE", &uri, Value::Null)
+            .await;
+        assert_eq!(head.status(), status, "{node}");
+    }
     let (head, _) = request(&fixture, "GET", "/api/v1/nodes/m").await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
 }
@@ -166,15 +174,13 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     let error = &upstreams["items"][0]["last_error"];
     assert!(error["message"] == "it rains" && error["node"] == "m");
 
-    // One node shuts down, the other vanishes.
-    fixture.api.counters.mark_stopped(&n);
     fixture.api.members.deregister(n);
     fixture.api.members.deregister(m);
     step(now);
     let body = overview().await;
     assert_eq!(body["health"], "down");
     assert_eq!(body["problems"][0]["what"], "no node is up");
-    assert_eq!((&body["nodes_up"], &body["nodes"]), (&json!(0), &json!(1)));
+    assert_eq!((&body["nodes_up"], &body["nodes"]), (&json!(0), &json!(2)));
 }
 
 #[tokio::test]

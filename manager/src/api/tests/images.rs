@@ -39,6 +39,7 @@ async fn images_are_shown_with_layers_and_holders() {
     let expected = json!([{
         "repository": "docker.io/a/open", "tags": ["latest"], "digest": open, "private": false,
         "platform": "linux/amd64", "size_bytes": 600, "layers": 2, "nodes": 2, "complete_nodes": 1,
+        "cluster_nodes": 2,
     }]);
     assert_eq!(list["items"], expected);
     assert_eq!(
@@ -274,4 +275,33 @@ async fn without_schedulers_no_downloads_are_listed() {
         .request_as(UserRole::Viewer, "GET", &uri, Value::Null)
         .await;
     assert_eq!(head.status(), StatusCode::NOT_FOUND);
+}
+
+#[tokio::test]
+async fn a_rollout_takes_short_names_and_hides_private_images_from_viewers() {
+    let fixture = fixture().await;
+    let by_digest = format!("a/open@{}", digest("open"));
+    for (role, image, end) in [
+        (UserRole::Viewer, "a/open", "1 of 2 nodes; 1 partial (m-2)"),
+        (
+            UserRole::Viewer,
+            &by_digest,
+            "1 of 2 nodes; 1 partial (m-2)",
+        ),
+        (UserRole::Viewer, "a/open:late", "2 missing (m-1, m-2)"),
+        (UserRole::Viewer, "a/open&label=zone=b", "0 of 0 nodes"),
+        (UserRole::Viewer, "b/mine", "2 missing (m-1, m-2)"),
+        (
+            UserRole::Operator,
+            "b/mine",
+            "1 of 2 nodes; 1 missing (m-2)",
+        ),
+    ] {
+        let rollout = get(&fixture, role, &format!("/api/v1/rollout?image={image}")).await;
+        assert!(
+            rollout["summary"].as_str().unwrap().ends_with(end),
+            "{rollout}"
+        );
+        assert_eq!(rollout["done"], false);
+    }
 }

@@ -21,7 +21,7 @@ async fn members_are_listed_by_role() {
     let expected = json!({
         "id": "seed", "role": "seed", "address": "10.0.0.1:7421", "labels": { "zone": "a" }, "cluster": "default",
         "signing_key": "ab".repeat(32), "upload_slots": 16, "version": null,
-        "degraded": [],
+        "degraded": [], "state": "up",
     });
     assert_eq!(seed, expected);
 

@@ -52,7 +52,7 @@ pub(in crate::console) fn heat(name: &str, columns: &[String], rows: &[HeatRow])
                     }
                     path.empty d=(empty) {}
                     path.dots d=(dots) {}
-                    path.part1 d=(full) {}
+                    path.held d=(full) {}
                 }
             }
             p.legend { "Full square: the node has the layer. Dot: it is missing. Columns are the layers listed below." }

@@ -25,8 +25,8 @@ pub(in crate::console) fn piece_map(name: &str, pieces: u32, bars: &[Bar]) -> Ma
                 svg.pieces role="img" viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none"
                     aria-label={ (bar.name) " has " (percent(&bar.held, pieces)) " % of the pieces" } {
                     rect.empty width=(WIDTH) height=(HEIGHT) {}
-                    path.part2 d=(path(&bar.reading, pieces, HEIGHT / 2)) {}
-                    path.part1 d=(path(&bar.held, pieces, HEIGHT)) {}
+                    path class={ "part " (super::Traffic::Registry.class()) } d=(path(&bar.reading, pieces, HEIGHT / 2)) {}
+                    path.held d=(path(&bar.held, pieces, HEIGHT)) {}
                 }
             }
             p.legend { "Full height: the node has these pieces. Half height: it is reading them from the registry. Empty: it lacks them." }

@@ -220,20 +220,18 @@ fn up_issues_its_own_certificates() {
 }
 
 #[test]
-fn a_wildcard_listener_needs_an_advertised_address() {
+fn a_wildcard_listener_needs_an_advertised_address_or_a_manager() {
     given("").set(INSECURE).refused(
         ProcessCommand::Mirror,
         "darner.toml: ",
         "[pieces] advertise: must be set to host:port",
     );
-    given("")
-        .set(INSECURE)
-        .set("manager.address=http://m:1")
-        .refused(
-            ProcessCommand::Scheduler,
-            "darner.toml: ",
-            "[scheduler] advertise: must be set",
-        );
+    for command in [ProcessCommand::Mirror, ProcessCommand::Scheduler] {
+        given("")
+            .set(INSECURE)
+            .set("manager.address=http://m:1")
+            .load(command);
+    }
     given("").set(INSECURE).load(ProcessCommand::Scheduler);
     for wrong in [
         "0.0.0.0:7421",

@@ -1,0 +1,73 @@
+//! `darner join`: runs the role of a join token, without a settings file. The certificate stays in the data directory, so
+//! the same command starts the process again after the token has expired.
+
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+use darner_proto::id::Role;
+use darner_service::config::ProcessCommand;
+use darner_service::identity::token::JoinToken;
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
+use crate::up::welcome;
+use crate::{mirror, scheduler};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct JoinArgs {
+    /// The manager, such as https://10.0.0.2:7423
+    manager: String,
+    /// From the console or `darner token join create`; it decides the role
+    token: JoinToken,
+    #[command(flatten)]
+    settings: RoleArgs,
+}
+
+/// Runs until a signal.
+pub(crate) async fn run(
+    JoinArgs {
+        manager,
+        token,
+        settings,
+    }: JoinArgs,
+) -> ExitCode {
+    let (_directory, file) = match token_file(&token) {
+        Ok(written) => written,
+        Err(error) => {
+            run::say(format_args!(
+                "error: the token cannot be written to a temporary file: {error}; set TMPDIR"
+            ));
+            return ExitCode::FAILURE;
+        }
+    };
+    let args = settings
+        .with("manager.address", &manager)
+        .with("identity.token_file", file.path().display());
+    let role = token.role();
+    let (command, args) = match role {
+        Role::Scheduler => (ProcessCommand::Scheduler, args),
+        Role::Mirror | Role::Seed => (ProcessCommand::Mirror, args.with("mirror.role", role)),
+    };
+    let start = async |process: &mut RoleProcess| match role {
+        Role::Scheduler => scheduler::start(process).await,
+        Role::Mirror | Role::Seed => mirror::start(process).await,
+    };
+    let when_ready = async |process: &RoleProcess, bound: &[NamedListenAddress]| {
+        let text = welcome::joined(&process.settings, role, bound);
+        // Standard output may be closed.
+        let _ = run::show(format_args!("{text}"));
+    };
+    let brief = args.brief_log();
+    match RoleProcess::new(command, args, |log| run::plain_log(&brief(log))) {
+        Ok(process) => process.run(start, when_ready).await,
+        Err(exit_code) => exit_code,
+    }
+}
+
+/// Only this user can read the file.
+fn token_file(token: &JoinToken) -> io::Result<(TempDir, NamedTempFile)> {
+    let directory = run::temporary_directory()?;
+    let mut file = NamedTempFile::new_in(&directory)?;
+    file.write_all(token.reveal().as_bytes())?;
+    Ok((directory, file))
+}

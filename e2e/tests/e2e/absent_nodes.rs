@@ -1,0 +1,138 @@
+//! Nodes count until they have left for good: in the cluster's health, in lists, in jobs and in rollouts.
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::operator::{run_darner, run_json};
+use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::{darner, process, wait};
+
+/// Waits until a command ends with `status` and prints all `parts`. Any white space counts as one blank.
+pub(crate) async fn prints(
+    scene: &Scene,
+    command: &str,
+    status: i32,
+    parts: &[&str],
+) -> Result<()> {
+    let arguments: Vec<_> = command.split(' ').collect();
+    let mut last = String::new();
+    let printed = wait::until(command, async || {
+        let output = run_darner(scene, &arguments, "").ok()?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).ok()?;
+        last = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let has_all = parts.iter().all(|part| last.contains(part));
+        (has_all && output.status.code() == Some(status)).then_some(())
+    })
+    .await;
+    printed.with_context(|| format!("expected {status} and {parts:?}: {last}"))
+}
+
+#[test]
+fn stopped_and_killed_nodes_count_until_they_leave() {
+    scene::run("absent_nodes", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        let mut cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
+        let image = preheating::name(&upstream.images.tiny);
+        let leave = async || {
+            let mut command = darner::command()?;
+            command
+                .args(["leave", "--config"])
+                .arg(scene.path("mirror-1.toml"));
+            process::run(command).await
+        };
+        ensure!(leave().await.is_err(), "a running mirror has left");
+        cluster.mirrors[0].stop().await?;
+        prints(scene, "status", 0, &["ok 2/3", "mirror-1 is away"]).await?;
+        cluster.mirrors[1].kill()?;
+        let dead = [
+            "degraded 1/3",
+            "mirror-2 is down",
+            "darner nodes rm mirror-2",
+        ];
+        prints(scene, "status", 3, &dead).await?;
+
+        cluster.manager.stop().await?;
+        cluster.manager.restart().await?;
+        prints(scene, "status", 3, &dead).await?;
+        prints(
+            scene,
+            "nodes",
+            0,
+            &["mirror-1 mirror away", "mirror-2 mirror down"],
+        )
+        .await?;
+
+        let job = preheating::begin(scene, &image)?;
+        leave().await?;
+        let items = [
+            "seed-1 done",
+            "mirror-1 left",
+            "mirror-2 failed",
+            "the node is not up",
+        ];
+        prints(scene, &format!("job wait {job}"), 1, &items).await?;
+        prints(
+            scene,
+            &format!("preheat {image} --wait"),
+            1,
+            &["mirror-2 failed"],
+        )
+        .await?;
+        prints(scene, "images", 0, &[" 1/2 "]).await?;
+        prints(
+            scene,
+            &format!("rollout {image}"),
+            1,
+            &["1 of 2 nodes; 1 down (mirror-2)"],
+        )
+        .await?;
+
+        prints(scene, "nodes rm mirror-2", 0, &[]).await?;
+        prints(scene, "status", 0, &["ok 1/1"]).await?;
+        run_json(scene, &["job", "retry", &job])?;
+        prints(scene, &format!("job wait {job}"), 0, &["mirror-2 left"]).await?;
+        cluster.mirrors[1].restart().await?;
+        prints(scene, "status", 0, &["ok 2/2"]).await
+    });
+}
+
+#[test]
+fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {
+    scene::run("rollout", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(2)).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
+        let nowhere = "not done: docker.io/library/redis:7 is on 0 of 2 nodes; 2 missing (mirror-1, mirror-2)";
+        prints(scene, "rollout redis:7", 1, &[nowhere]).await?;
+        prints(
+            scene,
+            "images nodes nginx:1.27",
+            1,
+            &["docker.io/library/nginx:1.27 on any node"],
+        )
+        .await?;
+
+        let image = &upstream.images.middle;
+        let rollout = format!("rollout {}", preheating::name(image));
+        upstream.throttle(Some(128 << 10));
+        let watching = async {
+            let seen = prints(scene, &rollout, 1, &["1 pulling (mirror-1)"]).await;
+            upstream.throttle(None);
+            seen
+        };
+        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
+        tokio::try_join!(client.pull(image), watching)?;
+        prints(
+            scene,
+            &format!("{rollout} --nodes"),
+            1,
+            &["mirror-1 false complete", "1 of 2 nodes"],
+        )
+        .await?;
+        cluster.pull_everywhere(image).await?;
+        prints(scene, &rollout, 0, &["is on 2 of 2 nodes"]).await
+    });
+}

@@ -1,0 +1,155 @@
+//! The first minutes with two hosts, each a network namespace with the default ports: `darner up`, a login, `darner join`.
+
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::cluster::node;
+use darner_e2e::darner::{self, TestSettings};
+use darner_e2e::operator::{PASSWORD, run_darner};
+use darner_e2e::process::{self, TestProcess};
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::{machine, netns, preheating, wait};
+use rustix::process::Signal;
+
+use crate::absent_nodes::prints;
+
+/// A process that keeps a new network namespace alive.
+async fn host(scene: &Scene, name: &str) -> Result<TestProcess> {
+    let mut command = Command::new(machine::required_tool("unshare")?);
+    command.args([
+        "--net",
+        "sh",
+        "-ec",
+        "ip link set lo up; echo made; exec sleep 600",
+    ]);
+    let mut host = TestProcess::start(name, command, &scene.path(format!("{name}.log")))?;
+    host.wait_output("a namespace", |text| text.find("made"))
+        .await?;
+    Ok(host)
+}
+
+fn shell(host: u32, line: &str) -> Result<Command> {
+    let mut command = Command::new(machine::required_tool("nsenter")?);
+    command.args(["--net", "--target", &host.to_string(), "sh", "-ec", line]);
+    Ok(command)
+}
+
+fn settings_file(scene: &Scene, name: &str, settings: &TestSettings) -> Result<String> {
+    let file = scene.path(format!("{name}.toml"));
+    std::fs::write(&file, settings.text())?;
+    Ok(file.display().to_string())
+}
+
+#[test]
+fn a_second_host_joins_with_the_printed_command_and_pulls_from_the_first() {
+    scene::run("joining", async |scene| {
+        let hosts = [host(scene, "host-1").await?, host(scene, "host-2").await?];
+        let [first, second] = hosts.each_ref().map(TestProcess::id);
+        let cable = format!("ip link add wire type veth peer name wire netns {second}");
+        process::run(shell(first, &cable)?).await?;
+        // Each host also has a lower address that the other cannot reach, like that of a bridge for containers.
+        for (host, number) in [(first, 1), (second, 2)] {
+            let setup = format!(
+                "ip address add 10.0.{number}.1/32 dev lo; ip address add 10.9.0.{number}/24 dev wire; ip link set wire up"
+            );
+            process::run(shell(host, &setup)?).await?;
+        }
+        process::run(shell(first, "ip route add default via 10.9.0.2")?).await?;
+        netns::within(first, async || on_the_first_host(scene, second).await)
+    });
+}
+
+async fn on_the_first_host(scene: &Scene, second: u32) -> Result<()> {
+    // It listens on loopback, so the second host can get the image only from the first.
+    let upstream = TestUpstream::start(scene).await?;
+    let settings = |name| {
+        settings_file(
+            scene,
+            name,
+            &node(scene, name)?.upstream(NAME, &upstream.url()),
+        )
+    };
+    let mut command = darner::command()?;
+    command.args(["up", "--listen", "--config", &settings("first")?]);
+    let mut up = TestProcess::start("up", command, &scene.path("up.log"))?;
+    let link = |text: &str| {
+        Some(
+            text.split_once("first account:\n")?
+                .1
+                .split_once('\n')?
+                .0
+                .trim()
+                .to_owned(),
+        )
+    };
+    let link = up.wait_output("the console's link", link).await?;
+    prints(
+        scene,
+        "status",
+        5,
+        &["you are not logged in", "darner login --setup LINK"],
+    )
+    .await?;
+    prints(scene, "login", 5, &["no account exists yet"]).await?;
+    let login = run_darner(scene, &["login", "--setup", &link], PASSWORD)?;
+    ensure!(login.status.success(), "{login:?}");
+
+    let created = run_darner(
+        scene,
+        &["token", "join", "create", "--print-join-command"],
+        "",
+    )?;
+    let printed = String::from_utf8(created.stdout)?;
+    ensure!(
+        printed.starts_with("darner join https://10.9.0.1:7423 "),
+        "{printed}"
+    );
+    let arguments = printed
+        .trim()
+        .strip_prefix("darner ")
+        .context("no command")?;
+    let program = machine::darner()?.display().to_string();
+    let join = format!(
+        "exec '{program}' {arguments} --config '{}'",
+        settings("second")?
+    );
+    // The token admits one process. The second start needs none.
+    for start in ["join", "restart"] {
+        let mut joined = TestProcess::start(
+            start,
+            shell(second, &join)?,
+            &scene.path(format!("{start}.log")),
+        )?;
+        joined
+            .wait_output("the summary", |text| {
+                text.find("second has joined as a mirror")
+            })
+            .await?;
+        prints(
+            scene,
+            "nodes",
+            0,
+            &[
+                "second mirror up default 10.9.0.2:7421",
+                "first seed up default 10.9.0.1:7421",
+            ],
+        )
+        .await?;
+        let (image, layout) = (preheating::name(&upstream.images.tiny), scene.path(start));
+        let pull = format!("'{program}' pull {image} -o '{}'", layout.display());
+        wait::until("a pull on the second host", async || {
+            process::run(shell(second, &pull).ok()?).await.ok()
+        })
+        .await?;
+        prints(scene, &format!("rollout {image}"), 0, &["2 of 2 nodes"]).await?;
+        joined.signal(Signal::TERM)?;
+        joined.wait().await?;
+    }
+    let leave = format!(
+        "'{program}' leave https://10.9.0.1:7423 --config '{}'",
+        settings("second")?
+    );
+    process::run(shell(second, &leave)?).await?;
+    prints(scene, "status", 0, &["ok 1/1"]).await
+}

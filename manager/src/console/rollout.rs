@@ -1,0 +1,123 @@
+//! Whether the rollout of an image is done, and its state on each node.
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::jobs;
+use super::layout::{
+    BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, banner, next_page_link,
+};
+use super::search::{Filter, FilterKind, ListQuery, SortKeys};
+use crate::api::Api;
+use crate::api::body::Query;
+use crate::api::problem::Problem;
+use crate::api::rollout::{self, RolloutQuery};
+use crate::images::rollout::{ImageRollout, RolloutNode, RolloutState};
+use crate::users::credentials::ApiCaller;
+
+const FILTERS: &[Filter] = &[
+    Filter {
+        name: "image",
+        label: "Image or model",
+        kind: FilterKind::Text("redis:7"),
+    },
+    Filter {
+        name: "cluster",
+        label: "Cluster",
+        kind: FilterKind::Text(""),
+    },
+    Filter {
+        name: "label",
+        label: "Labels",
+        kind: FilterKind::Text("zone=a,disk=fast"),
+    },
+];
+
+const SORTS: SortKeys<RolloutNode> = &[
+    ("Node", |it| it.node.as_str().into()),
+    ("State", |it| (it.state as u64).into()),
+];
+
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct RolloutSearch {
+    image: Option<String>,
+    cluster: Option<String>,
+    label: Option<String>,
+}
+
+pub(super) async fn show(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    headers: HeaderMap,
+    listing: Result<ListQuery<RolloutSearch>, Problem>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/images", &headers);
+    match listing {
+        Ok(listing) => visit.live(&api, listing, page).await,
+        Err(problem) => visit.problem(&problem),
+    }
+}
+
+async fn page(
+    api: Api,
+    visit: PageVisit,
+    listing: ListQuery<RolloutSearch>,
+) -> Result<ConsolePage, Problem> {
+    let mut page = ConsolePage {
+        title: "Rollout".to_owned(),
+        filters: listing.filters(FILTERS),
+        main: html! { p { "Name an image to see which nodes have it, are pulling it, and lack it." } },
+        ..ConsolePage::default()
+    };
+    let RolloutSearch {
+        image: Some(image),
+        cluster,
+        label,
+    } = listing.query.clone()
+    else {
+        return Ok(page);
+    };
+    let query = Query(RolloutQuery {
+        image,
+        cluster,
+        label,
+    });
+    let rollout = rollout::show(State(api), visit.extension(), query).await?.0;
+    let line = answer(&rollout, &html! {});
+    let nodes = listing.page(SORTS, rollout.items)?;
+    let columns = ["Node", "State"].map(ConsoleColumn::Text);
+    page.actions = jobs::preheat_button(&visit, &rollout.image);
+    page.main = html! {
+        (line)
+        (listing.table("Nodes", columns, SORTS, nodes.items.iter().map(row), &html! { "No node matches." }))
+        (next_page_link(&listing.path(), nodes.next.as_deref()))
+    };
+    Ok(page)
+}
+
+/// The answer in one line, followed by `link`.
+pub(super) fn answer(rollout: &ImageRollout, link: &Markup) -> Markup {
+    let (tone, word) = match (rollout.done, rollout.pulling) {
+        (true, _) => (BadgeTone::Good, "Rolled out"),
+        (false, 0) => (BadgeTone::Calm, "Not on all nodes"),
+        (false, _) => (BadgeTone::Busy, "Rolling out"),
+    };
+    banner(tone, word, &html! { (rollout.summary) " " (link) })
+}
+
+fn row(node: &RolloutNode) -> [Markup; 2] {
+    let tone = match node.state {
+        RolloutState::Complete => BadgeTone::Good,
+        RolloutState::Pulling => BadgeTone::Busy,
+        RolloutState::Down => BadgeTone::Bad,
+        _ => BadgeTone::Calm,
+    };
+    [
+        html! { a href={ "/nodes/" (node.node) } { (node.node) } @if node.seed { " (seed)" } },
+        badge(tone, node.state.as_str()),
+    ]
+}

@@ -1,0 +1,184 @@
+//! Sorts a whole list by a column: `?order=size`, or `?order=-size` for the largest first. `after` then counts rows.
+
+use axum::http::Uri;
+use maud::Markup;
+use serde::de::DeserializeOwned;
+
+use super::{ListQuery, address, is_filter};
+use crate::api::body::Query;
+use crate::api::page::List;
+use crate::api::problem::Problem;
+use crate::console::layout::{ConsoleColumn, ROWS, SortLink, sortable_table};
+
+pub(super) const ORDER: &str = "order";
+
+/// The sortable columns of a list by name, each with its value in an item.
+pub(in crate::console) type SortKeys<T> = &'static [(&'static str, fn(&T) -> SortKey)];
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::console) enum SortKey {
+    Missing,
+    Number(u64),
+    /// Runs of digits and of other characters, so that `node-9` comes before `node-10`.
+    Text(Vec<Result<u64, String>>),
+}
+
+impl From<u64> for SortKey {
+    fn from(number: u64) -> Self {
+        Self::Number(number)
+    }
+}
+
+impl From<usize> for SortKey {
+    fn from(number: usize) -> Self {
+        Self::Number(number as u64)
+    }
+}
+
+impl From<&str> for SortKey {
+    fn from(text: &str) -> Self {
+        let runs = text
+            .as_bytes()
+            .chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+        let runs = runs.map(String::from_utf8_lossy);
+        Self::Text(
+            runs.map(|run| run.parse().map_err(|_| run.to_lowercase()))
+                .collect(),
+        )
+    }
+}
+
+impl From<String> for SortKey {
+    fn from(text: String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl<T: Into<SortKey>> From<Option<T>> for SortKey {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Missing, Into::into)
+    }
+}
+
+fn order_name(column: &str) -> String {
+    column.to_lowercase().replace(' ', "-")
+}
+
+impl<Q> ListQuery<Q> {
+    pub(super) fn is_sorted(&self) -> bool {
+        !self.parameters(ORDER).is_empty()
+    }
+
+    /// Whether the list descends; `None` unless it is sorted by this column.
+    fn is_descending_by(&self, column: &str) -> Option<bool> {
+        let order = self.parameters(ORDER);
+        (order.trim_start_matches('-') == order_name(column)).then_some(order.starts_with('-'))
+    }
+
+    /// The address with the same filters, and this parameter.
+    fn with(&self, name: &str, value: Option<String>) -> String {
+        let filters = self.parameters.iter().filter(|(name, _)| is_filter(name));
+        address(
+            &self.at,
+            filters.chain(&value.map(|value| (name.to_owned(), value))),
+        )
+    }
+
+    /// Sorts all items, and returns the requested page.
+    pub(in crate::console) fn page<T>(
+        &self,
+        keys: SortKeys<T>,
+        mut all: Vec<T>,
+    ) -> Result<List<T>, Problem> {
+        match keys
+            .iter()
+            .find_map(|(column, key)| Some((key, self.is_descending_by(column)?)))
+        {
+            Some((key, true)) => all.sort_by_cached_key(|it| std::cmp::Reverse(key(it))),
+            Some((key, false)) => all.sort_by_cached_key(key),
+            None if self.is_sorted() => {
+                return Err(Problem::bad_request(
+                    "order: is not a column that this list sorts by",
+                ));
+            }
+            None => {}
+        }
+        let skipped: usize = match self.parameters("after") {
+            "" => 0,
+            after => after
+                .parse()
+                .map_err(|_| Problem::bad_request("after: is not a `next` value of this list"))?,
+        };
+        let rest = all.into_iter().skip(skipped).collect();
+        Ok(List::of(rest, ROWS, |_| (skipped + ROWS).to_string()))
+    }
+
+    /// A table whose heads sort the list. Numbers begin with the largest.
+    pub(in crate::console) fn table<T, const N: usize>(
+        &self,
+        caption: &str,
+        columns: [ConsoleColumn; N],
+        keys: SortKeys<T>,
+        rows: impl IntoIterator<Item = [Markup; N]>,
+        empty: &Markup,
+    ) -> Markup {
+        sortable_table(caption, columns, rows, empty, |column| {
+            self.sort_link(keys, column)
+        })
+    }
+
+    pub(in crate::console) fn sort_link<T>(
+        &self,
+        keys: SortKeys<T>,
+        column: ConsoleColumn,
+    ) -> Option<SortLink> {
+        let (name, _) = keys.iter().find(|(name, _)| *name == column.name())?;
+        let is_descending = self.is_descending_by(name);
+        let descends = is_descending.map_or(matches!(column, ConsoleColumn::Number(_)), |is| !is);
+        let sign = if descends { "-" } else { "" };
+        let href = self.with(ORDER, Some(format!("{sign}{}", order_name(name))));
+        Some(SortLink {
+            href,
+            is_descending,
+        })
+    }
+}
+
+impl<Q: DeserializeOwned + Clone> ListQuery<Q> {
+    /// The requested page of a list of the API. Only a sorted list is read whole.
+    pub(in crate::console) async fn load<T, F>(
+        &self,
+        keys: SortKeys<T>,
+        read: impl Fn(Query<Q>) -> F,
+    ) -> Result<List<T>, Problem>
+    where
+        F: Future<Output = Result<List<T>, Problem>>,
+    {
+        match self.is_sorted() {
+            true => self.page(keys, self.load_all(read).await?),
+            false => read(Query(self.query.clone())).await,
+        }
+    }
+
+    /// All items that match the filters.
+    pub(in crate::console) async fn load_all<T, F>(
+        &self,
+        read: impl Fn(Query<Q>) -> F,
+    ) -> Result<Vec<T>, Problem>
+    where
+        F: Future<Output = Result<List<T>, Problem>>,
+    {
+        let (mut all, mut after) = (Vec::new(), None);
+        loop {
+            let uri = self.with("after", after).parse::<Uri>().ok();
+            let query = uri.and_then(|uri| axum::extract::Query::try_from_uri(&uri).ok());
+            let query = query.ok_or_else(|| Problem::bad_request("the address is too long"))?;
+            let List { items, next } = read(Query(query.0)).await?;
+            all.extend(items);
+            after = next;
+            if after.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+}

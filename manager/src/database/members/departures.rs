@@ -1,0 +1,160 @@
+//! The [roster](crate::membership::roster) as rows, which all managers over one database share.
+
+use darner_proto::id::HostId;
+use sqlx::{AnyConnection, Row as _};
+
+use super::rows::{ClockOffset, parse_member};
+use crate::database::{DatabaseError, ManagerDatabase};
+use crate::members::Members;
+use crate::membership::roster::{Departure, RosterChange};
+use crate::users::audit;
+
+/// Gives `members` the stored departures.
+pub(crate) async fn load(
+    database: &ManagerDatabase,
+    members: &Members,
+) -> Result<(), DatabaseError> {
+    let mut connection = database.read().await?;
+    let stored = read(&mut connection).await;
+    members.roster_read(stored.map_err(|error| database.failed(error))?);
+    Ok(())
+}
+
+/// Stores this manager's changes, and loads those of the others.
+pub(crate) async fn sync(
+    database: &ManagerDatabase,
+    members: &Members,
+) -> Result<(), DatabaseError> {
+    let changes = members.with_state(|it| it.roster().unstored().clone());
+    if !changes.is_empty() {
+        let mut tx = database.begin().await?;
+        for (id, change) in &changes {
+            let written = write(&mut tx, id, change).await;
+            written.map_err(|error| database.failed(error))?;
+        }
+        tx.commit(database).await?;
+        members.roster_stored(changes);
+    }
+    if database.is_shared() {
+        load(database, members).await?;
+    }
+    Ok(())
+}
+
+/// Adds an operator's removal of a node to the audit log.
+pub(crate) async fn audit_removal(
+    database: &ManagerDatabase,
+    id: &HostId,
+    actor: &str,
+) -> Result<(), DatabaseError> {
+    let mut tx = database.begin().await?;
+    let added = audit::add(&mut tx, actor, "node.remove", id.as_str(), "").await;
+    added.map_err(|error| database.failed(error))?;
+    tx.commit(database).await
+}
+
+async fn read(connection: &mut AnyConnection) -> Result<Vec<Departure>, sqlx::Error> {
+    let mut departures = Vec::new();
+    let all = sqlx::query("SELECT * FROM departure");
+    for row in all.fetch_all(connection).await? {
+        if let Some((_, record)) = parse_member(&row, ClockOffset::default())? {
+            departures.push(Departure {
+                record,
+                since_ms: row.try_get::<i64, _>("since")?.unsigned_abs(),
+                has_left: row.try_get::<i64, _>("has_left")? != 0,
+            });
+        }
+    }
+    Ok(departures)
+}
+
+async fn write(
+    connection: &mut AnyConnection,
+    id: &HostId,
+    change: &RosterChange,
+) -> Result<(), sqlx::Error> {
+    let (RosterChange::Put(departure) | RosterChange::PutIfMissing(departure)) = change else {
+        let delete = sqlx::query("DELETE FROM departure WHERE id = $1");
+        return delete.bind(id.as_str()).execute(connection).await.map(drop);
+    };
+    let host = &departure.record.host;
+    let labels = serde_json::to_string(&host.labels);
+    let sql = "INSERT INTO departure
+        (id, role, address, labels, signing_key, upload_slots, last_seen, since, has_left)
+        VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
+        ON CONFLICT (id) DO UPDATE SET role = excluded.role, address = excluded.address,
+        labels = excluded.labels, signing_key = excluded.signing_key,
+        upload_slots = excluded.upload_slots, last_seen = excluded.last_seen,
+        since = excluded.since, has_left = excluded.has_left
+        WHERE $10 = 1";
+    sqlx::query(sql)
+        .bind(id.as_str())
+        .bind(host.role.to_string())
+        .bind(host.address.as_str())
+        .bind(labels.map_err(|error| sqlx::Error::Encode(error.into()))?)
+        .bind(host.signing_key.map(|key| key.0.to_vec()))
+        .bind(i64::from(host.upload_slots))
+        .bind(departure.record.last_seen.cast_signed())
+        .bind(departure.since_ms.cast_signed())
+        .bind(i64::from(departure.has_left))
+        .bind(i64::from(matches!(change, RosterChange::Put(_))))
+        .execute(connection)
+        .await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use darner_proto::id::Role;
+
+    use super::*;
+    use crate::database::testing::TestDatabase;
+    use crate::membership::MemberKey;
+    use crate::membership::tests::host;
+
+    #[tokio::test]
+    async fn another_manager_learns_of_a_departure_a_removal_and_a_return() {
+        for test_db in TestDatabase::each() {
+            let database = test_db.open().await;
+            let manager = || {
+                Members::new(
+                    Default::default(),
+                    false,
+                    Default::default(),
+                    Default::default(),
+                )
+            };
+            let (one, other, node) = (manager(), manager(), host("m", Role::Mirror));
+            let absent_and_left = async || {
+                sync(&database, &one).await.unwrap();
+                assert!(one.with_state(|it| it.roster().unstored().is_empty()));
+                load(&database, &other).await.unwrap();
+                other.with_state(|it| (it.absent_nodes().count(), it.left_nodes().count()))
+            };
+            one.register(node.clone()).unwrap();
+            one.deregister(MemberKey::of(&node));
+            assert_eq!(absent_and_left().await, (1, 0));
+            let away = read(&mut database.read().await.unwrap())
+                .await
+                .unwrap()
+                .remove(0);
+            assert_eq!(*away.record.host, node);
+
+            one.leave(node.id.clone(), "test");
+            assert_eq!(absent_and_left().await, (0, 1));
+            let mut tx = database.begin().await.unwrap();
+            write(&mut tx, &node.id, &RosterChange::PutIfMissing(away))
+                .await
+                .unwrap();
+            tx.commit(&database).await.unwrap();
+            assert_eq!(
+                absent_and_left().await,
+                (0, 1),
+                "a late manager undid the removal"
+            );
+
+            one.register(node).unwrap();
+            assert_eq!(absent_and_left().await, (0, 0));
+        }
+    }
+}

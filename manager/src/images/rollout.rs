@@ -1,0 +1,249 @@
+//! Whether an image has reached all nodes: from the catalog, the running pulls and the roster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use darner_proto::digest::Digest;
+use darner_proto::hub::{self, Revision};
+use darner_proto::id::Role;
+use darner_proto::invalid::Invalid;
+use darner_proto::name::Reference;
+use darner_proto::oci::ImageName;
+use serde::Serialize;
+
+use super::catalog::Catalog;
+use super::{ImageFilter, Visibility};
+use crate::membership::roster::NodePresence;
+use crate::membership::{MemberKey, MemberRecord};
+
+/// How many nodes in each state the summary names.
+const MAX_NAMED: usize = 3;
+
+/// The state of an image on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) enum RolloutState {
+    /// A pull or preheat is running.
+    Pulling,
+    /// The node holds some of its blobs, and is not pulling it.
+    Partial,
+    /// The node lacks it.
+    Missing,
+    /// The node is down.
+    Down,
+    /// The node is away.
+    Away,
+    /// The node has not reported its images to this manager.
+    Unknown,
+    /// The node holds all of it.
+    Complete,
+}
+
+/// A node in a rollout.
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct RolloutNode {
+    /// Its id.
+    pub(crate) node: String,
+    /// Whether it is a seed.
+    pub(crate) seed: bool,
+    /// The image's state on it.
+    pub(crate) state: RolloutState,
+}
+
+/// Which nodes have an image, are pulling it, and lack it.
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct ImageRollout {
+    /// The full name; for a model, with the commit that nodes hold.
+    pub(crate) image: String,
+    /// Every mirror has it, and no node is pulling it. Seeds need it only if there is no mirror.
+    pub(crate) done: bool,
+    /// The counts and some names of nodes, in one line.
+    pub(crate) summary: String,
+    /// All selected nodes, also those that are away or down.
+    pub(crate) nodes: usize,
+    /// Nodes that hold all of it.
+    pub(crate) complete: usize,
+    /// Nodes that are pulling it.
+    pub(crate) pulling: usize,
+    /// The nodes, those that have it last.
+    pub(crate) items: Vec<RolloutNode>,
+}
+
+/// What a name stands for.
+#[derive(Debug)]
+pub(crate) struct RolloutTarget {
+    name: ImageName,
+    model: Option<Revision>,
+    /// One for each platform of an image, or for each part of a model.
+    manifests: BTreeSet<Digest>,
+}
+
+impl RolloutState {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Pulling => "pulling",
+            Self::Partial => "partial",
+            Self::Missing => "missing",
+            Self::Down => "down",
+            Self::Away => "away",
+            Self::Unknown => "unknown",
+            Self::Complete => "complete",
+        }
+    }
+}
+
+impl RolloutTarget {
+    pub(crate) fn find(
+        catalog: &Catalog,
+        visibility: Visibility,
+        name: ImageName,
+    ) -> Result<Self, Invalid> {
+        let list = |filter| catalog.list(visibility, &filter, None, usize::MAX);
+        let named = |name| {
+            list(ImageFilter {
+                name: Some(name),
+                ..ImageFilter::default()
+            })
+        };
+        let mut model = Revision::of_repository(&name.repository);
+        let mut rows;
+        match (&mut model, &name.reference) {
+            (Some(model), _) => {
+                rows = named(format!("{}/", hub::REGISTRY));
+                let held = rows
+                    .iter()
+                    .filter_map(|row| Revision::of_repository(row.repository()));
+                *model = only_commit(model, held)?;
+                rows.retain(|row| {
+                    model.is_commit()
+                        && Revision::of_repository(row.repository()).as_ref() == Some(&*model)
+                });
+            }
+            (None, Reference::Tag(tag)) => {
+                rows = named(name.to_string());
+                rows.retain(|row| {
+                    *row.repository() == name.repository && row.tags.contains(&tag.to_string())
+                });
+            }
+            (None, Reference::Digest(digest)) => {
+                rows = list(ImageFilter {
+                    digests: vec![*digest],
+                    ..ImageFilter::default()
+                });
+            }
+        }
+        let manifests = rows.iter().map(|row| row.digest()).collect();
+        Ok(Self {
+            name,
+            model,
+            manifests,
+        })
+    }
+
+    pub(crate) fn rollout(
+        &self,
+        catalog: &Catalog,
+        visibility: Visibility,
+        nodes: &[(MemberRecord, NodePresence)],
+        pulling: &BTreeSet<&str>,
+    ) -> ImageRollout {
+        // For each node that holds a blob: how many of the manifests it holds whole.
+        let mut held = BTreeMap::new();
+        let holders = self
+            .manifests
+            .iter()
+            .flat_map(|digest| catalog.holders(visibility, digest));
+        for holder in holders.filter(|holder| holder.blob_mask.contains(&true)) {
+            let is_complete = holder.is_complete();
+            *held.entry((holder.node, holder.seed)).or_insert(0) += usize::from(is_complete);
+        }
+        let needed = if self.model.is_some() {
+            self.manifests.len()
+        } else {
+            1
+        };
+        let items = nodes.iter().map(|(MemberRecord { host, .. }, presence)| {
+            let seed = host.role == Role::Seed;
+            let state = match (presence, held.get(&(host.id.clone(), seed))) {
+                (NodePresence::Down, _) => RolloutState::Down,
+                (NodePresence::Away, _) => RolloutState::Away,
+                (_, Some(whole)) if *whole >= needed => RolloutState::Complete,
+                _ if pulling.contains(host.id.as_str()) => RolloutState::Pulling,
+                (_, Some(_)) => RolloutState::Partial,
+                _ if catalog.has_report_of(&MemberKey::of(host)) => RolloutState::Missing,
+                _ => RolloutState::Unknown,
+            };
+            RolloutNode {
+                node: host.id.to_string(),
+                seed,
+                state,
+            }
+        });
+        let image = self.model.as_ref().map(ToString::to_string);
+        ImageRollout::new(
+            image.unwrap_or_else(|| self.name.to_string()),
+            items.collect(),
+        )
+    }
+}
+
+/// Nodes report commits, and not the branches that lead to them. The default branch stands for the only commit that they hold.
+fn only_commit(
+    model: &Revision,
+    held: impl Iterator<Item = Revision>,
+) -> Result<Revision, Invalid> {
+    let held = held.filter(|it| it.is_commit() && it.at(&model.revision) == *model);
+    let commits = Vec::from_iter(held.map(|it| it.revision).collect::<BTreeSet<_>>());
+    match &commits[..] {
+        _ if model.is_commit() || commits.is_empty() => Ok(model.clone()),
+        [commit] if model.revision == hub::DEFAULT => Ok(model.at(commit)),
+        _ => Err(Invalid::new(
+            "model",
+            format!(
+                "needs a commit after its @; nodes hold {}",
+                commits.join(", ")
+            ),
+        )),
+    }
+}
+
+impl ImageRollout {
+    fn new(image: String, mut items: Vec<RolloutNode>) -> Self {
+        items.sort_by_key(|it| it.state);
+        let count = |state| items.iter().filter(|it| it.state == state).count();
+        let (nodes, complete, pulling) = (
+            items.len(),
+            count(RolloutState::Complete),
+            count(RolloutState::Pulling),
+        );
+        let lacking = &items[..nodes - complete];
+        let mut summary = format!("{image} is on {complete} of {nodes} nodes");
+        for group in lacking.chunk_by(|one, next| one.state == next.state) {
+            let mut names: Vec<_> = group.iter().take(MAX_NAMED).map(|it| &*it.node).collect();
+            names.extend((group.len() > MAX_NAMED).then_some("…"));
+            summary += &format!(
+                "; {} {} ({})",
+                group.len(),
+                group[0].state.as_str(),
+                names.join(", ")
+            );
+        }
+        // Seeds divide an image among them, and get a private one only with credentials of their own.
+        let has_mirrors = items.iter().any(|it| !it.seed);
+        let done = complete > 0 && pulling == 0 && lacking.iter().all(|it| it.seed && has_mirrors);
+        if done && !lacking.is_empty() {
+            summary += "; all mirrors have it";
+        }
+        Self {
+            image,
+            done,
+            summary,
+            nodes,
+            complete,
+            pulling,
+            items,
+        }
+    }
+}
