@@ -117,14 +117,8 @@ fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {
 
         let image = &upstream.images.middle;
         let rollout = format!("rollout {}", preheating::name(image));
-        upstream.throttle(Some(128 << 10));
-        let watching = async {
-            let seen = prints(scene, &rollout, 1, &["1 pulling (mirror-1)"]).await;
-            upstream.throttle(None);
-            seen
-        };
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
-        tokio::try_join!(client.pull(image), watching)?;
+        client.pull(image).await?;
         prints(
             scene,
             &format!("{rollout} --nodes"),

@@ -267,10 +267,12 @@ async fn check_table(browser: &mut Browser, site: &str) -> Result<()> {
         cell("seed-1", "Last seen")
     );
     check(browser, "times are relative and take one line", &time).await?;
-    let link = browser.evaluate("[...document.querySelectorAll('a.sort')].find((one) => one.textContent === 'From registries').href").await?;
-    browser.open(link.as_str().context("no link")?).await?;
-    let rows = texts(browser, "tbody th a").await?;
-    ensure!(rows[0] == "seed-1", "the seed has read most: {rows:?}");
+    for seed_row in [MIRRORS, 0] {
+        let link = browser.evaluate("[...document.querySelectorAll('a.sort')].find((one) => one.textContent === 'To clients').href").await?;
+        browser.open(link.as_str().context("no link")?).await?;
+        let rows = texts(browser, "tbody th a").await?;
+        ensure!(rows[seed_row] == "seed-1", "it has no clients: {rows:?}");
+    }
     let disk = format!("/MiB of /.test({})", cell("seed-1", "Disk"));
     check(browser, "nodes show their disks", &disk).await?;
     browser.fill("#id", "seed").await?;

@@ -80,12 +80,14 @@ impl<T> ListQuery<T> {
             form.filters method="get" action=(self.at) role="search" {
                 @for Filter { name, label, kind } in fields {
                     @let parameters = self.parameters(name);
+                    // The page's frame has an element with the id `state`.
+                    @let id = if *name == "state" { "state-filter" } else { *name };
                     div {
-                        label for=(name) { (label) }
+                        label for=(id) { (label) }
                         @match kind {
-                            FilterKind::Text(example) => { input id=(name) name=(name) maxlength="512" value=(parameters) placeholder=(example); }
+                            FilterKind::Text(example) => { input id=(id) name=(name) maxlength="512" value=(parameters) placeholder=(example); }
                             FilterKind::OneOf(choices) => {
-                                select id=(name) name=(name) {
+                                select id=(id) name=(name) {
                                     option value="" { "any" }
                                     @for choice in *choices {
                                         option value=(choice) selected[*choice == parameters] { (choice) }
