@@ -11,6 +11,7 @@ pub(crate) mod file_version;
 pub(crate) mod holdings;
 pub mod names;
 pub(crate) mod prefetch;
+pub(crate) mod pulls;
 pub(crate) mod removal;
 pub(crate) mod repair;
 pub(crate) mod runtime;

@@ -10,5 +10,6 @@ pub mod files;
 pub(crate) mod models;
 pub mod peers;
 pub mod proxy;
+pub(crate) mod records;
 pub mod registry;
 pub(crate) mod respond;

@@ -30,8 +30,9 @@ use crate::content::access::RandomKeyError;
 use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::DownloadMetrics;
 use crate::content::downloads::{DownloadDependencies, Downloads};
-use crate::content::holdings::HeldImagesReporter;
+use crate::content::holdings::{HeldImagesReporter, StoreScanner};
 use crate::content::names::Resolver;
+use crate::content::pulls::PullRecorder;
 use crate::content::removal::Remover;
 use crate::content::repair::Repair;
 use crate::content::runtime::RuntimeContent;
@@ -167,6 +168,7 @@ impl MirrorServer {
             credentials: None,
             signer: signer.clone(),
             metrics: DownloadMetrics::new(metrics),
+            pulls: PullRecorder::new(metrics),
             shutdown: shutdown.clone(),
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
@@ -190,7 +192,14 @@ impl MirrorServer {
             &content,
             metrics,
         );
-        let clients = ClientListeners::bind(settings, &content, &downloads, metrics).await?;
+        directory.pulls().take_from(content.pulls().clone());
+        let scanner = StoreScanner::new(
+            &store,
+            private.as_ref().map(PrivateServing::store),
+            content.pulls(),
+        );
+        let clients =
+            ClientListeners::bind(settings, &content, &downloads, &scanner, metrics).await?;
         let serving = serving(
             settings,
             &downloads,
@@ -207,7 +216,7 @@ impl MirrorServer {
             downloads,
             leases,
             orders: directory.orders().clone(),
-            held_images_reporter: held_images_reporter(&store, private.as_ref(), &directory),
+            held_images_reporter: HeldImagesReporter::new(scanner, &directory),
             runtime: runtime(settings, health, &store, private.as_ref(), resolver),
             remover: remover(&store, private.as_ref(), &directory),
             store,
@@ -259,6 +268,7 @@ impl MirrorServer {
                 () = ending.draining() => {}
             }
         });
+        shutdown.spawn(downloads.parts().pulls.clone().run(shutdown.clone()));
         shutdown.spawn(rules.follow(shutdown.clone()));
         shutdown.spawn(repair.run(shutdown.clone()));
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
@@ -282,16 +292,6 @@ impl MirrorServer {
             store.flush().await;
         });
     }
-}
-
-/// Reports the contents of both stores to the manager.
-fn held_images_reporter(
-    store: &ContentStore,
-    private: Option<&PrivateServing>,
-    directory: &Directory,
-) -> HeldImagesReporter {
-    let private = private.map(|private| private.store().clone());
-    HeldImagesReporter::new(store.clone(), private, directory.holdings().clone())
 }
 
 /// Follows the container runtime's content, if the settings name its directory.

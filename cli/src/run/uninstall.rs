@@ -11,7 +11,7 @@ use darner_service::settings::Settings;
 
 /// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's database, or the files
 /// of other programs.
-const MIRROR_FILES: [&str; 13] = [
+const MIRROR_FILES: [&str; 14] = [
     "store",
     "private",
     "registry-tls",
@@ -25,6 +25,7 @@ const MIRROR_FILES: [&str; 13] = [
     "membership-mirror.json",
     "membership-seed.json",
     "mirror.pid",
+    darner_proto::pulls::TOKEN_FILE,
 ];
 /// Extensions of those files while they are written.
 const PARTIAL: [&str; 2] = [".new", ".darner-new"];

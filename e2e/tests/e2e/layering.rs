@@ -64,8 +64,10 @@ const LAYERS: [&str; 7] = [
 
 /// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
 /// by the two that route, and by the models for what only the hub can answer.
-const FRONT_ENDS: [(&str, &[&str]); 8] = [
-    ("clients", &["registry", "models", "files"]),
+const FRONT_ENDS: [(&str, &[&str]); 9] = [
+    ("clients", &["registry", "models", "files", "records"]),
+    // Only for its refusals and its check of the host name.
+    ("records", &["files"]),
     ("proxy", &["registry", "files"]),
     ("models", &["files"]),
     ("registry", &[]),
@@ -155,10 +157,13 @@ const OWNERS: [(&str, &[&str]); 9] = [
 ];
 
 /// Parts that decide and do nothing else.
-const PURE: [&str; 14] = [
+const PURE: [&str; 17] = [
     "proto/src",
     "scheduler/src/swarm",
     "mirror/src/content/downloads/state",
+    "mirror/src/content/pulls/grouping",
+    "mirror/src/content/pulls/totals",
+    "mirror/src/content/pulls/waits",
     "mirror/src/sources/swarm/keepers",
     "service/src/gossip/members",
     "manager/src/membership",

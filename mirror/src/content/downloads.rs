@@ -32,6 +32,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::peer::AwaitedPieces;
 use darner_proto::piece_map::PieceSigner;
+use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::Lease;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
@@ -41,6 +42,7 @@ use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio_util::task::TaskTracker;
 
 use crate::content::access::credentials::CredentialCache;
+use crate::content::pulls::{MeteredDownload, PullRecorder};
 use crate::content::store::{ContentStore, PartialContent, StoreError, StoredContent};
 use crate::sources::bandwidth::{Bandwidth, BandwidthLimit, Urgency};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
@@ -90,6 +92,28 @@ impl ServedFrom {
             Self::Seed => "seed",
             Self::Upstream => "upstream",
         }
+    }
+}
+
+impl From<ByteSource> for ServedFrom {
+    fn from(source: ByteSource) -> Self {
+        match source {
+            ByteSource::Store => Self::Store,
+            ByteSource::SameZone | ByteSource::OtherZone => Self::Peer,
+            ByteSource::Seed | ByteSource::SeedOtherZone => Self::Seed,
+            ByteSource::Registry => Self::Upstream,
+        }
+    }
+}
+
+/// The source of the bytes that `parent` sends to `node`.
+fn source_of(parent: &Host, node: &Host) -> ByteSource {
+    let zones = parent.labels.get("zone").zip(node.labels.get("zone"));
+    match (parent.role, zones.is_some_and(|(one, other)| one != other)) {
+        (Role::Seed, false) => ByteSource::Seed,
+        (Role::Seed, true) => ByteSource::SeedOtherZone,
+        (_, false) => ByteSource::SameZone,
+        (_, true) => ByteSource::OtherZone,
     }
 }
 
@@ -152,6 +176,7 @@ pub struct DownloadDependencies {
     /// Signs the piece hashes that this node computes.
     pub signer: Arc<PieceSigner>,
     pub metrics: DownloadMetrics,
+    pub(crate) pulls: PullRecorder,
     pub shutdown: ProcessShutdown,
 }
 
@@ -202,6 +227,18 @@ impl Downloads {
 
     pub(crate) fn parts(&self) -> &DownloadDependencies {
         &self.inner.parts
+    }
+
+    /// Begins to measure a download or a pass-through.
+    pub(crate) fn measure(
+        &self,
+        digest: Digest,
+        origin: Option<&ContentOrigin>,
+    ) -> MeteredDownload {
+        let parts = self.parts();
+        parts
+            .pulls
+            .begin_download(digest, parts.credentials.is_some(), origin)
     }
 
     /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download. Without
@@ -442,8 +479,13 @@ impl Downloads {
         let scope = start.scope.clone();
         let partial = self.inner.parts.store.begin(digest, size).await?;
         let span = TraceSpan::start("download");
-        let (live, context, events, stops) =
-            self.prepare(digest, &scope, partial, span.as_parent());
+        let (live, context, events, stops) = self.prepare(
+            digest,
+            &scope,
+            start.origins.first(),
+            partial,
+            span.as_parent(),
+        );
         self.inner.parts.metrics.began();
         let downloads = self.clone();
         let download = async move {
@@ -482,7 +524,7 @@ impl Downloads {
         };
         let span = TraceSpan::start("download");
         let (live, context, events, stops) =
-            self.prepare(digest, &scope, partial, span.as_parent());
+            self.prepare(digest, &scope, origins.first(), partial, span.as_parent());
         match self.inner.live.lock().entry(*digest) {
             // A client has already started a new download, which is as good.
             Entry::Occupied(_) => return,
@@ -504,11 +546,14 @@ impl Downloads {
         &self,
         digest: &Digest,
         scope: &DownloadScope,
+        origin: Option<&ContentOrigin>,
         partial: PartialContent,
         trace: TraceParent,
     ) -> PreparedDownload {
         let parts = &self.inner.parts;
-        let shared = Arc::new(SharedDownload::new(*digest, partial));
+        let meter = self.measure(*digest, origin);
+        let shared = Arc::new(SharedDownload::new(*digest, partial, meter.meter()));
+        meter.received(ByteSource::Store, shared.held_bytes());
         shared.view().follows_mismatch = self.inner.mismatched.lock().contains(digest);
         let (events, incoming) = mpsc::channel(driver::EVENTS);
         let (stops, stopped) = mpsc::channel(1);
@@ -538,6 +583,7 @@ impl Downloads {
             signers: RwLock::default(),
             trusted_runs: Mutex::default(),
             metrics: parts.metrics.clone(),
+            meter,
             activity: parts.activity.clone(),
             intake: self.inner.intake.clone(),
             shutdown: parts.shutdown.clone(),

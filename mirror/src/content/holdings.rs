@@ -1,6 +1,7 @@
 //! Reports to the manager which images this node holds, and which of their blobs, by scanning the stores' records after
 //! each change. [`darner_service::directory::holdings`] decides what to send and when.
 
+mod disk;
 mod manifest;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -17,13 +18,18 @@ use darner_proto::holdings::{
     MAX_NAMES, MAX_TAGS, TagName,
 };
 use darner_proto::oci::Platform;
+use darner_proto::pulls::DiskUsage;
+use darner_service::directory::Directory;
 use darner_service::directory::holdings::{HoldingsSnapshot, ReportedHoldings};
+use darner_service::directory::pulls::ReportedPulls;
 use darner_service::shutdown::ProcessShutdown;
+use parking_lot::Mutex;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::content::names::MAX_MANIFEST;
+use crate::content::pulls::PullRecorder;
 use crate::content::store::{ContentStore, RepositoryRecords, StoreEvent};
 pub(crate) use manifest::HeldManifest;
 
@@ -33,37 +39,71 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 const ATTESTATION_PLATFORM: &str = "unknown/unknown";
 /// The periodic scan finds changes that store nothing, such as a moved tag.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The least time between two reports of what fills the disk.
+const DISK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct HeldImagesReporter {
-    store: ContentStore,
-    private: Option<ContentStore>,
+    scanner: StoreScanner,
     holdings: ReportedHoldings,
+    pulls: ReportedPulls,
+}
+
+/// Lists what the public and the private store hold. Its calls block.
+#[derive(Debug, Clone)]
+pub(crate) struct StoreScanner {
+    stores: (ContentStore, Option<ContentStore>),
+    known: Arc<Mutex<ParsedManifests>>,
+    pulls: PullRecorder,
 }
 
 /// Parsed manifests by digest; they never change.
 type ParsedManifests = HashMap<Digest, HeldManifest>;
 
-impl HeldImagesReporter {
+impl StoreScanner {
     pub(crate) fn new(
-        store: ContentStore,
-        private: Option<ContentStore>,
-        holdings: ReportedHoldings,
+        public: &ContentStore,
+        private: Option<&ContentStore>,
+        pulls: &PullRecorder,
     ) -> Self {
         Self {
-            store,
-            private,
-            holdings,
+            stores: (public.clone(), private.cloned()),
+            known: Arc::default(),
+            pulls: pulls.clone(),
+        }
+    }
+
+    pub(crate) fn images(&self) -> HoldingsSnapshot {
+        scan_stores(&self.stores, &mut self.known.lock())
+    }
+
+    pub(crate) fn disk(&self, images: &HoldingsSnapshot) -> DiskUsage {
+        let (public, private) = &self.stores;
+        let mut blobs = disk::BlobsOnDisk::new();
+        for (store, is_private) in [(Some(public), false), (private.as_ref(), true)] {
+            let held = store.into_iter().flat_map(ContentStore::blobs_on_disk);
+            blobs.extend(held.map(|(digest, blob)| ((digest, is_private), blob)));
+        }
+        disk::usage(&blobs, images, &self.pulls.file_names())
+    }
+}
+
+impl HeldImagesReporter {
+    pub(crate) fn new(scanner: StoreScanner, directory: &Directory) -> Self {
+        Self {
+            scanner,
+            holdings: directory.holdings().clone(),
+            pulls: directory.pulls().clone(),
         }
     }
 
     /// Scans whenever a store has changed, until the process drains.
     pub(crate) async fn report_changes(self, shutdown: ProcessShutdown) {
-        let mut public = self.store.events();
-        let mut private = self.private.as_ref().map(ContentStore::events);
+        let mut public = self.scanner.stores.0.events();
+        let mut private = self.scanner.stores.1.as_ref().map(ContentStore::events);
         let mut scan_timer = interval(SCAN_INTERVAL);
         scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut known = ParsedManifests::new();
+        let mut disk_due_at = Instant::now();
         loop {
             tokio::select! {
                 _ = scan_timer.tick() => {}
@@ -80,15 +120,21 @@ impl HeldImagesReporter {
             }
             public = public.resubscribe();
             private = private.map(|events| events.resubscribe());
-            let stores = (self.store.clone(), self.private.clone());
+            let (scanner, is_disk_due) = (self.scanner.clone(), Instant::now() >= disk_due_at);
             let scanned = tokio::task::spawn_blocking(move || {
-                let snapshot = scan_stores(&stores, &mut known);
-                (snapshot, known)
+                let images = scanner.images();
+                (is_disk_due.then(|| scanner.disk(&images)), images)
             });
-            let Ok((snapshot, read)) = scanned.await else {
+            let Ok((disk, snapshot)) = scanned.await else {
                 return;
             };
-            known = read;
+            match disk {
+                Some(disk) => {
+                    self.pulls.set_disk(disk);
+                    disk_due_at = Instant::now() + DISK_INTERVAL;
+                }
+                None => scan_timer.reset_at(disk_due_at),
+            }
             self.holdings.hold(snapshot);
         }
     }

@@ -32,6 +32,7 @@ use crate::content::access::credentials::CredentialCache;
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
 use crate::content::names::Resolver;
+use crate::content::pulls::PullRecorder;
 use crate::content::store::{ContentStore, StoreError};
 use crate::sources::bandwidth::BandwidthLimit;
 pub(crate) use open::{ContentBody, OpenError};
@@ -181,6 +182,10 @@ impl ContentService {
             peeks: SentPeeks::default(),
             decisions: DecisionMetrics::new(metrics),
         }))
+    }
+
+    pub(crate) fn pulls(&self) -> &PullRecorder {
+        &self.0.public.parts().pulls
     }
 
     /// Returns when the store holds the content. `limit` throttles the download while no client waits for it.

@@ -60,6 +60,7 @@ use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::broadcast;
 
+pub(crate) use catalog::BlobOnDisk;
 pub use catalog::RepositoryRecords;
 pub use content::StoredContent;
 pub(crate) use disk::is_same_file_system;

@@ -10,6 +10,7 @@
 
 mod failure;
 mod pins;
+mod record;
 mod resolve;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -30,6 +31,7 @@ use failure::PreheatError;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use pins::PinnedContent;
+use record::PreheatRecord;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -131,7 +133,9 @@ impl Preheater {
         record: impl Fn(OrderProgress, OrderOutcome),
     ) {
         let running = |progress| record(progress, OrderOutcome::Running);
-        let (mut progress, mut result) = match self.download_all(order, limit, &running).await {
+        let pull = PreheatRecord::new(self.content.pulls(), order);
+        let downloaded = self.download_all(order, limit, &pull, &running).await;
+        let (mut progress, mut result) = match downloaded.inspect_err(|error| pull.fail(error)) {
             Ok(progress) => (progress, Ok(())),
             Err(failure) => (OrderProgress::default(), Err(failure)),
         };
@@ -175,6 +179,7 @@ impl Preheater {
         &self,
         order: &Order,
         limit: Option<BandwidthLimit>,
+        pull: &PreheatRecord<'_>,
         record: impl Fn(OrderProgress),
     ) -> Result<OrderProgress, PreheatError> {
         let wanted = match &order.target {
@@ -184,7 +189,8 @@ impl Preheater {
                 tag,
             } => {
                 let platform = platform.as_ref();
-                self.image(image, platform, tag.as_ref()).await?
+                let resolving = Box::pin(self.image(image, platform, tag.as_ref()));
+                pull.resolving(resolving).await?
             }
             OrderTarget::File(url) => self.file(url).await?,
         };
@@ -192,7 +198,9 @@ impl Preheater {
         let digests = all.map(|content| content.digest).collect();
         self.change_pins(|pinned| pinned.resolved(&order.id, digests));
         let blobs = wanted.blobs.clone().into_values();
-        let blobs = blobs.map(|blob| self.fetch_blob(blob, limit.clone()));
+        let blobs = blobs.map(|blob| {
+            pull.fetching(blob.clone(), Box::pin(self.fetch_blob(blob, limit.clone())))
+        });
         let mut in_flight = stream::iter(blobs).buffer_unordered(MAX_CONCURRENT_BLOBS);
         let mut completed = HashSet::new();
         let mut progress_timer = interval(PROGRESS_INTERVAL);

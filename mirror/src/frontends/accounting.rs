@@ -1,22 +1,25 @@
-//! What the front ends for clients share around a request: the limit on concurrent requests, metrics and the access log.
+//! What the front ends for clients share around a request: the limit on concurrent requests, metrics, the access log
+//! and the records of pulls.
 
 mod access_log;
 pub(crate) mod admission;
 pub(crate) mod metrics;
 mod outgoing;
+pub(crate) mod pulls;
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue, Response};
+use axum::http::{HeaderName, HeaderValue, Response, header};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RegistrySettings;
 use darner_service::traces::TraceParent;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
+use crate::content::pulls::{Bottleneck, PullRequest};
 use crate::frontends::respond::{Reply, SOURCE, insert};
 use crate::http_server::BodyOutlet;
 use access_log::AccessLogEntry;
@@ -41,6 +44,7 @@ pub(crate) struct RequestAccounting {
 pub(crate) struct AccountedRequest<'a> {
     accounting: &'a RequestAccounting,
     outlet: &'a BodyOutlet,
+    pull: Option<&'a PullRequest>,
     started: Instant,
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -54,10 +58,15 @@ impl RequestAccounting {
         }
     }
 
-    pub(crate) fn begin<'a>(&'a self, outlet: &'a BodyOutlet) -> AccountedRequest<'a> {
+    pub(crate) fn begin<'a>(
+        &'a self,
+        outlet: &'a BodyOutlet,
+        pull: Option<&'a PullRequest>,
+    ) -> AccountedRequest<'a> {
         AccountedRequest {
             accounting: self,
             outlet,
+            pull,
             started: Instant::now(),
             permit: None,
         }
@@ -76,7 +85,11 @@ impl AccountedRequest<'_> {
 
     /// Waits for a permit; `false` if none is available in time.
     pub(crate) async fn admit(&mut self) -> bool {
+        self.pull
+            .inspect(|pull| pull.wait_for(Bottleneck::REQUEST_LIMIT));
         self.permit = self.accounting.admission.enter(self.deadline()).await;
+        self.pull
+            .inspect(|pull| pull.wait_for(Bottleneck::Registry));
         if self.permit.is_none() {
             self.accounting.metrics.failed(RequestFailure::Queue);
         }
@@ -111,7 +124,13 @@ impl AccountedRequest<'_> {
         }
         hold(&mut response, self.outlet, self.permit);
         let line = AccessLogEntry::new(request, object, self.started, response.status(), source);
-        let sent = source.map(|source| metrics.bytes(source));
+        let mut sent = source.map(|source| metrics.bytes(source));
+        let range = request.headers.get(header::RANGE);
+        if let Some(pull) = self.pull
+            && range.is_some_and(|range| range.as_bytes().ends_with(b"-"))
+        {
+            sent = sent.and_then(|sent| pull.count_without_overlap(sent));
+        }
         response.map(|body| {
             Body::new(OutgoingBody::new(body, sent, metrics.clone()).with_access_log(line))
         })

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::frontends::accounting::{BUSY, RequestAccounting};
 use crate::frontends::files::{FileFront, FileRefusal, local};
 use crate::frontends::models::{self, ModelsFront};
+use crate::frontends::records::{self, RecordsFront};
 use crate::frontends::registry::RegistryFront;
 use crate::http_server::{self, BodyOutlet, Front, FrontOptions, ListenMetrics, PendingResponse};
 use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
@@ -36,6 +37,7 @@ pub(crate) struct AllRoutes {
     pub(crate) registry: Arc<RegistryFront>,
     pub(crate) models: Arc<ModelsFront>,
     pub(crate) files: FileFront,
+    pub(crate) records: Arc<RecordsFront>,
     pub(crate) accounting: Arc<RequestAccounting>,
     /// Set if clients can use TLS.
     pub(crate) tls: Option<LocalTlsServer>,
@@ -112,6 +114,9 @@ impl Front for AllRoutes {
             match request.uri().path() {
                 path if local::is_ours(path) => self.serve_file(request, &outlet).await,
                 path if models::is_ours(path) => self.models.serve(request, &outlet).await,
+                path if records::is_ours(path) => {
+                    self.records.clone().serve(request.into_parts().0).await
+                }
                 // No request to a registry's mirror has a body.
                 _ => self.registry.serve(request.into_parts().0, &outlet).await,
             }
@@ -122,7 +127,7 @@ impl Front for AllRoutes {
 impl AllRoutes {
     /// Files are only for programs on this machine.
     async fn serve_file(&self, request: Request<Incoming>, outlet: &BodyOutlet) -> Response<Body> {
-        let mut accounted = self.accounting.begin(outlet);
+        let mut accounted = self.accounting.begin(outlet, None);
         let response = if !self.is_loopback {
             let message = "files are served only if [registry] listen is a loopback address";
             FileRefusal::new(StatusCode::FORBIDDEN, message).into_response()

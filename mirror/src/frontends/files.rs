@@ -46,7 +46,7 @@ use url::Url;
 use crate::cache::LazyCache;
 use crate::content::downloads::{ClientKind, Downloads};
 use crate::content::file_version::FileVersion;
-use crate::content::service::{ContentService, OpenError};
+use crate::content::service::{ContentService, Descriptor, OpenError};
 use crate::frontends::respond::conditions::wants_other_version;
 use crate::frontends::respond::{ContentCall, Reply, SOURCE, respond};
 use crate::http_server::BodyOutlet;
@@ -271,7 +271,7 @@ impl FileFront {
                 .response
                 .map(|body| self.remember_if_cut_off(body, url, file.digest));
         }
-        Ok(self.count(reply))
+        Ok(self.count(reply, file))
     }
 
     /// A response breaks off if its file changes. The client would then resume with the rest of another version.
@@ -293,6 +293,7 @@ impl FileFront {
             mut response,
             source,
         }: Reply,
+        file: &Descriptor,
     ) -> Response<Body> {
         self.metrics.answered(FileOutcome::Shared);
         let Some(source) = source else {
@@ -302,7 +303,11 @@ impl FileFront {
             .headers_mut()
             .insert(SOURCE, HeaderValue::from_static(source.as_str()));
         let sent = self.metrics.bytes(source);
-        let count = move |chunk: &bytes::Bytes| _ = sent.inc_by(chunk.len() as u64);
+        let mut add_to_totals = self.content.pulls().file_counter(file);
+        let count = move |chunk: &bytes::Bytes| {
+            sent.inc_by(chunk.len() as u64);
+            add_to_totals(chunk.len() as u64);
+        };
         response.map(|body| Body::from_stream(body.into_data_stream().inspect_ok(count)))
     }
 }
@@ -319,6 +324,7 @@ fn content_call<'a>(
         client: ClientKind::Trusting,
         multipart: false,
         can_restart: false,
+        pull: None,
         deadline,
         outlet,
     }

@@ -31,6 +31,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, 
 use darner_proto::digest::Digest;
 use darner_proto::hub::{DEFAULT, REGISTRY, Revision};
 use darner_proto::name::Repository;
+use darner_proto::pulls::PullProblem;
 use darner_service::settings::RouteTo;
 use futures_util::FutureExt as _;
 use futures_util::future::ready;
@@ -39,8 +40,9 @@ use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
 use crate::cache::LazyCache;
+use crate::content::pulls::{PullRequest, PullTarget};
 use crate::content::service::{Caller, CallerKind, ContentService, OpenError};
-use crate::frontends::accounting::{BUSY, RequestAccounting};
+use crate::frontends::accounting::{BUSY, RequestAccounting, pulls};
 use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
 use crate::http_server::BodyOutlet;
 use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
@@ -101,6 +103,7 @@ struct ModelCall<'a> {
     url: &'a Url,
     head: &'a Parts,
     outlet: &'a BodyOutlet,
+    pull: Option<&'a PullRequest>,
     /// For look-ups of manifests.
     deadline: Instant,
 }
@@ -155,6 +158,7 @@ impl ModelsFront {
             url: &url,
             head: &head,
             outlet,
+            pull: None,
             deadline: self.lookup_deadline(),
         };
         let has_body = !http_body::Body::is_end_stream(&body);
@@ -171,7 +175,38 @@ impl ModelsFront {
             parsed.read_paths(&form);
             body = Some(Body::from(form));
         }
-        Box::pin(call.answer(&parsed, body)).await
+        let pull = self.begin_pull(&head, hub, &parsed);
+        let call = ModelCall {
+            pull: pull.as_ref(),
+            ..call
+        };
+        let response = Box::pin(call.answer(&parsed, body)).await;
+        // Clients look for many files that a model need not have.
+        let problem = pulls::problem_of(response.status(), &head.headers);
+        if let Some(problem) = problem.filter(|_| !answers::is_no_entry(&response)) {
+            call.record_problem(problem, "");
+        }
+        pulls::recorded(response, pull)
+    }
+
+    /// `None` for requests that are no part of a pull.
+    fn begin_pull(
+        &self,
+        head: &Parts,
+        hub: &Upstream,
+        request: &ModelRequest,
+    ) -> Option<PullRequest> {
+        let target = match &request.object {
+            ModelObject::OtherRead | ModelObject::Write => return None,
+            ModelObject::File(path) => PullTarget::ModelFile(path.clone()),
+            _ => PullTarget::ModelInfo,
+        };
+        let repository = Repository {
+            registry: hub.name().clone(),
+            name: request.revision.name()?,
+        };
+        let client = pulls::client(head, repository_key(&request.revision));
+        Some(self.content.pulls().begin(client, &repository, target))
     }
 
     /// Leaves time to pass the request on: the hub's clients wait ten seconds for a file's headers.
@@ -194,7 +229,7 @@ impl ModelCall<'_> {
             return answer;
         }
         if self.repository(&request.revision) == Err(NotShared::Blocked) {
-            return blocked();
+            return self.blocked();
         }
         if !request.revision.is_commit() && written.contains_key(&key) {
             return self.pass(body).await;
@@ -259,7 +294,7 @@ impl ModelCall<'_> {
         let call = ModelCall { deadline, ..*self };
         match call.answer_from_manifests(request).boxed().await {
             Ok(answer) => Some(answer),
-            Err(NotShared::Blocked) => Some(blocked()),
+            Err(NotShared::Blocked) => Some(self.blocked()),
             Err(NotShared::Unknown) => None,
         }
     }
@@ -297,6 +332,7 @@ impl ModelCall<'_> {
             let _ = self.known(&branch).await;
         }
         let known = self.known_commit(revision).await?;
+        self.pull.inspect(|pull| pull.resolved(&known.manifest));
         let parts = self.parts(&known, &filter).await?;
         let first = parts
             .iter()
@@ -312,6 +348,7 @@ impl ModelCall<'_> {
 
     async fn info(&self, request: &ModelRequest) -> Result<Response<Body>, NotShared> {
         let known = self.known(&request.revision).await?;
+        self.pull.inspect(|pull| pull.resolved(&known.manifest));
         let info = &known.listing.info;
         if known.listing.parts.is_none() || info.contains_key(SIBLINGS) {
             return Ok(answers::info(info));
@@ -369,8 +406,9 @@ impl ModelCall<'_> {
     async fn pass(&self, body: Option<Body>) -> Response<Body> {
         let outgoing = self.file_request();
         let files = &self.models.files;
-        let mut accounted = self.models.accounting.begin(self.outlet);
+        let mut accounted = self.models.accounting.begin(self.outlet, self.pull);
         if !accounted.admit().await {
+            self.record_problem(PullProblem::Busy, BUSY);
             return FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, BUSY).into_response();
         }
         // A file of a revision without a manifest, or the target of a redirect to one.
@@ -384,6 +422,9 @@ impl ModelCall<'_> {
             false if self.expects_repository_url() => self.forward_write(body).await,
             false => files.forward(&outgoing, body).await,
         };
+        if self.url.path().contains("/resolve") && answer.status().as_u16() < 400 {
+            self.record_problem(PullProblem::PassedOn, "");
+        }
         accounted.finish_file(self.relocated(answer))
     }
 
@@ -407,17 +448,22 @@ impl ModelCall<'_> {
         relocate::error_code(answer.headers_mut(), status, path.unwrap_or_default());
         answer
     }
-}
 
-fn blocked() -> Response<Body> {
-    let mut response = FileRefusal::from(OpenError::Blocked).into_response();
-    // The hub's clients show this, also for a `HEAD`.
-    answers::insert(
-        response.headers_mut(),
-        answers::MESSAGE,
-        &OpenError::Blocked.to_string(),
-    );
-    response
+    fn record_problem(&self, problem: PullProblem, detail: &str) {
+        self.pull.inspect(|pull| pull.fail(problem, detail));
+    }
+
+    fn blocked(&self) -> Response<Body> {
+        self.record_problem(PullProblem::Blocked, "");
+        let mut response = FileRefusal::from(OpenError::Blocked).into_response();
+        // The hub's clients show this, also for a `HEAD`.
+        answers::insert(
+            response.headers_mut(),
+            answers::MESSAGE,
+            &OpenError::Blocked.to_string(),
+        );
+        response
+    }
 }
 
 /// The same for all revisions of a repository, and for its name in any case.

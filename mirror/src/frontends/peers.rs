@@ -34,7 +34,7 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
 use darner_proto::peer::{
     BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, PRIVATE_PREFIX,
-    ResolveRequest, Wait,
+    ResolveRequest, THROTTLED, Wait,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -349,10 +349,14 @@ async fn send_run(
     let bytes = geometry.bytes_of_run(pieces.start, pieces.end - pieces.start);
     let length = bytes.end - bytes.start;
     let limit = serving.bandwidth.upload.for_urgency(&Urgency::new(awaited));
+    let mut response = Response::builder();
+    if limit.delays(length) {
+        response = response.header(THROTTLED, 1);
+    }
     let spans = paced(held.spans(bytes), limit);
     let upload = Arc::new(Upload::new(slot, digest, &serving));
     let body = upload.clone().counted(outlet.body(spans));
-    Response::builder()
+    response
         .extension(UntilSent::new(upload))
         .header(header::CONTENT_LENGTH, length)
         .header(FIRST_PIECE, pieces.start)

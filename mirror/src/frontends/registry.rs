@@ -12,6 +12,7 @@ mod holders;
 mod link;
 mod lists;
 mod logins;
+mod recording;
 mod referrers;
 mod refusal;
 mod relay;

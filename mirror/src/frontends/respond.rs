@@ -11,6 +11,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCod
 use tokio::time::Instant;
 
 use crate::content::downloads::{ClientKind, ServedFrom};
+use crate::content::pulls::PullRequest;
 use crate::content::service::{ContentBody, ContentService, Descriptor, OpenError};
 use crate::http_server::BodyOutlet;
 use multipart::Multipart;
@@ -33,6 +34,8 @@ pub(crate) struct ContentCall<'a> {
     /// The time by which the client gets a response.
     pub(crate) deadline: Instant,
     pub(crate) outlet: &'a BodyOutlet,
+    /// `None` for a file.
+    pub(crate) pull: Option<&'a PullRequest>,
 }
 
 /// A response without the headers that all responses of a front end have.
@@ -96,7 +99,10 @@ async fn respond_with_bytes(
     let Some(ranges) = wanted.ranges(size) else {
         return Ok(range_not_satisfiable(size).into());
     };
-    let open = |ranges| service.open(content, ranges, call.client, call.deadline);
+    let open = |ranges: Vec<_>| {
+        call.pull.inspect(|pull| pull.read(content, &ranges));
+        service.open(content, ranges, call.client, call.deadline)
+    };
     let (bytes, source) = match open(ranges).await {
         Err(OpenError::CannotResume) if call.can_restart || always_restarts(call.headers) => {
             wanted = WantedRange::Whole;

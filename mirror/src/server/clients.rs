@@ -10,12 +10,14 @@ use darner_service::shutdown::ProcessShutdown;
 
 use super::MirrorStartError;
 use crate::content::downloads::Downloads;
+use crate::content::holdings::StoreScanner;
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
 use crate::frontends::files::FileFront;
 use crate::frontends::models::ModelsFront;
 use crate::frontends::proxy::ForwardProxyListener;
+use crate::frontends::records::RecordsFront;
 use crate::frontends::registry::{RegistryError, RegistryFront};
 use crate::http_server::ListenMetrics;
 
@@ -32,6 +34,7 @@ impl ClientListeners {
         settings: &Settings,
         content: &ContentService,
         downloads: &Downloads,
+        scanner: &StoreScanner,
         metrics: &MetricsRegistry,
     ) -> Result<Self, MirrorStartError> {
         let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
@@ -51,6 +54,11 @@ impl ClientListeners {
             registry: images.clone(),
             models: models.clone(),
             files: files.clone(),
+            records: Arc::new(RecordsFront::new(
+                settings,
+                content.pulls().clone(),
+                scanner.clone(),
+            )),
             accounting,
             tls: local_tls(settings)?,
             is_loopback: listen.ip().is_loopback(),

@@ -61,6 +61,7 @@ impl PrivateServing {
             credentials: Some(credentials),
             signer: public.signer.clone(),
             metrics: public.metrics.clone(),
+            pulls: public.pulls.clone(),
             shutdown: public.shutdown.clone(),
         });
         let links = checker.access().links().clone();

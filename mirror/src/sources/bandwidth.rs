@@ -242,6 +242,15 @@ impl BandwidthLimit {
         }
     }
 
+    /// Whether the limit is what a transfer of `bytes` will wait for: it has a backlog, or stretches the transfer itself.
+    pub fn delays(&self, bytes: u64) -> bool {
+        const NOTICEABLE: Duration = Duration::from_millis(250);
+        let (shared, rate) = (&self.shared, self.shared.rate());
+        rate > 0
+            && (cost(bytes, rate) >= NOTICEABLE
+                || shared.schedule().free_at > shared.started_at.elapsed())
+    }
+
     /// Waits until earlier reservations have passed, and reserves `bytes`.
     pub async fn take(&self, bytes: u64) {
         let shared = &self.shared;

@@ -11,6 +11,7 @@ use darner_proto::name::{RegistryName, Repository};
 use darner_proto::peer::{Wait, Waiting};
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
+use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan};
@@ -28,6 +29,7 @@ use super::state::{
 use super::upstream_totals::UpstreamIntake;
 use super::{DownloadScope, ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
+use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
 use crate::content::store::StoreError;
 use crate::sources::bandwidth::{Bandwidth, Urgency};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
@@ -65,6 +67,7 @@ pub(super) struct DownloadContext {
     pub(super) signers: RwLock<TrustedSigners>,
     pub(super) trusted_runs: Mutex<HashMap<u32, Arc<PieceRun>>>,
     pub(super) metrics: DownloadMetrics,
+    pub(super) meter: MeteredDownload,
     pub(super) activity: ClientActivity,
     pub(super) intake: UpstreamIntake,
     pub(super) shutdown: ProcessShutdown,
@@ -143,6 +146,14 @@ impl DownloadContext {
         }
     }
 
+    /// Waits until the limits on all that the node downloads, and on this download, allow `bytes` more.
+    pub(super) async fn download_limits(&self, bytes: u64) {
+        let of_node = self.bandwidth.download.take(bytes);
+        self.meter.during(Bottleneck::DOWNLOAD_LIMIT, of_node).await;
+        let of_job = self.shared.pace.take(bytes);
+        self.meter.during(Bottleneck::JOB_LIMIT, of_job).await;
+    }
+
     /// Records that a parent is making progress.
     pub(super) fn moves(&self) {
         if !self.shared.view().is_progressing {
@@ -151,11 +162,14 @@ impl DownloadContext {
     }
 
     /// Pieces have been verified and written.
-    pub(super) fn gained(&self, pieces: &[u32], from: ServedFrom) {
+    pub(super) fn gained(&self, pieces: &[u32], from: ByteSource) {
+        let mut total = 0;
         for index in pieces {
             let bytes = self.shared.geometry.bytes_of(*index);
-            self.metrics.piece(from, bytes.end - bytes.start);
+            self.metrics.piece(from.into(), bytes.end - bytes.start);
+            total += bytes.end - bytes.start;
         }
+        self.meter.received(from, total);
         self.shared
             .change(|view| view.awaited.retain(|index| !pieces.contains(index)));
     }
@@ -255,6 +269,7 @@ fn back_off_from_mirrors(context: &DownloadContext) {
 /// Verifies the whole digest once every piece is held, then commits the content to the store.
 async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
     let shared = &context.shared;
+    context.meter.set_activity(DownloadActivity::Verifying);
     match shared.partial.verify().await {
         Ok(()) => {}
         // The store has discarded it.
@@ -330,6 +345,11 @@ async fn download(
         actions.extend(driver.share(now));
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
+        }
+        match driver.state.download_activity() {
+            // Every download begins with a pause, while it looks for parents.
+            DownloadActivity::Paused if now < BACKGROUND_DELAY => {}
+            activity => context.meter.set_activity(activity),
         }
         // A busy parent can be asked again sooner than the next tick.
         let delayed = (now < BACKGROUND_DELAY).then_some(BACKGROUND_DELAY);
@@ -631,6 +651,7 @@ mod tests {
         let (_, context, ..) = downloads.prepare(
             &digest,
             &DownloadScope::Public,
+            None,
             partial,
             TraceParent::default(),
         );

@@ -10,6 +10,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
 use darner_proto::peer::{Wait, Waiting};
 use darner_proto::piece_map::{self, PieceRun};
+use darner_proto::pulls::ByteSource;
 use darner_service::traces::TraceParent;
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
 use super::parent::{FetchError, MinThroughputGuard, ParentClient, failure_of};
 use super::state::{DownloadEvent, RequestEnd};
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
-use super::{DownloadFailure, ServedFrom};
+use super::{DownloadFailure, source_of};
 use crate::sources::swarm::PeerError;
 use crate::sources::swarm::peers::PieceBody;
 
@@ -70,6 +71,7 @@ async fn follow(
     let mut frames = std::pin::pin!(frames);
     while let Some(frame) = frames.next().await {
         let frame = frame?;
+        context.meter.parent_announced(&frame);
         if frame.received_bytes > 0 {
             context.moves();
         }
@@ -168,7 +170,8 @@ async fn run_of_pieces(
             pieces: pieces.clone(),
         })
         .await;
-    let from = ServedFrom::of(parent);
+    context.meter.set_parent_throttled(body.is_throttled);
+    let from = source_of(parent, context.swarm.me());
     receive_pieces(&mut IncomingPieces { body, context }, pieces, want, from).await
 }
 
@@ -177,7 +180,7 @@ async fn receive_pieces(
     incoming: &mut IncomingPieces<'_>,
     pieces: Range<u32>,
     want: &[(u32, Arc<PieceRun>)],
-    from: ServedFrom,
+    from: ByteSource,
 ) -> Result<(), FetchError> {
     let expected_runs: BTreeMap<_, _> = want.iter().cloned().collect();
     if !pieces
@@ -235,12 +238,7 @@ impl IncomingPieces<'_> {
         let (mut reported, mut reported_at) = (0, Instant::now());
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
-            let limits = |read| {
-                context.throttled(async move {
-                    context.bandwidth.download.take(read).await;
-                    context.shared.pace.take(read).await;
-                })
-            };
+            let limits = |read| context.throttled(context.download_limits(read));
             throughput
                 .read(&mut self.body, piece.room(length), limits)
                 .await?;

@@ -26,7 +26,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 
 use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentClient};
-use super::{DownloadScope, Downloads, ServedFrom};
+use super::{DownloadScope, Downloads, ServedFrom, source_of};
+use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
 use crate::sources::swarm::peers::PieceBody;
 use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
 
@@ -50,6 +51,7 @@ const PRIVATE_FINDS: (u32, Duration) = (5, Duration::from_millis(200));
 /// One pass-through transfer.
 pub(crate) struct PeerPassThrough {
     downloads: Downloads,
+    meter: MeteredDownload,
     scope: DownloadScope,
     peers: Peers,
     task: TaskId,
@@ -117,6 +119,7 @@ impl Downloads {
         }
         PeerPassThrough {
             downloads: self.clone(),
+            meter: self.measure(*digest, origin),
             peers,
             scope,
             task,
@@ -179,6 +182,8 @@ impl PeerPassThrough {
                     let from = ServedFrom::of(&host);
                     let length = piece.len() as u64;
                     self.downloads.parts().metrics.piece(from, length);
+                    let me = self.downloads.parts().swarm.me();
+                    self.meter.received(source_of(&host, me), length);
                     return Some((piece.slice(part), from));
                 }
                 Err(error) => error,
@@ -209,8 +214,12 @@ impl PeerPassThrough {
     }
 
     async fn piece(&mut self, host: &Host, index: u32) -> Result<Bytes, FetchError> {
+        self.meter.set_activity(DownloadActivity::Starved);
         let hash = self.offered(host, index).await?;
+        self.meter.set_activity(DownloadActivity::Fetching);
         let mut body = request_piece(self.client(host), index).await?;
+        let meter = &self.meter;
+        meter.set_parent_throttled(body.is_throttled);
         let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
         let bandwidth = &self.downloads.parts().bandwidth;
         // Not a pooled buffer: a slow client would withhold it from downloads.
@@ -218,7 +227,8 @@ impl PeerPassThrough {
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
             let left = length - piece.len();
-            let limit = |read| bandwidth.download.take(read);
+            let limit =
+                |read| meter.during(Bottleneck::DOWNLOAD_LIMIT, bandwidth.download.take(read));
             throughput
                 .read(&mut body, (&mut piece).limit(left), limit)
                 .await?;
@@ -250,6 +260,7 @@ impl PeerPassThrough {
                 return Ok(hash);
             }
             let frame = offer.frames.next().await.ok_or(PeerError::NotHeld)??;
+            self.meter.parent_announced(&frame);
             if frame.received_bytes > offer.received_bytes {
                 progressed_at = Instant::now();
             }

@@ -13,18 +13,20 @@ use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::name::Repository;
 use darner_proto::peer::Waiting;
 use darner_proto::piece_map::{self, PieceRun};
+use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::ReturnReason;
 use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
 use futures_util::stream::{Peekable, StreamExt as _};
 use futures_util::{FutureExt as _, poll};
 
+use super::DownloadFailure;
 use super::buffers::Buffer;
 use super::driver::DownloadContext;
 use super::state::DownloadEvent;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
-use super::{DownloadFailure, ServedFrom};
 use crate::content::access::credentials::CredentialCache;
+use crate::content::pulls::Bottleneck;
 use crate::sources::upstream::Upstreams;
 use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind, parts};
 
@@ -247,7 +249,7 @@ impl UpstreamRangeReader {
             .shared
             .geometry
             .bytes_of_run(pieces.start, pieces.end - pieces.start);
-        let write_queue = PieceWriteQueue::begin(&context, ServedFrom::Upstream, sign(&context));
+        let write_queue = PieceWriteQueue::begin(&context, ByteSource::Registry, sign(&context));
         Self {
             write_queue,
             context,
@@ -390,12 +392,12 @@ impl UpstreamRangeReader {
     /// Waits until the bandwidth limits allow `bytes` more.
     async fn throttle(&self, bytes: u64) {
         let DownloadContext {
-            bandwidth, shared, ..
+            bandwidth, meter, ..
         } = &*self.context;
         let limits = async {
-            bandwidth.upstream.take(bytes).await;
-            bandwidth.download.take(bytes).await;
-            shared.pace.take(bytes).await;
+            let upstream = bandwidth.upstream.take(bytes);
+            meter.during(Bottleneck::UPSTREAM_LIMIT, upstream).await;
+            self.context.download_limits(bytes).await;
         };
         self.context.throttled(limits).await;
     }
@@ -403,6 +405,8 @@ impl UpstreamRangeReader {
     /// Opens the rest of the range upstream. While it waits for a connection slot or a response, it reports
     /// periodically that it has not stalled.
     async fn open(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
+        let is_queued = !self.context.upstreams.has_room(origin);
+        let _queued = is_queued.then(|| self.context.meter.block(Bottleneck::CONNECTION_LIMIT));
         let opening = self.opened(origin);
         tokio::pin!(opening);
         loop {

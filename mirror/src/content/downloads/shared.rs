@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Instant;
 
 use darner_proto::digest::Digest;
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 use super::ServedFrom;
 use super::state::SourceFailure;
 use super::throttle::DownloadThrottle;
+use crate::content::pulls::DownloadMeter;
 use crate::content::store::{PartialContent, StoredContent};
 
 /// The shared progress of one download.
@@ -28,6 +30,7 @@ pub struct SharedDownload {
     pub geometry: Geometry,
     /// Where it is written.
     pub partial: PartialContent,
+    pub(crate) meter: Arc<DownloadMeter>,
     view: Mutex<DownloadView>,
     /// This download's own rate limit, in addition to the node's.
     pub(super) pace: DownloadThrottle,
@@ -84,7 +87,7 @@ pub enum DownloadFailure {
 
 impl SharedDownload {
     /// A download into `partial`, with what that already holds.
-    pub fn new(digest: Digest, partial: PartialContent) -> Self {
+    pub(super) fn new(digest: Digest, partial: PartialContent, meter: Arc<DownloadMeter>) -> Self {
         let geometry = partial.geometry();
         let held = partial.held();
         let pieces = geometry.pieces() as usize;
@@ -108,6 +111,7 @@ impl SharedDownload {
                 phase: SharedDownloadPhase::Arriving,
             }),
             partial,
+            meter,
             pace: DownloadThrottle::default(),
             version: watch::channel(0).0,
         }

@@ -33,6 +33,7 @@ use darner_proto::peer::AwaitedPieces;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
+use crate::content::pulls::DownloadActivity;
 use crate::sources::swarm::ClusterCondition;
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use demand::DownloadDemand;
@@ -167,6 +168,20 @@ impl DownloadState {
     /// Whether it has a lease, and leaves it unread for the sake of other downloads.
     pub fn is_lease_paused(&self) -> bool {
         self.upstream.has_lease() && self.core.demand.is_paused()
+    }
+
+    pub(crate) fn download_activity(&self) -> DownloadActivity {
+        if self.upstream.is_reading() {
+            DownloadActivity::ReadingUpstream
+        } else if self.exchange.has_requests() {
+            DownloadActivity::Fetching
+        } else if self.core.demand.is_paused() {
+            DownloadActivity::Paused
+        } else if self.exchange.next_retry(self.core.now).is_some() {
+            DownloadActivity::Fetching
+        } else {
+            DownloadActivity::Starved
+        }
     }
 
     /// Reads upstream with requests that last to the end of the content. A client's credentials cannot be renewed, and

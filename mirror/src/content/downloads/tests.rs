@@ -37,6 +37,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         credentials: None,
         signer: Arc::new(PieceSigner::from_pkcs8(me.id.clone(), &key).unwrap()),
         metrics: DownloadMetrics::new(&metrics),
+        pulls: PullRecorder::new(&metrics),
         shutdown,
     })
 }

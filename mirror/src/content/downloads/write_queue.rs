@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::piece_map::PieceRun;
+use darner_proto::pulls::ByteSource;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::ServedFrom;
 use super::driver::DownloadContext;
 use super::state::DownloadEvent;
+use crate::content::pulls::{Bottleneck, DownloadMeter};
 
 /// The most bytes that may be queued for writing.
 const MAX_QUEUED_BYTES: u64 = 2 << 20;
@@ -28,6 +29,7 @@ pub(super) enum PieceWriteError {
 /// A queue of pieces to write to the store. Queued pieces are still written after it is dropped.
 pub(super) struct PieceWriteQueue {
     sender: mpsc::Sender<(u32, Bytes)>,
+    meter: Arc<DownloadMeter>,
     writer: JoinHandle<Result<(), PieceWriteError>>,
 }
 
@@ -35,7 +37,7 @@ impl PieceWriteQueue {
     /// Starts the writer for pieces from one source. `signed_hash` returns the signed hash of each piece, or rejects it.
     pub(super) fn begin(
         context: &Arc<DownloadContext>,
-        from: ServedFrom,
+        from: ByteSource,
         signed_hash: impl Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError>
         + Send
         + Sync
@@ -44,13 +46,13 @@ impl PieceWriteQueue {
         let capacity = context.shared.geometry.pieces_in(MAX_QUEUED_BYTES).max(1) as usize;
         let (sender, mut receiver) = mpsc::channel(capacity);
         let (context, signed_hash) = (context.clone(), Arc::new(signed_hash));
-        let shutdown = context.shutdown.clone();
+        let (shutdown, meter) = (context.shutdown.clone(), context.meter.meter());
         let writer = shutdown.spawn(async move {
             let mut pieces = Vec::with_capacity(capacity);
             while receiver.recv_many(&mut pieces, capacity).await > 0 {
                 context
                     .shared
-                    .note_source(pieces.iter().map(|(index, _)| *index), from);
+                    .note_source(pieces.iter().map(|(index, _)| *index), from.into());
                 let signed_hash = signed_hash.clone();
                 let signed_hash = move |index, piece: &[u8]| signed_hash(index, piece);
                 let written = context
@@ -65,31 +67,35 @@ impl PieceWriteQueue {
             }
             Ok(())
         });
-        Self { sender, writer }
+        Self {
+            sender,
+            meter,
+            writer,
+        }
     }
 
     /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`PieceWriteQueue::end`] says
     /// why.
     pub(super) async fn take(&self, index: u32, piece: Bytes) -> bool {
-        self.sender.send((index, piece)).await.is_ok()
+        let queued = self.sender.send((index, piece));
+        self.meter.during(Bottleneck::Disk, queued).await.is_ok()
     }
 
     /// Waits until all queued pieces are written.
     pub(super) async fn end(self) -> Result<(), PieceWriteError> {
         drop(self.sender);
+        let written = self.meter.during(Bottleneck::Disk, self.writer).await;
         // The writer panicked, or the process is shutting down.
-        self.writer.await.unwrap_or(Err(PieceWriteError::Store))
+        written.unwrap_or(Err(PieceWriteError::Store))
     }
 }
 
-async fn announce(context: &DownloadContext, held: Vec<u32>, from: ServedFrom) {
+async fn announce(context: &DownloadContext, held: Vec<u32>, from: ByteSource) {
     context.gained(&held, from);
     for index in held {
         let event = match from {
-            ServedFrom::Upstream => DownloadEvent::ReadPiece { index },
-            ServedFrom::Store | ServedFrom::Peer | ServedFrom::Seed => {
-                DownloadEvent::Arrived { index }
-            }
+            ByteSource::Registry => DownloadEvent::ReadPiece { index },
+            _ => DownloadEvent::Arrived { index },
         };
         context.send(event).await;
     }

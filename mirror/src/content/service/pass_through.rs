@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::{Digest, Hasher};
 use darner_proto::file::ContentOrigin;
+use darner_proto::pulls::ByteSource;
 use darner_proto::timeouts;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use tokio::time::{Instant, timeout};
@@ -19,11 +20,13 @@ use tokio::time::{Instant, timeout};
 use crate::content::downloads::follower::HELD_BACK;
 use crate::content::downloads::pass_through::PeerPassThrough;
 use crate::content::downloads::{DownloadScope, Downloads, ServedFrom, read};
+use crate::content::pulls::{DownloadActivity, MeteredDownload};
 use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition, ClusterService};
 
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {
     downloads: Downloads,
+    meter: MeteredDownload,
     origin: ContentOrigin,
     /// Whether no node may read more than the ranges from upstream.
     is_peek: bool,
@@ -47,6 +50,7 @@ impl PassThroughStream {
     ) -> Self {
         Self {
             downloads: downloads.clone(),
+            meter: downloads.measure(digest, Some(origin)),
             origin: origin.clone(),
             is_peek: false,
             digest,
@@ -143,6 +147,7 @@ impl PassThroughStream {
         let body = match &mut self.body {
             Some(body) => body,
             None => {
+                self.meter.set_activity(DownloadActivity::ReadingUpstream);
                 let (parts, range) = (self.downloads.parts(), self.left.clone());
                 let (credentials, part) = (parts.credentials.as_ref(), (range.clone(), self.size));
                 let body = read::open_origin(
@@ -161,8 +166,10 @@ impl PassThroughStream {
                     .insert(cut(chunks, body.range.start, range).boxed())
             }
         };
-        let next = body.next().await;
-        next.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()))
+        let bytes = body.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
+        self.meter
+            .received(ByteSource::Registry, bytes.len() as u64);
+        Ok(bytes)
     }
 }
 

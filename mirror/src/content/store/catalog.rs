@@ -1,6 +1,8 @@
 //! Read access to all records, for reports about what this node holds. It does not count as a use.
 
+use std::collections::HashMap;
 use std::io::ErrorKind::{NotFound, UnexpectedEof};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -19,7 +21,57 @@ pub struct RepositoryRecords {
     pub tags: Vec<(Tag, TagRecord)>,
 }
 
+#[derive(Debug)]
+pub(crate) struct BlobOnDisk {
+    pub(crate) size: u64,
+    pub(crate) last_used_ms: u64,
+    /// To the first of its repositories by name; `None` for a file.
+    pub(crate) link: Option<BlobOnDiskLink>,
+}
+
+#[derive(Debug)]
+pub(crate) struct BlobOnDiskLink {
+    pub(crate) repository: Arc<Repository>,
+    pub(crate) is_public: bool,
+    pub(crate) is_manifest: bool,
+}
+
 impl ContentStore {
+    /// The complete blobs that take room in this store.
+    pub(crate) fn blobs_on_disk(&self) -> HashMap<Digest, BlobOnDisk> {
+        let own = self.inner.ledger.lock().own_blobs();
+        let blob = |(digest, size, last_used_ms)| {
+            (
+                digest,
+                BlobOnDisk {
+                    size,
+                    last_used_ms,
+                    link: None,
+                },
+            )
+        };
+        let mut blobs: HashMap<_, _> = own.into_iter().map(blob).collect();
+        let mut names = self.repository_names();
+        names.sort_unstable();
+        for repository in names.into_iter().map(Arc::new) {
+            // Locked for one repository at a time, since look-ups wait meanwhile.
+            let records = self.inner.records.lock();
+            let Some(entry) = records.repositories.get(&*repository) else {
+                continue;
+            };
+            for (digest, link) in &entry.links {
+                if let Some(blob) = blobs.get_mut(digest) {
+                    blob.link.get_or_insert_with(|| BlobOnDiskLink {
+                        repository: repository.clone(),
+                        is_public: entry.public_ms.is_some(),
+                        is_manifest: link.record.manifest,
+                    });
+                }
+            }
+        }
+        blobs
+    }
+
     /// The public repositories of a registry, and when upstream last allowed anonymous access.
     pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Repository, u64)> {
         let records = self.inner.records.lock();

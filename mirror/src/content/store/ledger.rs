@@ -228,6 +228,13 @@ impl Ledger {
         self.size_of(digest).or_else(|| self.unverified(digest))
     }
 
+    /// The size and the last use of each blob that takes room.
+    pub(super) fn own_blobs(&self) -> Vec<(Digest, u64, u64)> {
+        let own = self.blobs.iter().filter(|(_, blob)| blob.room() > 0);
+        own.map(|(digest, blob)| (*digest, blob.size, blob.last_use))
+            .collect()
+    }
+
     pub(super) fn keys(&self) -> Vec<Digest> {
         self.blobs.keys().copied().collect()
     }

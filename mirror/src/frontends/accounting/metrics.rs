@@ -29,6 +29,8 @@ pub(crate) enum RequestKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestFailure {
     Malformed,
+    /// The registry is not configured.
+    NotMirrored,
     /// Too many requests were waiting.
     Queue,
     /// The name could not be resolved.
@@ -59,6 +61,7 @@ impl RequestFailure {
     fn as_str(self) -> &'static str {
         match self {
             Self::Malformed => "malformed",
+            Self::NotMirrored => "not_mirrored",
             Self::Queue => "queue",
             Self::Resolve => "resolve",
             Self::Source => "source",

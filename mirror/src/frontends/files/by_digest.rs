@@ -60,7 +60,7 @@ impl FileFront {
         let call = content_call(request.method, request.headers, request.deadline, outlet);
         let file = Descriptor::public(*digest, size, None);
         match respond(&self.content, call, &file, &described).await {
-            Ok(reply) => Ok(self.count(reply)),
+            Ok(reply) => Ok(self.count(reply, &file)),
             Err(OpenError::TimedOut) => Err(timed_out()),
             Err(error @ (OpenError::Blocked | OpenError::CannotResume)) => Err(error.into()),
             Err(

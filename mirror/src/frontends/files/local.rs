@@ -108,7 +108,7 @@ impl FileFront {
 
 /// Whether the client used a local host name. The listener is on a loopback address if files are
 /// served.
-fn has_local_host_header(headers: &HeaderMap) -> bool {
+pub(crate) fn has_local_host_header(headers: &HeaderMap) -> bool {
     let host = headers.get(header::HOST).and_then(|host| {
         let host: Authority = host.to_str().ok()?.parse().ok()?;
         Host::parse(host.host()).ok()

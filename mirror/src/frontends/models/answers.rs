@@ -116,3 +116,9 @@ pub(super) fn insert(headers: &mut HeaderMap, name: HeaderName, value: &str) {
         headers.insert(name, value);
     }
 }
+
+/// Whether a response says that the revision has no such file or folder.
+pub(super) fn is_no_entry(response: &Response<Body>) -> bool {
+    let code = response.headers().get(ERROR);
+    code.is_some_and(|code| code == "EntryNotFound")
+}

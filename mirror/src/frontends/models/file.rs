@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::lists::KnownRevision;
-use super::{ModelCall, NotShared, answers, blocked, caller};
+use super::{ModelCall, NotShared, answers, caller};
 use crate::content::downloads::ClientKind;
 use crate::content::service::{Descriptor, OpenError, ResolveError};
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
@@ -129,7 +129,7 @@ impl ModelFileCall<'_> {
         TraceParent::current().text("darner.object", &object);
         let last_attempt = Instant::now() + FILE_HEADERS_TIMEOUT;
         loop {
-            let mut accounted = accounting.begin(self.call.outlet);
+            let mut accounted = accounting.begin(self.call.outlet, self.call.pull);
             let deadline = accounted.deadline();
             let sent = match accounted.admit().await {
                 true => self.attempt(deadline).await,
@@ -139,7 +139,7 @@ impl ModelFileCall<'_> {
                 Ok(reply) => reply,
                 Err(OpenError::Blocked) => {
                     accounting.metrics.failed(RequestFailure::Blocked);
-                    blocked().into()
+                    self.call.blocked().into()
                 }
                 // A container runtime would now try the registry. These clients have no other source,
                 // so they keep waiting for a slow one.
@@ -213,6 +213,7 @@ impl ModelFileCall<'_> {
             can_restart: call.can_restart(digest).await,
             deadline,
             outlet: call.outlet,
+            pull: call.pull,
         };
         respond(&call.models.content, request, &blob, &self.described).await
     }

@@ -356,7 +356,7 @@ impl AvailabilityStream {
             received_bytes,
             waiting,
             waiting_age: age.unwrap_or_default(),
-            reader_wait: None,
+            reader_wait: self.shared.meter.reader_wait(),
         })
     }
 }

@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::name::Repository;
 use darner_proto::peer::FailureCause;
+use darner_proto::pulls::PullProblem;
 use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use tokio::time::timeout_at;
@@ -84,6 +85,7 @@ impl RegistryFront {
             return Err(call.unavailable(&FailureCause::Status(status.as_u16()).to_string()));
         }
         if status.is_success() {
+            call.record_problem(PullProblem::PassedOn, "");
             return Ok(call.reply(status, relayed));
         }
         self.record_challenge(&call.request.repository.registry, &relayed);

@@ -5,6 +5,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::name::RegistryName;
 use darner_proto::peer::{LookupFailure, ResolveTarget};
+use darner_proto::pulls::PullProblem;
 use darner_service::traces::TraceParent;
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
@@ -14,11 +15,12 @@ use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, Req
 use super::{RegistryFront, holders, logins};
 use crate::content::access::manifests::ManifestError;
 use crate::content::downloads::ClientKind;
+use crate::content::pulls::PullRequest;
 use crate::content::service::{
     Caller, CallerKind, Descriptor, Freshness, ManifestBytes, OpenError, ResolveError,
 };
-use crate::frontends::accounting::BUSY;
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
+use crate::frontends::accounting::{BUSY, pulls};
 use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
 use crate::http_server::BodyOutlet;
 
@@ -39,6 +41,7 @@ pub(super) struct RegistryCall<'a> {
     /// The time by which the client gets a response.
     pub(super) deadline: Instant,
     pub(super) outlet: &'a BodyOutlet,
+    pub(super) pull: Option<&'a PullRequest>,
 }
 
 impl RegistryFront {
@@ -60,14 +63,14 @@ impl RegistryFront {
 
     /// Answers a request of the distribution API.
     pub(crate) async fn serve_api(&self, mut parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
-        let mut accounted = self.accounting.begin(outlet);
         let parsed = request::check_method(&parts.method, &parts.headers)
             .and_then(|()| request::parse(&parts.uri, self.registries()));
         let request = match parsed {
             Ok(RegistryRequest::Of(request)) => request,
             other => {
-                let (kind, mut reply) = self.without_content(other.err());
+                let (kind, mut reply) = self.without_content(&parts, other.err());
                 add_common_headers(reply.response.headers_mut(), None);
+                let accounted = self.accounting.begin(outlet, None);
                 return accounted.finish(&parts, kind, &parts.uri.path(), reply);
             }
         };
@@ -78,6 +81,8 @@ impl RegistryFront {
         span.text("darner.repository", repository);
         span.text("darner.object", object);
         logins::drop_foreign_account(&mut parts, &repository.registry);
+        let pull = self.begin_pull(&parts, &request);
+        let mut accounted = self.accounting.begin(outlet, pull.as_ref());
         let call = RegistryCall {
             request: &request,
             method: &parts.method,
@@ -85,30 +90,47 @@ impl RegistryFront {
             headers: &parts.headers,
             deadline: accounted.deadline(),
             outlet,
+            pull: pull.as_ref(),
         };
         let reply = match accounted.admit().await {
             true => self.serve_content(&call).await,
-            false => Err(call.unavailable(BUSY)),
+            false => {
+                call.record_problem(PullProblem::Busy, BUSY);
+                Err(call.unavailable(BUSY))
+            }
         };
         let mut reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
+        if let Some(problem) = pulls::problem_of(reply.response.status(), &parts.headers) {
+            call.record_problem(problem, "");
+        }
         // For manifests, and for what the registry has answered.
         if conditions::is_known(&parts.headers, reply.response.headers()) {
             reply.response = conditions::not_modified(reply.response);
         }
         add_common_headers(reply.response.headers_mut(), request.namespace.as_deref());
         let requested = format_args!("{repository}/{object}");
-        accounted.finish(&parts, request.kind(), &requested, reply)
+        let response = accounted.finish(&parts, request.kind(), &requested, reply);
+        pulls::recorded(response, pull)
     }
 
-    /// The reply to a malformed request, or else to a ping.
-    fn without_content(&self, malformed: Option<RegistryRefusal>) -> (RequestKind, Reply) {
-        let Some(refusal) = malformed else {
+    /// The reply to a request that the parser has refused, or else to a ping.
+    fn without_content(
+        &self,
+        parts: &Parts,
+        refusal: Option<RegistryRefusal>,
+    ) -> (RequestKind, Reply) {
+        let Some(refusal) = refusal else {
             return (
                 RequestKind::Ping,
                 json_response(StatusCode::OK, "{}".into()).into(),
             );
         };
-        self.failed(RequestFailure::Malformed);
+        if refusal.code == OciErrorCode::NameUnknown {
+            self.record_not_mirrored(parts);
+            self.failed(RequestFailure::NotMirrored);
+        } else {
+            self.failed(RequestFailure::Malformed);
+        }
         (RequestKind::Other, refusal.into_reply())
     }
 
@@ -128,6 +150,7 @@ impl RegistryFront {
             RequestedObject::Tags | RequestedObject::Referrers(_) => return self.list(call).await,
         };
         let was_private = self.content.is_known_private(repository);
+        let asked_at = Instant::now();
         let resolved = self
             .content
             .resolve(repository, &target, self.caller(call))
@@ -136,7 +159,10 @@ impl RegistryFront {
             self.last_lists.forget(repository);
         }
         let reply = match resolved {
-            Ok(content) => self.send(call, &content).await,
+            Ok(content) => {
+                self.record_lookup(call, &content, asked_at.elapsed());
+                self.send(call, &content).await
+            }
             Err(ResolveError::Blocked) => return Err(self.block(call)),
             Err(error) => self.unresolved(call, error).await,
         };
@@ -216,6 +242,7 @@ impl RegistryFront {
             can_restart: false,
             deadline: call.deadline,
             outlet: call.outlet,
+            pull: call.pull,
         };
         match respond::respond(&self.content, content_call, blob, &described).await {
             Ok(reply) if reply.response.status() == StatusCode::RANGE_NOT_SATISFIABLE => {
@@ -280,6 +307,7 @@ impl RegistryFront {
         } = call.request;
         tracing::info!(source = %repository, %object, "blocked by the manager's rules");
         self.failed(RequestFailure::Blocked);
+        call.record_problem(PullProblem::Blocked, "");
         call.blocked()
     }
 
@@ -306,6 +334,7 @@ impl RegistryCall<'_> {
 
     /// The refusal on which all clients fall back to the registry.
     pub(super) fn unavailable(&self, message: &str) -> RegistryRefusal {
+        self.record_problem(PullProblem::Unavailable, message);
         match &self.request.object {
             RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
             RequestedObject::Manifest(_) => {

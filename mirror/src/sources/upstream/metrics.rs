@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use darner_proto::figures::{FailedRead, Figures, UpstreamFigures};
@@ -62,6 +63,8 @@ struct RegistryReport {
 pub(super) struct PerRegistryMetrics {
     metrics: UpstreamMetrics,
     registry: Arc<str>,
+    /// Whether the settings name the registry, or it has answered as one. Any other host may be a user's typing error.
+    is_known: Arc<AtomicBool>,
 }
 
 /// One of `max_connections` in use, for as long as it lives.
@@ -163,6 +166,7 @@ impl UpstreamMetrics {
         PerRegistryMetrics {
             metrics: self.clone(),
             registry: "files".into(),
+            is_known: Arc::default(),
         }
     }
 
@@ -171,6 +175,7 @@ impl UpstreamMetrics {
         PerRegistryMetrics {
             metrics: self.clone(),
             registry: registry.as_str().into(),
+            is_known: Arc::new(registry.single_registry().is_some().into()),
         }
     }
 }
@@ -194,6 +199,9 @@ impl PerRegistryMetrics {
             status: class(status),
         };
         self.metrics.requests.get_or_create(&label).inc();
+        if kind != UpstreamRequestKind::File && status.is_some_and(|status| status.is_success()) {
+            self.is_known.store(true, Ordering::Relaxed);
+        }
         let failed = status.is_none_or(|status| status.is_server_error());
         self.report(|report| {
             report.figures.requests += 1;
@@ -219,10 +227,10 @@ impl PerRegistryMetrics {
         let registry = self.registry.clone();
         let label = ErrorLabel { registry, kind };
         self.metrics.errors.get_or_create(&label).inc();
-        self.report(|report| report.figures.errors += 1);
     }
 
-    /// Counts a failed read from `registry`, and keeps it as the last error if the operator should know of it.
+    /// Counts a failed read from `registry`, and reports it to the manager unless a user's mistake explains it. The
+    /// manager calls the cluster degraded by these reports.
     pub(super) fn failed_read(
         &self,
         registry: &RegistryName,
@@ -242,7 +250,11 @@ impl PerRegistryMetrics {
                 message: with_causes(&error),
                 at_ms: u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX),
             };
-            self.report(|report| report.figures.last_error = Some(failed));
+            let is_known = self.is_known.load(Ordering::Relaxed);
+            self.report(|report| {
+                report.figures.errors += u64::from(is_known);
+                report.figures.last_error = Some(failed);
+            });
         }
         error
     }
@@ -392,9 +404,25 @@ mod tests {
             message(),
             "registry r.test answered 503 Service Unavailable"
         );
-        assert_eq!(figures().errors, 3);
+        assert_eq!(figures().errors, 1);
         counts.failed_read(&name, UpstreamFault::Refused);
         assert!(message().contains("refuses the credentials"));
+    }
+
+    #[test]
+    fn a_registry_of_a_pattern_can_fail_only_after_it_has_answered() {
+        let metrics = MetricsRegistry::default();
+        let counts = UpstreamMetrics::new(&metrics).of(&RegistryPattern::all());
+        for errors in [0, 1] {
+            let fault = UpstreamFault::Status(StatusCode::BAD_GATEWAY);
+            counts.failed_read(&"r.test".parse().unwrap(), fault);
+            assert_eq!(metrics.figures().upstreams[0].errors, errors);
+            counts.request(
+                &Method::GET,
+                UpstreamRequestKind::Blob,
+                Some(StatusCode::OK),
+            );
+        }
     }
 
     #[test]

@@ -5,7 +5,9 @@ use std::ops::Range;
 use bytes::BufMut;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
-use darner_proto::peer::{AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, Wait};
+use darner_proto::peer::{
+    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, THROTTLED, Wait,
+};
 use darner_proto::timeouts;
 use http::{HeaderMap, HeaderValue, Method, Response};
 use tokio::time::timeout;
@@ -23,6 +25,8 @@ pub struct PieceBody {
     pub pieces: Range<u32>,
     /// The content's size as the peer has it.
     pub size: u64,
+    /// Whether the peer's upload limit delays it.
+    pub is_throttled: bool,
     body: PeerResponseBody,
 }
 
@@ -107,6 +111,7 @@ fn run(
     Ok(PieceBody {
         pieces: first..end,
         size,
+        is_throttled: response.headers().contains_key(THROTTLED),
         body,
     })
 }

@@ -1,0 +1,187 @@
+//! Joins requests into pulls. Pure; times are in microseconds.
+//!
+//! The protocols have no pull: a client asks for a tag, for manifests, and for those layers that it lacks, and never says
+//! that it is done. So a request joins the pull of the same client and repository that leads to its target. A pull ends when
+//! it has all layers, or has been quiet for a moment. For a minute, a request for something that it lacks continues it.
+
+mod layer;
+mod pull;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use darner_proto::digest::Digest;
+use darner_proto::holdings::MAX_BLOBS;
+use darner_proto::name::{Reference, Repository};
+use darner_proto::pulls::{
+    MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord, SourceBytes, WaitTimes,
+};
+
+use super::waits::NamedWaits;
+pub(super) use layer::LayerRead;
+use pull::{RequestFit, TrackedPull};
+
+/// Pulls that can be continued. Beyond this number, only those with an open request are kept.
+const MAX_PULLS: usize = 128;
+
+/// What a request asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PullTarget {
+    Manifest(Reference),
+    Blob(Digest),
+    /// The description of a model, or a list of its files.
+    ModelInfo,
+    ModelFile(String),
+}
+
+/// What a manifest lists.
+#[derive(Debug)]
+pub(super) struct ManifestListing {
+    digest: Digest,
+    is_index: bool,
+    /// Sorted [`short_digest`]s.
+    entries: Vec<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct RequestStart<'a> {
+    /// Stands for the client and the repository.
+    pub(super) key: u64,
+    pub(super) kind: PullKind,
+    pub(super) client: &'a str,
+    pub(super) repository: &'a Repository,
+    pub(super) target: PullTarget,
+    pub(super) unused_id: PullId,
+    pub(super) unix_ms: u64,
+}
+
+/// Returned by [`PullGrouping::begin`], filled in while the request runs, and passed to [`PullGrouping::end`].
+#[derive(Debug, Clone)]
+pub(super) struct RequestSummary {
+    pub(super) pull: PullId,
+    pub(super) pull_began_at: u64,
+    pub(super) began_at: u64,
+    target: PullTarget,
+    /// The pull's time per request when this one began.
+    share_before: u64,
+    pub(super) waits: NamedWaits,
+    pub(super) layer: Option<LayerRead>,
+    pub(super) problem: Option<(PullProblem, String)>,
+    pub(super) is_answered: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct EndedPull {
+    pub(super) record: PullRecord,
+    /// Whether it has ended before, and was continued.
+    pub(super) is_update: bool,
+    pub(super) is_new_outcome: bool,
+    /// What a client has received since the previous end; zero for a preheat.
+    pub(super) served: SourceBytes,
+    /// The same for the time that it has waited.
+    pub(super) waited_ms: WaitTimes,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PullGrouping {
+    /// The newest first.
+    pulls: VecDeque<TrackedPull>,
+}
+
+impl PullGrouping {
+    pub(super) fn begin(&mut self, now: u64, start: RequestStart<'_>) -> RequestSummary {
+        let find = |fit| {
+            self.pulls
+                .iter()
+                .position(|pull| pull.fit(now, &start) == fit)
+        };
+        let found = find(RequestFit::Expected).or_else(|| find(RequestFit::Possible));
+        if found.is_none() {
+            self.pulls.push_front(TrackedPull::new(now, &start));
+        }
+        self.pulls[found.unwrap_or(0)].begin_request(now, start.target)
+    }
+
+    /// Notes what a request has found. That precedes its end, which the client's next request may overtake.
+    pub(super) fn resolved(
+        &mut self,
+        pull: PullId,
+        repository: &Repository,
+        is_private: bool,
+        manifest: Option<Arc<ManifestListing>>,
+    ) {
+        if let Some(pull) = self.find(pull) {
+            pull.resolved(repository, is_private, manifest);
+        }
+    }
+
+    /// Returns the bytes that the request adds to its pull.
+    pub(super) fn end(&mut self, now: u64, request: &RequestSummary) -> u64 {
+        self.find(request.pull)
+            .map_or(0, |pull| pull.end_request(now, request))
+    }
+
+    /// Forgets the oldest idle pull if there are too many, and returns it unless it had ended.
+    pub(super) fn evict(&mut self) -> Option<EndedPull> {
+        if self.pulls.len() <= MAX_PULLS {
+            return None;
+        }
+        let oldest = self.pulls.iter().rposition(TrackedPull::is_idle)?;
+        self.pulls.remove(oldest)?.end_if_quiet(u64::MAX)
+    }
+
+    pub(super) fn end_quiet_pulls(&mut self, now: u64) -> Vec<EndedPull> {
+        let pulls = self.pulls.iter_mut().rev();
+        let ended = pulls.filter_map(|pull| pull.end_if_quiet(now)).collect();
+        self.pulls.retain(|pull| !pull.is_expired(now));
+        ended
+    }
+
+    /// The oldest pulls that have not ended, with their `open` requests so far.
+    pub(super) fn running(&self, now: u64, open: &[RequestSummary]) -> Vec<PullRecord> {
+        let running = self
+            .pulls
+            .iter()
+            .rev()
+            .filter_map(|pull| pull.running(now, open));
+        running.take(MAX_RECORDS).collect()
+    }
+
+    fn find(&mut self, id: PullId) -> Option<&mut TrackedPull> {
+        self.pulls.iter_mut().find(|pull| pull.id() == id)
+    }
+}
+
+impl ManifestListing {
+    pub(super) fn new<'a>(
+        digest: Digest,
+        is_index: bool,
+        entries: impl IntoIterator<Item = &'a Digest>,
+    ) -> Self {
+        let mut entries: Vec<_> = entries
+            .into_iter()
+            .take(MAX_BLOBS)
+            .map(short_digest)
+            .collect();
+        entries.sort_unstable();
+        Self {
+            digest,
+            is_index,
+            entries,
+        }
+    }
+
+    fn lists(&self, digest: &Digest) -> bool {
+        self.entries.binary_search(&short_digest(digest)).is_ok()
+    }
+}
+
+/// Enough to tell the layers of a pull apart. It folds all bytes, as keys of files begin alike.
+fn short_digest(digest: &Digest) -> u64 {
+    let (words, _) = digest.hash().as_chunks();
+    words
+        .iter()
+        .fold(0, |short, word| short ^ u64::from_le_bytes(*word))
+}

@@ -1,0 +1,241 @@
+//! Measures a download or a pass-through: its bytes by source, and what it waits for.
+//!
+//! A meter outlasts its download, so that a layer that was prefetched for a pull does not count as one from the store.
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use darner_proto::digest::Digest;
+use darner_proto::file::ContentOrigin;
+use darner_proto::name::Repository;
+use darner_proto::peer::{Availability, Waiting};
+use darner_proto::pulls::{ByteSource, SourceBytes, WaitCause, bounded_text};
+use parking_lot::Mutex;
+use url::{Position, Url};
+
+use super::waits::{Bottleneck, DownloadActivity, DownloadClock, NamedWaits};
+use super::{PullRecorder, micros};
+
+/// Meters of ended downloads that are kept, and names of files.
+const MAX_REMEMBERED: usize = 1024;
+
+/// A digest, and whether the content is private.
+pub(super) type ContentKey = (Digest, bool);
+
+#[derive(Debug, Default)]
+pub(super) struct RecentMeters {
+    by_content: HashMap<ContentKey, Arc<DownloadMeter>>,
+    /// The oldest first.
+    ended: VecDeque<Arc<DownloadMeter>>,
+    /// The store keeps no URLs.
+    file_names: VecDeque<(Digest, String)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct DownloadMeter {
+    key: ContentKey,
+    repository: Option<Repository>,
+    epoch: Instant,
+    state: Mutex<DownloadMeterState>,
+}
+
+#[derive(Debug, Default)]
+struct DownloadMeterState {
+    clock: DownloadClock,
+    bytes: SourceBytes,
+    /// Concurrent pass-throughs of one content share a meter.
+    users: usize,
+    /// When it had all pieces. Storing them may outlast the pull.
+    complete_at: Option<u64>,
+    ended_at: Option<u64>,
+}
+
+/// Keeps a meter running. When the last one is dropped, the bytes are added to the node's totals.
+#[derive(Debug)]
+pub(crate) struct MeteredDownload {
+    meter: Arc<DownloadMeter>,
+    recorder: PullRecorder,
+}
+
+struct BlockedTransfer<'a>(&'a DownloadMeter, Bottleneck);
+
+impl PullRecorder {
+    pub(crate) fn begin_download(
+        &self,
+        digest: Digest,
+        is_private: bool,
+        origin: Option<&ContentOrigin>,
+    ) -> MeteredDownload {
+        let (key, mut meters) = ((digest, is_private), self.0.meters.lock());
+        let running = meters.by_content.get(&key);
+        let running = running.filter(|meter| meter.state.lock().users > 0);
+        let meter = running.cloned().unwrap_or_else(|| {
+            Arc::new(DownloadMeter {
+                key,
+                repository: origin.and_then(ContentOrigin::repository).cloned(),
+                epoch: self.0.epoch,
+                state: Mutex::new(DownloadMeterState {
+                    clock: DownloadClock::new(self.now()),
+                    ..DownloadMeterState::default()
+                }),
+            })
+        });
+        meter.state.lock().users += 1;
+        meters.by_content.insert(key, meter.clone());
+        if let Some(ContentOrigin::File(file)) = origin
+            && let Ok(url) = Url::parse(&file.url)
+        {
+            let name = bounded_text(&url[Position::BeforeHost..Position::AfterPath]);
+            meters.file_names.truncate(MAX_REMEMBERED - 1);
+            meters.file_names.push_front((digest, name));
+        }
+        MeteredDownload {
+            meter,
+            recorder: self.clone(),
+        }
+    }
+
+    /// Host and path of the files that this process has downloaded last.
+    pub(crate) fn file_names(&self) -> HashMap<Digest, String> {
+        self.0.meters.lock().file_names.iter().cloned().collect()
+    }
+
+    /// The meter of the content's latest download, unless that had ended at `time`.
+    pub(super) fn meter_since(&self, key: &ContentKey, time: u64) -> Option<Arc<DownloadMeter>> {
+        let meter = self.0.meters.lock().by_content.get(key)?.clone();
+        let ended_at = meter.state.lock().ended_at;
+        ended_at.is_none_or(|at| at > time).then_some(meter)
+    }
+
+    /// The bytes of the content's latest download, unless the node had them all at `time`.
+    pub(super) fn downloaded_since(&self, key: &ContentKey, time: u64) -> Option<SourceBytes> {
+        let meter = self.meter_since(key, time)?;
+        let state = meter.state.lock();
+        state
+            .complete_at
+            .is_none_or(|at| at > time)
+            .then_some(state.bytes)
+    }
+}
+
+impl MeteredDownload {
+    pub(crate) fn meter(&self) -> Arc<DownloadMeter> {
+        self.meter.clone()
+    }
+
+    pub(crate) fn received(&self, source: ByteSource, bytes: u64) {
+        self.state.lock().bytes[source] += bytes;
+        self.recorder.0.metrics.received(source, bytes);
+    }
+}
+
+impl Deref for MeteredDownload {
+    type Target = DownloadMeter;
+
+    fn deref(&self) -> &DownloadMeter {
+        &self.meter
+    }
+}
+
+impl Drop for MeteredDownload {
+    fn drop(&mut self) {
+        let Some(bytes) = self.recorder.0.meters.lock().release(&self.meter) else {
+            return;
+        };
+        let name = self.repository.clone().map(|name| (name, self.key.1));
+        let fetched = SourceBytes { store: 0, ..bytes };
+        let mut state = self.recorder.0.state.lock();
+        state.add_to_totals(|totals, hour| totals.add_fetched(hour, name.clone(), fetched));
+    }
+}
+
+impl RecentMeters {
+    /// Returns the meter's bytes if its last user has left.
+    fn release(&mut self, meter: &Arc<DownloadMeter>) -> Option<SourceBytes> {
+        let mut state = meter.state.lock();
+        state.users -= 1;
+        if state.users > 0 {
+            return None;
+        }
+        state.ended_at = Some(meter.now());
+        self.ended.push_back(meter.clone());
+        if self.ended.len() > MAX_REMEMBERED
+            && let Some(oldest) = self.ended.pop_front()
+            && let Some(latest) = self.by_content.get(&oldest.key)
+            && Arc::ptr_eq(latest, &oldest)
+        {
+            self.by_content.remove(&oldest.key);
+        }
+        Some(state.bytes)
+    }
+}
+
+impl DownloadMeter {
+    pub(crate) fn set_activity(&self, activity: DownloadActivity) {
+        let mut state = self.state.lock();
+        if state.clock.activity() != activity {
+            let now = self.now();
+            state.clock.set_activity(now, activity);
+            state.complete_at = (activity == DownloadActivity::Verifying).then_some(now);
+        }
+    }
+
+    pub(crate) fn set_parent_throttled(&self, is_throttled: bool) {
+        self.state.lock().clock.is_parent_throttled = is_throttled;
+    }
+
+    /// Books the time that `waiting` takes. It costs nothing if that is ready at once.
+    pub(crate) async fn during<T>(
+        &self,
+        blocker: Bottleneck,
+        waiting: impl Future<Output = T>,
+    ) -> T {
+        let mut waiting = pin!(waiting);
+        if let Poll::Ready(done) = futures_util::poll!(&mut waiting) {
+            return done;
+        }
+        let _blocked = self.block(blocker);
+        waiting.await
+    }
+
+    /// Books the time until the result is dropped.
+    pub(crate) fn block(&self, blocker: Bottleneck) -> impl Send + '_ {
+        self.state.lock().clock.block(self.now(), blocker);
+        BlockedTransfer(self, blocker)
+    }
+
+    pub(crate) fn parent_announced(&self, frame: &Availability) {
+        // Earlier versions report only that the registry is silent.
+        let is_silent = frame.waiting == Some(Waiting::Answer);
+        let silence = is_silent.then_some((WaitCause::Registry, frame.waiting_age));
+        if let Some((cause, age)) = frame.reader_wait.or(silence) {
+            let clock = &mut self.state.lock().clock;
+            clock.reader_waited(self.now(), cause, micros(age));
+        }
+    }
+
+    /// See [`Availability::reader_wait`].
+    pub(crate) fn reader_wait(&self) -> Option<(WaitCause, Duration)> {
+        let (cause, age) = self.state.lock().clock.report(self.now())?;
+        Some((cause, Duration::from_micros(age)))
+    }
+
+    pub(super) fn waits(&self, now: u64) -> NamedWaits {
+        let state = self.state.lock();
+        state.clock.waits(state.ended_at.unwrap_or(now))
+    }
+
+    fn now(&self) -> u64 {
+        micros(self.epoch.elapsed())
+    }
+}
+
+impl Drop for BlockedTransfer<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().clock.unblock(self.0.now(), self.1);
+    }
+}

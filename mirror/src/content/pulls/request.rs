@@ -1,0 +1,303 @@
+//! Measures one request of a pull, from its arrival to the end of its response.
+
+use std::hash::Hash;
+use std::ops::Range;
+use std::sync::Arc;
+
+use darner_proto::name::Repository;
+use darner_proto::pulls::{
+    ByteSource, PullId, PullKind, PullProblem, SourceBytes, WaitTimes, bounded_text,
+};
+use darner_service::clock::now_ms;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+use super::PullRecorder;
+use super::grouping::{LayerRead, ManifestListing, PullTarget, RequestStart, RequestSummary};
+use super::meter::{ContentKey, DownloadMeter};
+use super::waits::Bottleneck;
+use crate::content::holdings::HeldManifest;
+use crate::content::service::Descriptor;
+
+/// Parsed manifests that are kept, so that a warm pull parses none.
+const MAX_LISTINGS: usize = 256;
+
+/// The program that pulls.
+#[derive(Debug)]
+pub(crate) struct PullClient<'a, Key> {
+    pub(crate) kind: PullKind,
+    pub(crate) name: &'a str,
+    /// Only requests with equal keys can belong to one pull.
+    pub(crate) key: Key,
+}
+
+/// The request ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct PullRequest {
+    recorder: PullRecorder,
+    number: u64,
+    open: Arc<Mutex<OpenRequest>>,
+}
+
+#[derive(Debug)]
+pub(super) struct OpenRequest {
+    summary: RequestSummary,
+    kind: PullKind,
+    /// `None` stands for the content, whose download knows the cause.
+    waits_for: Option<Bottleneck>,
+    since: u64,
+    waited_for_content: u64,
+    is_private: bool,
+    /// The download that was running when the request began to read, and its waits until then.
+    joined: Option<(Arc<DownloadMeter>, WaitTimes)>,
+    served: Option<Counter>,
+}
+
+/// A response with a file outside any pull. Its bytes are added to the totals when this is dropped.
+#[derive(Debug)]
+struct ServedFile {
+    recorder: PullRecorder,
+    key: ContentKey,
+    began_at: u64,
+    sent: u64,
+}
+
+impl PullRecorder {
+    /// The request first waits for the registry, which decides about names and access.
+    pub(crate) fn begin(
+        &self,
+        client: PullClient<'_, impl Hash>,
+        repository: &Repository,
+        target: PullTarget,
+    ) -> PullRequest {
+        let (key, unix_ms) = (self.hash(client.key), now_ms());
+        let mut state = self.0.state.lock();
+        state.last_request += 1;
+        let (number, now) = (state.last_request, self.now());
+        let start = RequestStart {
+            key,
+            kind: client.kind,
+            client: client.name,
+            repository,
+            target,
+            unused_id: PullId::new(self.hash(number)),
+            unix_ms,
+        };
+        let open = Arc::new(Mutex::new(OpenRequest {
+            summary: state.grouping.begin(now, start),
+            kind: client.kind,
+            waits_for: Some(Bottleneck::Registry),
+            since: now,
+            waited_for_content: 0,
+            is_private: false,
+            joined: None,
+            served: None,
+        }));
+        state.open.insert(number, open.clone());
+        if let Some(ended) = state.grouping.evict() {
+            self.keep(&mut state, ended);
+        }
+        PullRequest {
+            recorder: self.clone(),
+            number,
+            open,
+        }
+    }
+
+    /// Counts the bytes of a response with a file, which is in no pull.
+    pub(crate) fn file_counter(&self, file: &Descriptor) -> impl FnMut(u64) + Send + use<> {
+        let mut file = ServedFile {
+            recorder: self.clone(),
+            key: (file.digest, file.is_private()),
+            began_at: self.now(),
+            sent: 0,
+        };
+        move |bytes| file.add(bytes)
+    }
+
+    fn listing(&self, manifest: &Descriptor) -> Arc<ManifestListing> {
+        if let Some(known) = self.0.listings.lock().get(&manifest.digest) {
+            return known.clone();
+        }
+        let digest = manifest.registry_digest();
+        let listing = Arc::new(
+            match HeldManifest::read(&digest, &manifest.manifest_bytes()) {
+                HeldManifest::Image(image) => {
+                    ManifestListing::new(digest, false, image.blobs.iter().map(|blob| &blob.digest))
+                }
+                HeldManifest::Index(entries) => {
+                    ManifestListing::new(digest, true, entries.iter().map(|(digest, _)| digest))
+                }
+                HeldManifest::Other => ManifestListing::new(digest, false, []),
+            },
+        );
+        let mut listings = self.0.listings.lock();
+        if listings.len() == MAX_LISTINGS {
+            listings.clear();
+        }
+        listings.insert(manifest.digest, listing.clone());
+        listing
+    }
+}
+
+impl PullRequest {
+    pub(crate) fn wait_for(&self, bottleneck: Bottleneck) {
+        self.open
+            .lock()
+            .switch(self.recorder.now(), Some(bottleneck));
+    }
+
+    pub(crate) fn wait_for_content(&self) {
+        self.open.lock().switch(self.recorder.now(), None);
+    }
+
+    /// Corrects the cause of the present wait.
+    pub(crate) fn has_waited_for(&self, bottleneck: Bottleneck) {
+        self.open.lock().waits_for = Some(bottleneck);
+    }
+
+    /// Notes a manifest or blob that the client may read.
+    pub(crate) fn resolved(&self, content: &Descriptor) {
+        let listing = content
+            .manifest
+            .as_ref()
+            .map(|_| self.recorder.listing(content));
+        let (pull, is_private) = (self.open.lock().summary.pull, content.is_private());
+        if let Some(repository) = content.repository() {
+            let grouping = &mut self.recorder.0.state.lock().grouping;
+            grouping.resolved(pull, repository, is_private, listing);
+        }
+    }
+
+    /// Begins to wait for `ranges` of a layer.
+    pub(crate) fn read(&self, layer: &Descriptor, ranges: &[Range<u64>]) {
+        let (now, key) = (self.recorder.now(), (layer.digest, layer.is_private()));
+        let mut open = self.open.lock();
+        open.switch(now, None);
+        open.is_private = layer.is_private();
+        if open.summary.layer.is_none() {
+            open.joined = self.recorder.meter_since(&key, now).map(|meter| {
+                let before = meter.waits(now).times;
+                (meter, before)
+            });
+        }
+        open.summary.layer = Some(LayerRead::new(layer.digest, layer.size, ranges));
+    }
+
+    /// For a range without an end, of which the client may take only a part. At the end of the response, `served` gets
+    /// the bytes that no other such response of the pull had. Returns the counter if the response has no layer.
+    pub(crate) fn count_without_overlap(&self, served: Counter) -> Option<Counter> {
+        let open = &mut *self.open.lock();
+        let Some(layer) = &mut open.summary.layer else {
+            return Some(served);
+        };
+        layer.may_overlap = true;
+        open.served = Some(served);
+        None
+    }
+
+    pub(crate) fn sent(&self, bytes: u64) {
+        if let Some(layer) = &mut self.open.lock().summary.layer {
+            // The headers of a multipart response are no content.
+            layer.sent = layer.wanted.min(layer.sent + bytes);
+        }
+    }
+
+    /// Notes that the client has its response's headers.
+    pub(crate) fn answered(&self) {
+        let mut open = self.open.lock();
+        open.summary.is_answered = true;
+        open.switch(self.recorder.now(), Some(Bottleneck::Client));
+    }
+
+    /// The first problem of a request is kept.
+    pub(crate) fn fail(&self, problem: PullProblem, detail: &str) {
+        let summary = &mut self.open.lock().summary;
+        summary
+            .problem
+            .get_or_insert_with(|| (problem, bounded_text(detail)));
+    }
+}
+
+impl Drop for PullRequest {
+    fn drop(&mut self) {
+        let mut state = self.recorder.0.state.lock();
+        state.open.remove(&self.number);
+        let (now, open) = (self.recorder.now(), self.open.lock());
+        let bytes = state.grouping.end(now, &open.summary(&self.recorder, now));
+        if let Some(served) = &open.served {
+            served.inc_by(bytes);
+        }
+    }
+}
+
+impl OpenRequest {
+    fn switch(&mut self, now: u64, next: Option<Bottleneck>) {
+        let time = now.saturating_sub(std::mem::replace(&mut self.since, now));
+        match std::mem::replace(&mut self.waits_for, next) {
+            Some(bottleneck) => self.summary.waits.book(bottleneck, time),
+            None => self.waited_for_content += time,
+        }
+    }
+
+    /// The request as if it ended now.
+    pub(super) fn summary(&self, recorder: &PullRecorder, now: u64) -> RequestSummary {
+        let mut summary = self.summary.clone();
+        let (present, mut for_content) = (now.saturating_sub(self.since), self.waited_for_content);
+        match self.waits_for {
+            Some(bottleneck) => summary.waits.book(bottleneck, present),
+            None => for_content += present,
+        }
+        let Some(layer) = &mut summary.layer else {
+            summary.waits.book(Bottleneck::Registry, for_content);
+            return summary;
+        };
+        let key = (layer.digest, self.is_private);
+        let of_pull = recorder.downloaded_since(&key, summary.pull_began_at);
+        layer.sources = sources(of_pull);
+        if let Some(bytes) = of_pull.filter(|_| self.kind == PullKind::Preheat) {
+            layer.sent = layer.sent.max(bytes.total()).min(layer.wanted);
+        }
+        match recorder.meter_since(&key, summary.began_at) {
+            None => summary.waits.book(Bottleneck::Disk, for_content),
+            Some(meter) => {
+                let joined = self
+                    .joined
+                    .as_ref()
+                    .filter(|(joined, _)| Arc::ptr_eq(joined, &meter));
+                let before = joined.map(|(_, before)| *before).unwrap_or_default();
+                let waits = meter.waits(now);
+                summary.waits.add(
+                    waits.times.since(&before).scaled_to(for_content),
+                    waits.limit.0,
+                );
+            }
+        }
+        summary
+    }
+}
+
+/// The proportions of the sources of content with this download, or without one.
+fn sources(download: Option<SourceBytes>) -> SourceBytes {
+    match download {
+        None => SourceBytes::of(ByteSource::Store, 1),
+        // Only a node that reads upstream sends bytes before it has a whole piece.
+        Some(bytes) if bytes.total() == 0 => SourceBytes::of(ByteSource::Registry, 1),
+        Some(bytes) => bytes,
+    }
+}
+
+impl ServedFile {
+    fn add(&mut self, bytes: u64) {
+        self.sent += bytes;
+    }
+}
+
+impl Drop for ServedFile {
+    fn drop(&mut self) {
+        let download = self.recorder.downloaded_since(&self.key, self.began_at);
+        let served = sources(download).scaled_to(self.sent);
+        let mut state = self.recorder.0.state.lock();
+        state.add_to_totals(|totals, hour| totals.add_served_file(hour, served));
+    }
+}

@@ -1,0 +1,222 @@
+//! Divides a download's time by what it waits for. Pure; times are in microseconds.
+//!
+//! A node whose parents have nothing new waits for whatever the node that reads upstream waits for. That node's report
+//! travels in availability frames. It may arrive only with the first piece, so time is booked when a wait ends.
+
+use darner_proto::peer::WAITING_REPORT_LIFETIME;
+use darner_proto::pulls::{WaitCause, WaitTimes};
+
+use super::micros;
+
+/// A reader reports its longest wait of about this much time.
+const RECENT: u64 = 1_000_000;
+
+/// What is waited for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Bottleneck {
+    Registry,
+    /// With its name for operators.
+    Limit(&'static str),
+    Peer,
+    Disk,
+    Client,
+}
+
+impl Bottleneck {
+    pub(crate) const DOWNLOAD_LIMIT: Self = Self::Limit("[limits] download");
+    pub(crate) const UPSTREAM_LIMIT: Self = Self::Limit("[limits] upstream");
+    pub(crate) const JOB_LIMIT: Self = Self::Limit("the preheat's bandwidth limit");
+    pub(crate) const CONNECTION_LIMIT: Self = Self::Limit("[[upstream]] max_connections");
+    pub(crate) const REQUEST_LIMIT: Self = Self::Limit("[registry] max_requests");
+    const UPLOAD_LIMIT: Self = Self::Limit("[limits] upload of a parent");
+    const READER_LIMIT: Self = Self::Limit("a limit of the node that reads the registry");
+    const PRIORITY: Self = Self::Limit("the priority of clients over background work");
+}
+
+/// What a download does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum DownloadActivity {
+    /// No parent has a piece that it lacks.
+    #[default]
+    Starved,
+    Fetching,
+    ReadingUpstream,
+    /// It yields to downloads that clients wait for.
+    Paused,
+    Verifying,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct NamedWaits {
+    pub(super) times: WaitTimes,
+    /// The limit that has most of the time for limits, if one has, and its lead over the others.
+    pub(super) limit: (&'static str, u64),
+}
+
+impl NamedWaits {
+    pub(super) fn book(&mut self, bottleneck: Bottleneck, time: u64) {
+        let (cause, limit) = match bottleneck {
+            Bottleneck::Registry => (WaitCause::Registry, ""),
+            Bottleneck::Limit(name) => (WaitCause::Limit, name),
+            Bottleneck::Peer => (WaitCause::Peer, ""),
+            Bottleneck::Disk => (WaitCause::Disk, ""),
+            Bottleneck::Client => (WaitCause::Client, ""),
+        };
+        self.add(WaitTimes::of(cause, time), limit);
+    }
+
+    pub(super) fn add(&mut self, times: WaitTimes, limit: &'static str) {
+        self.times += times;
+        // Boyer and Moore's majority vote.
+        self.limit = match self.limit {
+            (leader, lead) if leader == limit => (leader, lead + times.limit),
+            (leader, lead) if lead >= times.limit => (leader, lead - times.limit),
+            (_, lead) => (limit, times.limit - lead),
+        };
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct DownloadClock {
+    activity: DownloadActivity,
+    /// What single transfers wait for on this node. That outranks the activity.
+    blockers: Vec<Bottleneck>,
+    pub(super) is_parent_throttled: bool,
+    /// The newest report of a node that reads upstream, which may be this one, and its time.
+    reader: Option<(WaitCause, u64)>,
+    booked: NamedWaits,
+    recent: WaitTimes,
+    booked_until: u64,
+}
+
+impl DownloadClock {
+    pub(super) fn new(now: u64) -> Self {
+        Self {
+            booked_until: now,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn activity(&self) -> DownloadActivity {
+        self.activity
+    }
+
+    pub(super) fn set_activity(&mut self, now: u64, activity: DownloadActivity) {
+        self.book(now);
+        self.activity = activity;
+    }
+
+    pub(super) fn block(&mut self, now: u64, blocker: Bottleneck) {
+        self.book(now);
+        self.blockers.push(blocker);
+    }
+
+    pub(super) fn unblock(&mut self, now: u64, blocker: Bottleneck) {
+        self.book(now);
+        if let Some(at) = self.blockers.iter().position(|other| *other == blocker) {
+            self.blockers.remove(at);
+        }
+    }
+
+    /// Takes a parent's report of what a reader waited for `age` ago.
+    pub(super) fn reader_waited(&mut self, now: u64, cause: WaitCause, age: u64) {
+        let at = now.saturating_sub(age);
+        if self.reader.is_none_or(|(_, newest)| newest < at) {
+            self.reader = Some((cause, at));
+            self.book(now);
+        }
+    }
+
+    /// The report for children, and its age.
+    pub(super) fn report(&mut self, now: u64) -> Option<(WaitCause, u64)> {
+        if self.activity == DownloadActivity::ReadingUpstream {
+            self.book(now);
+        }
+        self.fresh_report(now)
+    }
+
+    pub(super) fn waits(&self, now: u64) -> NamedWaits {
+        let mut waits = self.booked;
+        waits.book(self.bottleneck(now), now.saturating_sub(self.booked_until));
+        waits
+    }
+
+    fn fresh_report(&self, now: u64) -> Option<(WaitCause, u64)> {
+        let report = self
+            .reader
+            .map(|(cause, at)| (cause, now.saturating_sub(at)));
+        report.filter(|(_, age)| *age < micros(WAITING_REPORT_LIFETIME))
+    }
+
+    fn bottleneck(&self, now: u64) -> Bottleneck {
+        let of_activity = match self.activity {
+            DownloadActivity::Starved => match self.fresh_report(now) {
+                Some((WaitCause::Registry, _)) => Bottleneck::Registry,
+                Some((WaitCause::Limit, _)) => Bottleneck::READER_LIMIT,
+                _ => Bottleneck::Peer,
+            },
+            DownloadActivity::Fetching if self.is_parent_throttled => Bottleneck::UPLOAD_LIMIT,
+            DownloadActivity::Fetching => Bottleneck::Peer,
+            DownloadActivity::ReadingUpstream => Bottleneck::Registry,
+            DownloadActivity::Paused => Bottleneck::PRIORITY,
+            DownloadActivity::Verifying => Bottleneck::Disk,
+        };
+        self.blockers.first().copied().unwrap_or(of_activity)
+    }
+
+    fn book(&mut self, now: u64) {
+        let waits = self.waits(now);
+        self.recent += waits.times.since(&self.booked.times);
+        (self.booked, self.booked_until) = (waits, now.max(self.booked_until));
+        if self.recent.total() > 2 * RECENT {
+            self.recent = self.recent.scaled_to(RECENT);
+        }
+        if self.activity == DownloadActivity::ReadingUpstream {
+            self.reader = self.recent.largest().map(|cause| (cause, now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_starved_child_waits_for_what_the_reader_waits_for() {
+        let (mut reader, mut child) = (DownloadClock::new(0), DownloadClock::new(0));
+        reader.set_activity(0, DownloadActivity::ReadingUpstream);
+        let mut send_frame = |reader: &mut DownloadClock, now| {
+            let (cause, age) = reader.report(now).unwrap();
+            child.reader_waited(now, cause, age);
+        };
+        send_frame(&mut reader, 100);
+        reader.block(100, Bottleneck::UPSTREAM_LIMIT);
+        reader.unblock(390, Bottleneck::UPSTREAM_LIMIT);
+        send_frame(&mut reader, 400);
+        child.set_activity(400, DownloadActivity::Fetching);
+        child.block(450, Bottleneck::Disk);
+        let times = child.waits(470).times;
+        assert_eq!(
+            [times.registry, times.limit, times.peer, times.disk],
+            [100, 300, 50, 20]
+        );
+    }
+
+    #[test]
+    fn a_reader_that_falls_silent_is_a_slow_peer() {
+        let mut child = DownloadClock::new(0);
+        child.reader_waited(10, WaitCause::Registry, 0);
+        assert_eq!(child.report(5_000_010), None);
+        assert_eq!(child.waits(5_000_010).times.peer, 5_000_000);
+    }
+
+    #[test]
+    fn the_limit_with_most_of_the_time_is_named() {
+        let mut waits = NamedWaits::default();
+        for (name, time) in [("a", 2), ("b", 9), ("c", 3)] {
+            waits.book(Bottleneck::Limit(name), time);
+            waits.book(Bottleneck::Disk, 100);
+        }
+        assert_eq!(waits.limit.0, "b");
+    }
+}

@@ -1,0 +1,95 @@
+//! Records an order for an image or model as a pull.
+
+use darner_proto::name::{Reference, Repository};
+use darner_proto::preheat::{Order, OrderTarget};
+use darner_proto::pulls::{PullKind, PullProblem};
+use darner_service::telemetry::with_causes;
+use tokio::time::Instant;
+
+use super::failure::PreheatError;
+use super::resolve::PreheatContent;
+use crate::content::pulls::{PullClient, PullRecorder, PullRequest, PullTarget};
+use crate::content::service::{Descriptor, FetchError};
+
+pub(super) struct PreheatRecord<'a> {
+    pulls: &'a PullRecorder,
+    order: &'a Order,
+    /// Tells two runs of an order apart.
+    began_at: Instant,
+}
+
+impl<'a> PreheatRecord<'a> {
+    pub(super) fn new(pulls: &'a PullRecorder, order: &'a Order) -> Self {
+        Self {
+            pulls,
+            order,
+            began_at: Instant::now(),
+        }
+    }
+
+    pub(super) async fn resolving(
+        &self,
+        resolving: impl Future<Output = Result<PreheatContent, PreheatError>>,
+    ) -> Result<PreheatContent, PreheatError> {
+        let request = self.begin_for_image();
+        let wanted = resolving.await?;
+        if let Some(request) = request {
+            wanted
+                .manifests
+                .iter()
+                .for_each(|manifest| request.resolved(manifest));
+            request.answered();
+        }
+        Ok(wanted)
+    }
+
+    pub(super) async fn fetching<T>(
+        &self,
+        blob: Descriptor,
+        fetching: impl Future<Output = Result<T, PreheatError>>,
+    ) -> Result<T, PreheatError> {
+        let Some(repository) = blob.repository() else {
+            return fetching.await;
+        };
+        let request = self.begin(repository, PullTarget::Blob(blob.digest));
+        request.read(&blob, &[0..blob.size]);
+        let fetched = fetching.await?;
+        request.sent(blob.size);
+        request.answered();
+        Ok(fetched)
+    }
+
+    pub(super) fn fail(&self, error: &PreheatError) {
+        let problem = match error {
+            PreheatError::Blocked | PreheatError::Fetch(FetchError::Blocked) => {
+                PullProblem::Blocked
+            }
+            PreheatError::NotFound(_) | PreheatError::Platform { .. } => PullProblem::NotFound,
+            PreheatError::NotPublic | PreheatError::Denied => PullProblem::Denied,
+            _ => PullProblem::Unavailable,
+        };
+        if let Some(request) = self.begin_for_image() {
+            request.fail(problem, &with_causes(error));
+        }
+    }
+
+    /// `None` for a file.
+    fn begin_for_image(&self) -> Option<PullRequest> {
+        let OrderTarget::Image { image, tag, .. } = &self.order.target else {
+            return None;
+        };
+        let reference = tag
+            .clone()
+            .map_or_else(|| image.reference.clone(), Reference::Tag);
+        Some(self.begin(&image.repository, PullTarget::Manifest(reference)))
+    }
+
+    fn begin(&self, repository: &Repository, target: PullTarget) -> PullRequest {
+        let client = PullClient {
+            kind: PullKind::Preheat,
+            name: "",
+            key: (&self.order.id, self.began_at),
+        };
+        self.pulls.begin(client, repository, target)
+    }
+}

@@ -1,0 +1,74 @@
+//! Makes requests for manifests and blobs part of the records of pulls.
+
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use darner_proto::name::RegistryName;
+use darner_proto::pulls::PullProblem;
+
+use super::RegistryFront;
+use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
+use super::serve::RegistryCall;
+use crate::content::pulls::{Bottleneck, PullRequest, PullTarget};
+use crate::content::service::Descriptor;
+use crate::frontends::accounting::pulls;
+use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition};
+
+impl RegistryFront {
+    /// `None` for lists, which are no part of a pull.
+    pub(super) fn begin_pull(
+        &self,
+        parts: &Parts,
+        request: &ContentRequest,
+    ) -> Option<PullRequest> {
+        let target = match &request.object {
+            RequestedObject::Manifest(reference) => PullTarget::Manifest(reference.clone()),
+            RequestedObject::Blob(digest) => PullTarget::Blob(*digest),
+            RequestedObject::Tags | RequestedObject::Referrers(_) => return None,
+        };
+        let client = pulls::client(parts, &request.repository);
+        Some(
+            self.content
+                .pulls()
+                .begin(client, &request.repository, target),
+        )
+    }
+
+    /// Records a request for a registry that is not configured.
+    pub(super) fn record_not_mirrored(&self, parts: &Parts) {
+        let all = KnownRegistries {
+            known: |_: &RegistryName| true,
+            default: &self.default_upstream,
+        };
+        if let Ok(RegistryRequest::Of(request)) = request::parse(&parts.uri, all)
+            && let Some(pull) = self.begin_pull(parts, &request)
+        {
+            pull.fail(PullProblem::NotMirrored, "");
+        }
+    }
+
+    /// A look-up waits for the registry, unless the node has had to go past the repository's owners.
+    pub(super) fn record_lookup(
+        &self,
+        call: &RegistryCall<'_>,
+        found: &Descriptor,
+        took: Duration,
+    ) {
+        let Some(pull) = call.pull else {
+            return;
+        };
+        pull.resolved(found);
+        let (parts, registry) = (self.downloads.parts(), &call.request.repository.registry);
+        if took >= COSTLY_WAIT
+            && parts.swarm.condition(&parts.peers, Some(registry)) != ClusterCondition::Working
+        {
+            pull.has_waited_for(Bottleneck::Peer);
+        }
+    }
+}
+
+impl RegistryCall<'_> {
+    pub(super) fn record_problem(&self, problem: PullProblem, detail: &str) {
+        self.pull.inspect(|pull| pull.fail(problem, detail));
+    }
+}
