@@ -38,6 +38,7 @@ pub(super) struct TrackedLayer {
     waits: WaitTimes,
     /// What responses up to the layer's end have sent. The ranges do not touch.
     covered: Vec<Range<u64>>,
+    may_overlap: bool,
     /// Whether the client lacks bytes that it has requested.
     pub(super) is_cut: bool,
 }
@@ -73,6 +74,7 @@ impl TrackedLayer {
             sources: read.sources,
             waits: WaitTimes::default(),
             covered: Vec::new(),
+            may_overlap: read.may_overlap,
             is_cut: false,
         }
     }
@@ -114,8 +116,9 @@ impl TrackedLayer {
         new
     }
 
+    /// Whether the client needs no further request. Of overlapping ranges it may have discarded any part.
     pub(super) fn is_whole(&self) -> bool {
-        !self.is_cut && self.sent >= self.size
+        !self.is_cut && !self.may_overlap && self.sent >= self.size
     }
 
     pub(super) fn duration(&self) -> u64 {

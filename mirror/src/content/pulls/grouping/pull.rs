@@ -116,22 +116,27 @@ impl TrackedPull {
         if self.key != start.key {
             return RequestFit::No;
         }
-        let is_running = !self.has_ended && now < self.began_at + LINGER;
-        let is_resolving = is_running && self.layers.is_empty();
+        let is_young = now < self.began_at + LINGER;
+        let is_resolving = is_young && self.layers.is_empty();
+        let is_repeated = is_resolving && !self.has_ended && start.target == self.first_target;
+        let is_not_mirrored = matches!(
+            self.problems.first(),
+            Some((_, PullProblem::NotMirrored, _))
+        );
         let lists = |digest| self.manifests.iter().any(|manifest| manifest.lists(digest));
         let mut whole = self.layers.iter().filter(|layer| layer.is_whole());
         let (is_expected, is_possible) = match &start.target {
-            _ if self.kind == PullKind::Preheat => (true, true),
-            PullTarget::Manifest(Reference::Tag(tag)) => {
-                (is_resolving && self.tag() == Some(tag), false)
-            }
-            PullTarget::Manifest(Reference::Digest(digest)) if self.has_manifest(digest) => {
-                (is_resolving, false)
-            }
+            _ if self.kind == PullKind::Preheat || is_repeated => (true, true),
+            PullTarget::Manifest(Reference::Tag(_)) => (false, false),
+            PullTarget::Manifest(Reference::Digest(digest)) if self.has_manifest(digest) => (
+                is_resolving && (!self.has_ended || self.tag().is_some()),
+                false,
+            ),
             // containerd goes on asking a mirror that has refused the tag.
-            PullTarget::Manifest(Reference::Digest(digest)) => {
-                (lists(digest), is_resolving && self.manifests.is_empty())
-            }
+            PullTarget::Manifest(Reference::Digest(digest)) => (
+                lists(digest),
+                is_resolving && self.manifests.is_empty() && (!self.has_ended || is_not_mirrored),
+            ),
             PullTarget::Blob(digest) if whole.any(|layer| layer.digest == *digest) => {
                 (false, !self.has_ended)
             }
@@ -140,7 +145,7 @@ impl TrackedPull {
                 lists(digest),
                 self.manifests.iter().all(|manifest| manifest.is_index),
             ),
-            PullTarget::ModelInfo => (false, is_running || !self.is_idle()),
+            PullTarget::ModelInfo => (false, is_resolving || (is_young && !self.has_ended)),
             PullTarget::ModelFile(path) => (
                 false,
                 !self.has_ended || !whole.any(|layer| layer.path == *path),

@@ -75,7 +75,8 @@ impl GroupingFixture {
     }
 
     fn layer(&mut self, number: u32) {
-        let request = self.open_range(number, 0, SIZE);
+        let mut request = self.open_range(number, 0, SIZE);
+        request.layer.as_mut().unwrap().may_overlap = false;
         self.end(&request);
     }
 
@@ -142,6 +143,16 @@ fn overlapping_ranges_count_once_and_a_gap_is_a_cancelled_pull() {
             (added, pull.served.seed, pull.record.outcome),
             (bytes, bytes, outcome)
         );
+    }
+}
+
+#[test]
+fn a_range_after_a_pause_repeats_what_the_first_response_had() {
+    let mut node = GroupingFixture::default();
+    for (start, added) in [(0, SIZE), (50, 0), (0, SIZE)] {
+        let range = node.open_range(1, start, SIZE - start);
+        assert_eq!(node.end(&range), added);
+        let [_] = node.ended_after(5);
     }
 }
 
