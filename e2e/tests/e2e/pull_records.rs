@@ -428,7 +428,7 @@ fn a_download_of_a_model_is_one_record() {
                         && item.size_bytes >= hub.size()
                 })
             };
-            disk_with(scene, &node, is_listed).await?;
+            ensure!(disk_with(scene, &node, is_listed).await?.image_bytes == 0);
         }
         ensure!(pulls(scene, &node).await?.items.len() == 2);
         Ok(())

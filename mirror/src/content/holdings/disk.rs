@@ -70,7 +70,9 @@ pub(super) fn usage(
                 vec![add(item(DiskItemKind::File, name, Some(*digest), true))]
             }
         });
-        *match owners.first().map(|at| items[*at].kind) {
+        let link = blob.link.as_ref();
+        let linked_kind = link.map(|link| model_or(DiskItemKind::Image, &link.repository));
+        *match owners.first().map(|at| items[*at].kind).or(linked_kind) {
             Some(DiskItemKind::Image) | None => &mut usage.image_bytes,
             Some(DiskItemKind::Model) => &mut usage.model_bytes,
             Some(DiskItemKind::File) => &mut usage.file_bytes,
