@@ -113,9 +113,12 @@ class Dns:
     def serve(self):
         while True:
             query, client = self.socket.recvfrom(4096)
-            self.workers.submit(self.answer, query, client)
+            self.workers.submit(self.answer, query, client, time.monotonic())
 
-    def answer(self, query, client):
+    def answer(self, query: bytes, client: tuple[str, int], received: float) -> None:
+        # On a busy machine, retries would fill the queue until every answer comes too late.
+        if time.monotonic() - received > 1:
+            return
         end = query.index(0, 12)
         labels, at = [], 12
         while at < end:
