@@ -14,7 +14,7 @@ groups:
             Container runtimes pull from the registries instead. See the mirror's log, and `darner doctor` in its pod.
       - alert: DarnerRegistryFails
         expr: |
-          sum by (registry) (rate(darner_upstream_errors_total[10m]))
+          sum by (registry) (rate(darner_upstream_errors_total{kind=~"unavailable|invalid",registry!="files"}[10m]))
             / sum by (registry) (rate(darner_upstream_requests_total[10m])) > 0.5
         for: 10m
         labels: { severity: warning }

@@ -7,7 +7,7 @@ tests:
     input_series:
       - { series: 'darner_served_requests_total{instance="a",status="5xx"}', values: "0+10x60" }
       - { series: 'darner_served_requests_total{instance="a",status="2xx"}', values: "0+90x60" }
-      - { series: 'darner_upstream_errors_total{registry="r",kind="connect"}', values: "0+6x60" }
+      - { series: 'darner_upstream_errors_total{registry="r",kind="unavailable"}', values: "0+6x60" }
       - { series: 'darner_upstream_requests_total{registry="r",status="5xx"}', values: "0+8x60" }
       - { series: 'darner_upstream_rate_limited_total{registry="r"}', values: "0+1x60" }
       - { series: 'darner_degraded{instance="a",part="runtime"}', values: "1x60" }
@@ -33,7 +33,11 @@ tests:
     input_series:
       - { series: 'darner_served_requests_total{instance="a",status="5xx"}', values: "0+1x60" }
       - { series: 'darner_served_requests_total{instance="a",status="2xx"}', values: "0+99x60" }
-      - { series: 'darner_upstream_errors_total{registry="r",kind="connect"}', values: "0+1x60" }
+      - { series: 'darner_upstream_errors_total{registry="r",kind="unavailable"}', values: "0+1x60" }
+      # Mistyped names and URLs.
+      - { series: 'darner_upstream_errors_total{registry="r",kind="not_found"}', values: "0+7x60" }
+      - { series: 'darner_upstream_errors_total{registry="files",kind="unavailable"}', values: "0+1x60" }
+      - { series: 'darner_upstream_requests_total{registry="files",status="5xx"}', values: "0+1x60" }
       - { series: 'darner_upstream_requests_total{registry="r",status="2xx"}', values: "0+9x60" }
       - { series: 'darner_upstream_rate_limited_total{registry="r"}', values: "0 0 0 1 1x60" }
       - { series: 'darner_degraded{instance="a",part="runtime"}', values: "0x60" }
