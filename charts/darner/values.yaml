@@ -10,6 +10,13 @@ image:
 imagePullSecrets: []
 # What the names of all objects begin with. Default: the release's name, with `darner` in it.
 fullnameOverride: ""
+# Replaces `darner` there, and in the label app.kubernetes.io/name. Set both only at the install: volumes go by name.
+nameOverride: ""
+# For the chart's objects and pods. A change restarts the pods.
+commonLabels: {}
+commonAnnotations: {}
+# More objects for the release, such as an ExternalSecret. They may contain templates.
+extraObjects: []
 
 # Registries that are not known by themselves, or that need other settings than the known ones:
 # - name: registry.example.com
@@ -83,10 +90,10 @@ admissionPolicy: { enabled: true }
 
 # For the Prometheus Operator: a PodMonitor of all processes, and files/alerts.yaml as a PrometheusRule. The labels are
 # those that the operator's selectors ask for, such as `release: prometheus`.
-podMonitor: { enabled: false, labels: {} }
-alerts: { enabled: false, labels: {} }
+podMonitor: { enabled: false, labels: {}, annotations: {}, interval: "", scrapeTimeout: "", relabelings: [], metricRelabelings: [] }
+alerts: { enabled: false, labels: {}, annotations: {} }
 # files/dashboard.json in a ConfigMap, where Grafana's sidecar finds it.
-dashboard: { enabled: false, labels: { grafana_dashboard: "1" } }
+dashboard: { enabled: false, labels: { grafana_dashboard: "1" }, annotations: {} }
 
 # Restricts access to each port. The lists are peers as in a NetworkPolicy; an empty list allows all sources.
 networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
@@ -97,15 +104,26 @@ test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 # Each of the roles below also takes:
 #   settings:                            # of docs/reference/settings.md, over what the chart sets
 #     log.filter: info,darner_mirror=debug
-#     limits.upload: 50MiB
+#     limits.upload: 50MB/s
 #     node.labels.pool: gpu
 #   env:                                 # as in a pod; proxies count for registries alone
 #     - { name: HTTPS_PROXY, value: "http://proxy.example:3128" }
+#   envFrom: []
 #   podAnnotations: {}
 #   podLabels: {}
 #   affinity: {}
+#   topologySpreadConstraints:           # default: seeds and controllers spread over nodes
+#     - { maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway }  # selects the role's pods
+#   podSecurityContext: {}               # these two are merged into the chart's
+#   securityContext: {}
+#   dnsConfig: {}
+#   hostAliases: []
 #   priorityClassName: ""
-#   updateStrategy: {}                   # of its Deployment (manager, scheduler), StatefulSet or DaemonSet
+#   updateStrategy: {}                   # these five are for its Deployment (manager, scheduler), StatefulSet or DaemonSet
+#   labels: {}
+#   annotations: {}
+#   minReadySeconds: 0
+#   revisionHistoryLimit: 10
 #   files:                               # settings that name a file, and the Secret that has it
 #     manager.seal_key_file: { secret: darner-seal, key: seal.key }
 #   volumes: []                          # more of them, as in a pod
@@ -137,6 +155,7 @@ manager:
     enabled: true
     size: 1Gi
     storageClass: ""
+    annotations: {}
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
 
@@ -160,7 +179,8 @@ controller:
 # Seeds read from the registries for the whole cluster.
 seed:
   replicas: 2
-  capacity: 80GiB
+  # Empty: four fifths of persistence.size, or 80GiB without a volume.
+  capacity: ""
   # As mirror.keepFree. null: 20 on the kubelet's disk, about 5 on a volume of its own.
   keepFree: null
   resources:
@@ -170,6 +190,7 @@ seed:
     enabled: true
     size: 100Gi
     storageClass: ""
+    annotations: {}
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
 

@@ -200,14 +200,14 @@ def manager_is(status):
 
 @scene
 def change(cluster):
-    """Only the pods whose settings changed restart; volumes grow."""
+    """Only the pods whose settings changed restart. A seed's capacity grows with its volume."""
     # The release still has the defaults of the first version.
     helm("upgrade")
     before = pods()
     helm("upgrade", "--set", "scheduler.settings.scheduler\\.settle=1s", "--set", "seed.persistence.size=120Gi")
     after = pods()
     restarted = [component for component in before if before[component] != after[component]]
-    assert restarted == ["scheduler"], restarted
+    assert sorted(restarted) == ["scheduler", "seed"], restarted
 
 
 @scene

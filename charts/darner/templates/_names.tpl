@@ -1,7 +1,8 @@
 {{/* Names and labels that several templates share. */}}
 
 {{- define "darner.name" -}}
-{{- $name := contains "darner" .Release.Name | ternary .Release.Name (printf "%s-darner" .Release.Name) -}}
+{{- $chart := .Values.nameOverride | default "darner" -}}
+{{- $name := contains $chart .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $chart) -}}
 {{ .Values.fullnameOverride | default $name | trunc 40 | trimSuffix "-" }}
 {{- end }}
 
@@ -37,7 +38,7 @@
 
 {{/* Call with (list . "role"). */}}
 {{- define "darner.selector" -}}
-app.kubernetes.io/name: darner
+app.kubernetes.io/name: {{ (index . 0).Values.nameOverride | default "darner" | quote }}
 app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
@@ -47,6 +48,16 @@ app.kubernetes.io/component: {{ index . 1 }}
 app.kubernetes.io/version: {{ (index . 0).Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ (index . 0).Release.Service }}
 helm.sh/chart: darner-{{ (index . 0).Chart.Version }}
+{{- end }}
+
+{{/* The labels and annotations of an object. Call with (list . "role"), and its own ones in a dict as a third item. */}}
+{{- define "darner.metadata" -}}
+{{- $values := (index . 0).Values -}}
+{{- $own := index (append . dict) 2 -}}
+labels: {{- merge (include "darner.labels" . | fromYaml) ($own.labels | default dict) ($values.commonLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge dict ($own.annotations | default dict) ($values.commonAnnotations | default dict) }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/* The service account of a role. Call with (list . "role"). */}}

@@ -4,16 +4,14 @@
 {{- $root := index . 0 -}}
 {{- $values := index $root.Values (index . 1) -}}
 {{- /* Nothing that changes with the chart alone: that would restart every pod. */ -}}
-labels:
-  {{- include "darner.selector" . | nindent 2 }}
-  {{- with $values.podLabels }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
-annotations:
-  checksum/settings: {{ include "darner.settings" . | sha256sum }}
-  {{- with $values.podAnnotations }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
+{{- $checksum := dict "checksum/settings" (include "darner.settings" . | sha256sum) -}}
+labels: {{- merge (include "darner.selector" . | fromYaml) ($values.podLabels | default dict) ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
+annotations: {{- merge $checksum ($values.podAnnotations | default dict) ($root.Values.commonAnnotations | default dict) | toYaml | nindent 2 }}
+{{- end }}
+
+{{- define "darner.podSecurity" -}}
+{{- $default := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 "fsGroupChangePolicy" "OnRootMismatch" -}}
+{{ mergeOverwrite $default ((index (index . 0).Values (index . 1)).podSecurityContext | default dict) | toYaml }}
 {{- end }}
 
 {{- define "darner.podSpec" -}}
@@ -23,12 +21,7 @@ serviceAccountName: {{ include "darner.account" . }}
 automountServiceAccountToken: {{ or (include "darner.clusterRights" .) (include "darner.rights" .) | empty | not }}
 # Their names begin with DARNER_, as settings do.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
+securityContext: {{- include "darner.podSecurity" . | nindent 2 }}
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -48,6 +41,17 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with $values.affinity }}
 affinity: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with pick $values "dnsConfig" "hostAliases" }}
+{{ toYaml . }}
+{{- end }}
+{{- $overNodes := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
+{{- $ownPods := dict "matchLabels" (include "darner.selector" . | fromYaml) }}
+{{- with $values.topologySpreadConstraints | default (has (index . 1) (list "seed" "controller") | ternary (list $overNodes) list) }}
+topologySpreadConstraints:
+  {{- range . }}
+  - {{ set (deepCopy .) "labelSelector" (dig "labelSelector" $ownPods .) | toJson }}
+  {{- end }}
 {{- end }}
 {{- end }}
 
@@ -81,7 +85,10 @@ livenessProbe:
   periodSeconds: 20
   failureThreshold: 6
 resources: {{- toYaml $values.resources | nindent 2 }}
-securityContext: {{- include "darner.containerSecurity" . | nindent 2 }}
+securityContext: {{- include "darner.roleSecurity" . | nindent 2 }}
+{{- with $values.envFrom }}
+envFrom: {{- toYaml . | nindent 2 }}
+{{- end }}
 volumeMounts:
   - { name: data, mountPath: /var/lib/darner }
   {{- range include "darner.volumes" . | fromYamlArray }}
@@ -98,6 +105,11 @@ volumeMounts:
   {{- with $values.volumeMounts }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
+{{- end }}
+
+{{- define "darner.roleSecurity" -}}
+{{- $own := (index (index . 0).Values (index . 1)).securityContext | default dict -}}
+{{ mergeOverwrite (include "darner.containerSecurity" . | fromYaml) $own | toYaml }}
 {{- end }}
 
 {{- define "darner.containerSecurity" -}}

@@ -128,7 +128,23 @@ to = {{ join "," $labels | toJson }}
 {{- if not (kindIs "invalid" .keepFree) }}
 keep_free = {{ int .keepFree }}
 {{- end }}
-capacity = {{ .capacity | quote }}
+capacity = {{ .capacity | default (include "darner.volumeCapacity" .persistence) | quote }}
+{{- end }}
+
+{{/* Four fifths of a volume, from its `persistence`. */}}
+{{- define "darner.volumeCapacity" -}}
+{{- if (.).enabled -}}
+{{- $mebibytes := divf (include "darner.bytes" .size) 1048576 1.25 | int64 | max 1 -}}
+{{- if mod $mebibytes 1024 }}{{ $mebibytes }}MiB{{ else }}{{ div $mebibytes 1024 }}GiB{{ end -}}
+{{- else -}}
+80GiB
+{{- end -}}
+{{- end }}
+
+{{/* The bytes in a size that the schema has accepted. */}}
+{{- define "darner.bytes" -}}
+{{- $units := dict "k" 1e3 "m" 1e6 "g" 1e9 "t" 1e12 "ki" 0x1p10 "mi" 0x1p20 "gi" 0x1p30 "ti" 0x1p40 -}}
+{{ mulf (regexFind "[0-9.]+" .) (lower . | regexFind "[kmgt]i?" | get $units | default 1) | int64 }}
 {{- end }}
 
 {{/* Registries. Passwords and certificates are files: see darner.upstreamFiles. */}}

@@ -6,10 +6,7 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ include "darner.account" (list $ $role) }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
-  {{- with $own.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "darner.metadata" (list $ $role $own) | nindent 2 }}
 automountServiceAccountToken: false
 {{- end }}
 {{- with include "darner.rights" (list $ $role) }}
@@ -18,14 +15,14 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ include "darner.name" $ }}-{{ $role }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+  {{- include "darner.metadata" (list $ $role) | nindent 2 }}
 rules: {{- fromJsonArray . | toYaml | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ include "darner.name" $ }}-{{ $role }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+  {{- include "darner.metadata" (list $ $role) | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -40,14 +37,14 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+  {{- include "darner.metadata" (list $ $role) | nindent 2 }}
 rules: {{- trim . | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+  {{- include "darner.metadata" (list $ $role) | nindent 2 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }} }
 subjects:
   - { kind: ServiceAccount, name: {{ include "darner.account" (list $ $role) }}, namespace: {{ $.Release.Namespace }} }
@@ -61,7 +58,7 @@ kind: Role
 metadata:
   name: {{ $name }}
   namespace: {{ $namespace | quote }}
-  labels: {{- include "darner.labels" (list $ "manager") | nindent 4 }}
+  {{- include "darner.metadata" (list $ "manager") | nindent 2 }}
 rules: {{- include "darner.unpackRights" $ | nindent 2 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -69,7 +66,7 @@ kind: RoleBinding
 metadata:
   name: {{ $name }}
   namespace: {{ $namespace | quote }}
-  labels: {{- include "darner.labels" (list $ "manager") | nindent 4 }}
+  {{- include "darner.metadata" (list $ "manager") | nindent 2 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }} }
 subjects:
   - { kind: ServiceAccount, name: {{ include "darner.account" (list $ "manager") }}, namespace: {{ $.Release.Namespace }} }

@@ -4,7 +4,8 @@
 {{- if not .Values.withoutServers.enabled }}
 {{- range $role, $count := $counts }}
 {{- $persistence := (index $.Values $role).persistence }}
-{{- if and $count $persistence.enabled (not $persistence.storageClass) $.Release.IsInstall }}
+{{- $first := printf "data-%s-%s-0" (include "darner.name" $) $role }}
+{{- if and $count $persistence.enabled (not $persistence.storageClass) (not (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $first)) }}
 {{- /* Empty where Helm does not look into the cluster. */}}
 {{- with lookup "storage.k8s.io/v1" "StorageClass" "" "" }}
 {{- $default := false }}
@@ -26,16 +27,15 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
-  annotations:
-    # Data outlives the release.
-    helm.sh/resource-policy: keep
+  {{- /* Data outlives the release. */}}
+  {{- $annotations := merge (dict "helm.sh/resource-policy" "keep") ($persistence.annotations | default dict) }}
+  {{- include "darner.metadata" (list $ $role (dict "annotations" $annotations)) | nindent 2 }}
 spec:
   accessModes: ["ReadWriteOnce"]
   {{- with $persistence.storageClass }}
   storageClassName: {{ . | quote }}
   {{- end }}
-  resources: { requests: { storage: {{ $persistence.size }} } }
+  resources: { requests: { storage: {{ $persistence.size | nospace | trimSuffix "B" }} } }
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,15 +1,11 @@
 {{- with .Values.console }}
 {{- if and .tlsSecret (not $.Values.withoutServers.enabled) }}
 {{- $name := printf "%s-console" (include "darner.name" $) }}
-{{- $labels := include "darner.labels" (list $ "console") }}
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {{- $labels | nindent 4 }}
-  {{- with .service.annotations }}
-  annotations: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "darner.metadata" (list $ "console" .service) | nindent 2 }}
 spec:
   type: {{ .service.type }}
   selector: {{- include "darner.selector" (list $ "manager") | nindent 4 }}
@@ -21,12 +17,8 @@ apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:
   name: {{ $name }}
-  labels: {{- $labels | nindent 4 }}
-  annotations:
-    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
-    {{- with .ingress.annotations }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- $annotations := merge dict (.ingress.annotations | default dict) (dict "nginx.ingress.kubernetes.io/backend-protocol" "HTTPS") }}
+  {{- include "darner.metadata" (list $ "console" (dict "annotations" $annotations)) | nindent 2 }}
 spec:
   {{- with .ingress.className }}
   ingressClassName: {{ . }}
@@ -45,7 +37,7 @@ apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:
   name: {{ $name }}
-  labels: {{- $labels | nindent 4 }}
+  {{- include "darner.metadata" (list $ "console") | nindent 2 }}
 spec:
   parentRefs: {{- toYaml . | nindent 4 }}
   hostnames: [{{ $.Values.console.host | quote }}]
@@ -57,7 +49,7 @@ apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
 metadata:
   name: {{ $name }}
-  labels: {{- $labels | nindent 4 }}
+  {{- include "darner.metadata" (list $ "console") | nindent 2 }}
 spec:
   targetRefs: [{ group: "", kind: Service, name: {{ $name }} }]
   validation:

@@ -3,8 +3,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ include "darner.name" . }}-controller
-  labels: {{- include "darner.labels" (list . "controller") | nindent 4 }}
+  {{- include "darner.metadata" (list . "controller" .Values.controller) | nindent 2 }}
 spec:
+  {{- with pick .Values.controller "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.controller.replicas }}
   {{- with .Values.controller.updateStrategy }}
   strategy: {{- toYaml . | nindent 4 }}
@@ -15,12 +16,6 @@ spec:
     metadata: {{- include "darner.podMetadata" (list . "controller") | nindent 6 }}
     spec:
       {{- include "darner.podSpec" (list . "controller") | nindent 6 }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "darner.selector" (list . "controller") | nindent 14 }}
       containers:
         - {{- include "darner.container" (list . "controller") | nindent 10 }}
           env:

@@ -6,7 +6,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-manager
-  labels: {{- include "darner.labels" (list . "manager") | nindent 4 }}
+  {{- include "darner.metadata" (list . "manager") | nindent 2 }}
 spec:
   # A manager that is not ready still serves the list of schedulers and seeds.
   publishNotReadyAddresses: true
@@ -19,8 +19,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}-manager
-  labels: {{- include "darner.labels" (list . "manager") | nindent 4 }}
+  {{- include "darner.metadata" (list . "manager" .Values.manager) | nindent 2 }}
 spec:
+  {{- with pick .Values.manager "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ $replicas }}
   # Only one at a time has the volume.
   strategy: {{- .Values.manager.updateStrategy | default (dict "type" (ternary "Recreate" "RollingUpdate" $one)) | toYaml | nindent 4 }}

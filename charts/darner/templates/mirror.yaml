@@ -1,4 +1,13 @@
 {{- $name := include "darner.name" . }}
+{{- if and .Values.nameOverride .Release.IsUpgrade }}
+{{- range (lookup "apps/v1" "DaemonSet" .Release.Namespace "").items }}
+{{- $installed := .spec.selector.matchLabels | default dict }}
+{{- $wanted := include "darner.selector" (list $ "mirror") | fromYaml }}
+{{- if and (deepEqual (omit $installed "app.kubernetes.io/name") (omit $wanted "app.kubernetes.io/name")) (not (deepEqual $installed $wanted)) }}
+{{- fail "nameOverride cannot change in an installed release, which would start with new, empty volumes: leave it as it was, or uninstall first" }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $setsDiscard := kindIs "bool" .Values.mirror.containerd.discardUnpackedLayers }}
 {{- if .Values.withoutServers.enabled }}
 # Where nodes find each other: the addresses of all of them.
@@ -6,7 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-mirrors
-  labels: {{- include "darner.labels" (list . "mirror") | nindent 4 }}
+  {{- include "darner.metadata" (list . "mirror") | nindent 2 }}
 spec:
   clusterIP: None
   # The first mirrors find each other before any is ready.
@@ -23,7 +32,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-models
-  labels: {{- include "darner.labels" (list $ "mirror") | nindent 4 }}
+  {{- include "darner.metadata" (list $ "mirror") | nindent 2 }}
 spec:
   internalTrafficPolicy: Local
   selector: {{- include "darner.selector" (list $ "mirror") | nindent 4 }}
@@ -36,8 +45,9 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ $name }}-mirror
-  labels: {{- include "darner.labels" (list . "mirror") | nindent 4 }}
+  {{- include "darner.metadata" (list . "mirror" .Values.mirror) | nindent 2 }}
 spec:
+  {{- with pick .Values.mirror "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   {{- with .Values.mirror.updateStrategy }}
   updateStrategy: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -56,7 +66,8 @@ spec:
         # The node's directory is made by the kubelet, for root.
         - name: data-dir
           {{- include "darner.hostContainer" (list . "CHOWN") | nindent 10 }}
-          args: ["setup", "data-dir", "/var/lib/darner", "--owner=65532:65532"]
+          {{- $owner := mergeOverwrite (include "darner.podSecurity" (list . "mirror") | fromYaml) (.Values.mirror.securityContext | default dict) }}
+          args: ["setup", "data-dir", "/var/lib/darner", "--owner={{ int $owner.runAsUser }}:{{ int $owner.runAsGroup }}"]
           volumeMounts:
             - { name: data, mountPath: /var/lib/darner }
         {{- if .Values.mirror.containerd.root }}
@@ -67,7 +78,7 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: ["setup", "runtime-images", "--metadata=/host/containerd/metadata/meta.db"]
           resources: {{- toYaml .Values.mirror.setupResources | nindent 12 }}
-          securityContext: {{- include "darner.containerSecurity" . | nindent 12 }}
+          securityContext: {{- include "darner.roleSecurity" (list . "mirror") | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/darner }
             - { name: containerd-metadata, mountPath: /host/containerd/metadata, readOnly: true }

@@ -6,13 +6,18 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ $name }}
-  labels: {{- merge (include "darner.labels" (list $ "metrics") | fromYaml) (.labels | default dict) | toYaml | nindent 4 }}
+  {{- include "darner.metadata" (list $ "metrics" .) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- omit (include "darner.selector" (list $ "") | fromYaml) "app.kubernetes.io/component" | toYaml | nindent 6 }}
   podTargetLabels: [app.kubernetes.io/component]
   podMetricsEndpoints:
     - port: metrics
+      {{- range $key, $value := pick . "interval" "scrapeTimeout" "relabelings" "metricRelabelings" }}
+      {{- with $value }}
+      {{ $key }}: {{ toJson . }}
+      {{- end }}
+      {{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.alerts }}
@@ -22,7 +27,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
-  labels: {{- merge (include "darner.labels" (list $ "metrics") | fromYaml) (.labels | default dict) | toYaml | nindent 4 }}
+  {{- include "darner.metadata" (list $ "metrics" .) | nindent 2 }}
 spec: {{- $.Files.Get "files/alerts.yaml" | fromYaml | toYaml | nindent 2 }}
 {{- end }}
 {{- end }}
@@ -33,7 +38,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard
-  labels: {{- merge (include "darner.labels" (list $ "metrics") | fromYaml) (.labels | default dict) | toYaml | nindent 4 }}
+  {{- include "darner.metadata" (list $ "metrics" .) | nindent 2 }}
 data:
   darner.json: {{ $.Files.Get "files/dashboard.json" | toJson }}
 {{- end }}

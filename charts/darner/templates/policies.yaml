@@ -13,14 +13,14 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" . | nindent 4 }}
+  {{- include "darner.metadata" (list $root (index . 1)) | nindent 2 }}
 spec: { policyName: {{ $name }}, validationActions: [Deny] }
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" . | nindent 4 }}
+  {{- include "darner.metadata" (list $root (index . 1)) | nindent 2 }}
 spec:
   failurePolicy: Fail
   matchConstraints:

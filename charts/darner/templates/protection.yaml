@@ -7,7 +7,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+  {{- include "darner.metadata" (list $ $role) | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:
@@ -20,7 +20,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list $ $role) | nindent 4 }}
+  {{- include "darner.metadata" (list $ $role) | nindent 2 }}
 spec:
   podSelector:
     matchLabels: {{- include "darner.selector" (list $ $role) | nindent 6 }}

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "darner.name" . }}-scheduler
-  labels: {{- include "darner.labels" (list . "scheduler") | nindent 4 }}
+  {{- include "darner.metadata" (list . "scheduler") | nindent 2 }}
 spec:
   # Nodes connect to each scheduler directly; the manager gives them the list.
   clusterIP: None
@@ -16,8 +16,9 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ include "darner.name" . }}-scheduler
-  labels: {{- include "darner.labels" (list . "scheduler") | nindent 4 }}
+  {{- include "darner.metadata" (list . "scheduler" .Values.scheduler) | nindent 2 }}
 spec:
+  {{- with pick .Values.scheduler "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.scheduler.replicas }}
   {{- with .Values.scheduler.updateStrategy }}
   strategy: {{- toYaml . | nindent 4 }}

@@ -4,7 +4,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list . "seed") | nindent 4 }}
+  {{- include "darner.metadata" (list . "seed") | nindent 2 }}
 spec:
   clusterIP: None
   selector: {{- include "darner.selector" (list . "seed") | nindent 4 }}
@@ -16,8 +16,9 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "darner.labels" (list . "seed") | nindent 4 }}
+  {{- include "darner.metadata" (list . "seed" .Values.seed) | nindent 2 }}
 spec:
+  {{- with pick .Values.seed "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.seed.replicas }}
   podManagementPolicy: Parallel
   {{- with .Values.seed.updateStrategy }}
@@ -31,12 +32,6 @@ spec:
     spec:
       {{- include "darner.podSpec" (list . "seed") | nindent 6 }}
       terminationGracePeriodSeconds: 60
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "darner.selector" (list . "seed") | nindent 14 }}
       containers:
         - {{- include "darner.container" (list . "seed") | nindent 10 }}
           env:

@@ -5,7 +5,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "darner.name" . }}-settings
-  labels: {{- include "darner.labels" (list . "settings") | nindent 4 }}
+  {{- include "darner.metadata" (list . "settings") | nindent 2 }}
 data:
   {{- range $role := include "darner.roles" . | fromJsonArray }}
   {{ $role }}.toml: |

@@ -13,10 +13,8 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "darner.name" $ }}-test-{{ .metadata.name }}
-  labels: {{- include "darner.labels" (list $ "test") | nindent 4 }}
-  annotations:
-    helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+  {{- include "darner.metadata" (list $ "test" (dict "annotations" $hook)) | nindent 2 }}
 spec:
   nodeName: {{ .metadata.name }}
   # The mirror listens at the node's loopback.

@@ -1,0 +1,2 @@
+# refused: at '/commonLabels/app.kubernetes.io
+commonLabels: { app.kubernetes.io/instance: other }

@@ -1,0 +1,73 @@
+"""Checks what single values do to the rendered chart. The argument is Helm's path."""
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import yaml
+
+HERE = Path(__file__).parent
+USUAL = f"--values={HERE}/usual.yaml"
+SEED = "StatefulSet/darner-seed"
+
+
+def render(*flags: str) -> dict[str, dict]:
+    command = [sys.argv[1], "template", "darner", HERE.parent / "darner", "--kube-version=1.34.0", *flags]
+    documents = yaml.safe_load_all(subprocess.check_output(command))
+    return {f"{it['kind']}/{it['metadata']['name']}": it for it in documents if it}
+
+
+def common_metadata_is_everywhere() -> None:
+    for name, document in render(f"--values={HERE}/everything.yaml", USUAL, "--set=extraObjects=null").items():
+        for part in (document, document.get("spec", {}).get("template", document)):
+            assert part["metadata"]["labels"]["app.kubernetes.io/part-of"] == "delivery", name
+            assert part["metadata"]["annotations"]["example.com/owner"] == "platform", name
+
+
+def immutable_fields_stay() -> None:
+    after = render(USUAL)
+    for name, before in render().items():
+        for field in ("selector", "volumeClaimTemplates", "serviceName"):
+            assert before.get("spec", {}).get(field) == after[name].get("spec", {}).get(field), (name, field)
+
+
+def capacity_follows_the_volume() -> None:
+    for values, expected in {
+        "replicas=2": "80GiB",
+        "persistence.size=20Gi": "16GiB",
+        "persistence.size=2.5Ti": "2048GiB",
+        "persistence.size=10G": "7629MiB",
+        "persistence.size=1Ti,seed.persistence.enabled=false": "80GiB",
+        "capacity=5Gi": "5Gi",
+    }.items():
+        settings = render(f"--set=seed.{values}")["ConfigMap/darner-settings"]["data"]["seed.toml"]
+        assert tomllib.loads(settings)["store"]["capacity"] == expected, (values, settings)
+
+
+def values_reach_their_fields() -> None:
+    monitor = "--set=podMonitor.enabled=true,podMonitor.interval=15s"
+    objects = render(USUAL, monitor, "--set=mirror.podSecurityContext.runAsUser=1000680000")
+    assert objects["PodMonitor/darner"]["spec"]["podMetricsEndpoints"] == [{"port": "metrics", "interval": "15s"}]
+    (spread,) = objects[SEED]["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    assert spread["topologyKey"].endswith("zone") and spread["labelSelector"] == objects[SEED]["spec"]["selector"]
+    claim = objects["PersistentVolumeClaim/data-darner-seed-0"]
+    assert claim["spec"]["resources"]["requests"]["storage"] == "120Gi"
+    assert {"helm.sh/resource-policy", "example.com/backup"} <= claim["metadata"]["annotations"].keys()
+    assert "--owner=1000680000:65532" in str(objects["DaemonSet/darner-mirror"])
+    assert "ConfigMap/darner-extra" in objects
+    for key, value in yaml.safe_load((HERE / "usual.yaml").read_text())["scheduler"].items():
+        expected = value if isinstance(value, dict) else {key: value}
+        assert flow(expected).strip("{}\n") in flow(objects["Deployment/darner-scheduler"]), key
+    renamed = render("--set=nameOverride=cache")["DaemonSet/darner-cache-mirror"]
+    assert renamed["spec"]["selector"]["matchLabels"]["app.kubernetes.io/name"] == "cache"
+
+
+def flow(value: dict) -> str:
+    return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
+
+
+common_metadata_is_everywhere()
+immutable_fields_stay()
+capacity_follows_the_volume()
+values_reach_their_fields()
