@@ -28,4 +28,5 @@ pub mod shutdown;
 pub mod telemetry;
 pub mod text_file;
 pub mod traces;
+pub mod trust;
 pub mod unpacker;

@@ -8,12 +8,15 @@
 //!
 //! Callers must not put credentials, URLs or the texts of errors into a span. An error's text may quote a signed URL.
 
+mod client;
 pub mod export;
 pub mod orphans;
 #[cfg(test)]
 mod tests;
+mod variables;
 
 use std::fmt::{Debug, Display};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
@@ -36,6 +39,8 @@ const TRACEPARENT: &str = "traceparent";
 
 /// Set if traces are on.
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
+/// Whether `traceparent` is read and sent.
+static PROPAGATES: AtomicBool = AtomicBool::new(true);
 
 tokio::task_local! {
     static CURRENT: TraceParent;
@@ -93,7 +98,8 @@ impl TraceSpan {
     pub fn server(method: &Method, operation: &str, headers: &HeaderMap) -> Self {
         let parent = || {
             let context = TraceContextPropagator::new().extract(&IncomingHeaders(headers));
-            let remote = Some(context.span().span_context().clone()).filter(SpanContext::is_valid);
+            let remote = Some(context.span().span_context().clone())
+                .filter(|ids| ids.is_valid() && PROPAGATES.load(Ordering::Relaxed));
             TraceParent(remote.map(|remote| ParentKind::Remote(remote.into())))
         };
         Self::of_request(parent, SpanKind::Server, method, operation)
@@ -106,7 +112,9 @@ impl TraceSpan {
             return Self::default();
         }
         let span = Self::of_request(|| parent, SpanKind::Client, method, operation);
-        if let Some(ids) = span.as_parent().ids() {
+        if PROPAGATES.load(Ordering::Relaxed)
+            && let Some(ids) = span.as_parent().ids()
+        {
             let context = Context::new().with_remote_span_context(ids);
             TraceContextPropagator::new().inject_context(&context, &mut OutgoingHeaders(headers));
         }

@@ -128,6 +128,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
             "mirror/src/sources/upstream",
             "manager/src/oidc",
             "manager/src/kubernetes/taint",
+            "service/src/traces/client",
         ],
     ),
     (

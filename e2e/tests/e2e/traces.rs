@@ -16,12 +16,17 @@ use darner_e2e::upstream::{
 };
 use darner_e2e::wait;
 use darner_e2e::web::Web;
+use darner_service::pem;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use prost::Message;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use reqwest::Method;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsAcceptor;
 
 /// The id of the client's own span, in every trace.
 const CLIENT_SPAN: [u8; 8] = [0x11; 8];
@@ -448,6 +453,84 @@ fn a_problem_with_traces_is_a_warning_and_pulls_go_on() {
                 "{log}"
             );
         }
+        Ok(())
+    });
+}
+
+/// Puts mutual TLS in front of `collector`, and returns its URL. Writes `server.pem`, `client.pem` and `client.key`.
+async fn behind_tls(scene: &Scene, collector: &TestCollector) -> Result<String> {
+    // The server is its own authority, as after `openssl req -x509`.
+    let mut parameters = CertificateParams::new(["127.0.0.1".to_owned()])?;
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let key = KeyPair::generate()?;
+    let server = parameters.self_signed(&key)?;
+    let client = rcgen::generate_simple_self_signed(["client".to_owned()])?;
+    std::fs::write(scene.path("server.pem"), server.pem())?;
+    std::fs::write(scene.path("client.pem"), client.cert.pem())?;
+    std::fs::write(scene.path("client.key"), client.signing_key.serialize_pem())?;
+    let roots = pem::authorities(std::slice::from_ref(client.cert.der()))?;
+    let clients =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into());
+    let config = rustls::ServerConfig::builder_with_provider(default_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(clients.build()?)
+        .with_single_cert(
+            vec![server.der().clone()],
+            pem::private_key(&key.serialize_pem())?,
+        )?;
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("https://{}", listener.local_addr()?);
+    let plain: SocketAddr = collector.url.trim_start_matches("http://").parse()?;
+    ProcessShutdown::default().spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let accepted = acceptor.accept(stream);
+            ProcessShutdown::default().spawn(async move {
+                let mut inner = TcpStream::connect(plain).await?;
+                tokio::io::copy_bidirectional(&mut accepted.await?, &mut inner).await
+            });
+        }
+    });
+    Ok(url)
+}
+
+#[test]
+fn spans_go_over_mutual_tls_and_only_to_a_trusted_collector() {
+    scene::run("traces_tls", async |scene| {
+        let (upstream, collector) = (
+            TestUpstream::start(scene).await?,
+            TestCollector::start().await?,
+        );
+        let url = behind_tls(scene, &collector).await?;
+        let settings = cluster::up_settings(scene, &upstream)?;
+        for (trusted, warning) in [
+            ("client.key", Some("has no certificate")),
+            ("client.pem", Some("dropping spans")),
+            ("server.pem", None),
+        ] {
+            let [ca, certificate, key] = [trusted, "client.pem", "client.key"]
+                .map(|name| scene.path(name).display().to_string());
+            let environment = [
+                (ENDPOINT, url.as_str()),
+                ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", &ca),
+                ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", &certificate),
+                ("OTEL_EXPORTER_OTLP_CLIENT_KEY", &key),
+                ("OTEL_EXPORTER_OTLP_PROTOCOL", "HTTP/PROTOBUF"),
+                ("OTEL_RESOURCE_ATTRIBUTES", "team=red%2Cblue"),
+                ("OTEL_BSP_SCHEDULE_DELAY", "10"),
+            ];
+            let name = trusted.replace('.', "-");
+            let mut up = Darner::start_in(scene, &name, "up", &settings, &environment).await?;
+            pull(&TestClient::new(&up, NAME)?, &upstream.images.tiny, 1).await?;
+            let has_spans = || !collector.bodies.lock().is_empty();
+            wait::until_true("spans or a warning", || {
+                has_spans() || warning.is_some_and(|it| up.output().contains(it))
+            })
+            .await?;
+            up.stop().await?;
+            ensure!(has_spans() == warning.is_none(), "{trusted}");
+        }
+        ensure!(collector.spans()?[0].value("team").text == "red,blue");
         Ok(())
     });
 }

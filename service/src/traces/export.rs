@@ -9,38 +9,67 @@ use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
+use opentelemetry_otlp::{WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
-use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
+use opentelemetry_sdk::resource::TelemetryResourceDetector;
+use opentelemetry_sdk::trace::{BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter};
 
-use super::TRACER;
+use super::variables::TraceVariables;
+use super::{PROPAGATES, TRACER, client};
 
 /// How long a stopping process waits for the collector to take the last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-const PROTOCOL: &str = "http/protobuf";
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
 /// Turns traces on if the environment asks for them. `service` and `instance` name this process unless the environment
 /// does.
 pub fn start(service: &str, instance: &str) {
-    let exporter = match is_wanted(variable) {
-        Ok(false) => return,
-        Ok(true) => opentelemetry_otlp::SpanExporter::builder()
-            .with_http()
-            .build()
-            .map_err(|error| without_urls(&error.to_string())),
-        Err(problem) => Err(problem),
+    let mut variables = environment();
+    let provider = provider(&mut variables, service, instance);
+    if let Ok(Some(provider)) = &provider {
+        PROPAGATES.store(variables.propagates(), Ordering::Relaxed);
+        install(provider.clone());
+        tracing::info!("exporting traces");
+    }
+    for warning in variables.warnings {
+        tracing::warn!("{warning}");
+    }
+    if let Err(problem) = provider {
+        tracing::warn!(problem, "traces are off");
+    }
+}
+
+fn environment() -> TraceVariables {
+    let variables = std::env::vars_os();
+    TraceVariables::new(
+        variables.filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        }),
+    )
+}
+
+/// `None` if the variables ask for no traces.
+fn provider(
+    variables: &mut TraceVariables,
+    service: &str,
+    instance: &str,
+) -> Result<Option<SdkTracerProvider>, String> {
+    if !variables.is_wanted()? {
+        return Ok(None);
+    }
+    let timeout = variables.timeout();
+    let otlp = opentelemetry_otlp::SpanExporter::builder()
+        .with_http()
+        .with_http_client(client::build(variables, timeout)?)
+        .with_headers(variables.headers())
+        .with_timeout(timeout)
+        .build();
+    let exporter = LoggedExporter {
+        otlp: otlp.map_err(|error| without_urls(&error.to_string()))?,
+        is_failing: AtomicBool::new(false),
     };
-    let exporter = match exporter {
-        Ok(otlp) => LoggedExporter {
-            otlp,
-            is_failing: AtomicBool::new(false),
-        },
-        Err(problem) => return tracing::warn!(problem, "traces are off"),
-    };
-    let name = variable("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name));
     // Later attributes replace earlier ones.
     let resource = Resource::builder_empty()
         .with_attributes([
@@ -49,13 +78,14 @@ pub fn start(service: &str, instance: &str) {
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
         ])
         .with_detector(Box::new(TelemetryResourceDetector))
-        .with_detector(Box::new(EnvResourceDetector::new()))
-        .with_attributes(name);
+        .with_attributes(variables.attributes());
+    let batches = BatchSpanProcessor::builder(exporter).with_batch_config(variables.batches());
     let provider = SdkTracerProvider::builder()
         .with_resource(resource.build())
-        .with_batch_exporter(exporter);
-    install(provider.build());
-    tracing::info!("exporting traces");
+        .with_sampler(variables.sampler())
+        .with_span_limits(variables.limits())
+        .with_span_processor(batches.build());
+    Ok(Some(provider.build()))
 }
 
 pub(super) fn install(provider: SdkTracerProvider) {
@@ -69,49 +99,6 @@ pub async fn finish() {
         let flush = || provider.shutdown_with_timeout(FLUSH_TIMEOUT);
         let _ = tokio::task::spawn_blocking(flush).await;
     }
-}
-
-/// An empty variable counts as unset, as the specification says.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "these are OpenTelemetry's variables, and its library reads them too"
-)]
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-/// Whether the variables ask for traces. Fails if they ask for traces that this program cannot send.
-pub(super) fn is_wanted(variable: impl Fn(&str) -> Option<String>) -> Result<bool, String> {
-    let otlp = |key: &str| {
-        let names = ["TRACES_", ""].map(|signal| format!("OTEL_EXPORTER_OTLP_{signal}{key}"));
-        let mut names = names.into_iter();
-        names.find_map(|name| variable(&name).map(|value| (name, value)))
-    };
-    let lowercase = |name| variable(name).map(|value| value.to_lowercase());
-    if lowercase("OTEL_SDK_DISABLED").is_some_and(|value| value == "true") {
-        return Ok(false);
-    }
-    match lowercase("OTEL_TRACES_EXPORTER").as_deref() {
-        None if otlp("ENDPOINT").is_none() => return Ok(false),
-        Some("none") => return Ok(false),
-        Some(list) if !list.split(',').any(|name| name.trim() == "otlp") => {
-            return Err(format!(
-                "OTEL_TRACES_EXPORTER is {list:?}, but only otlp is supported; set it to otlp"
-            ));
-        }
-        None | Some(_) => {}
-    }
-    if let Some((name, protocol)) = otlp("PROTOCOL").filter(|(_, value)| value != PROTOCOL) {
-        return Err(format!(
-            "{name} is {protocol:?}, but only {PROTOCOL} is supported; set it to that, and use the collector's HTTP port (usually 4318)"
-        ));
-    }
-    if let Some((name, _)) = otlp("COMPRESSION").filter(|(_, value)| value != "none") {
-        return Err(format!(
-            "{name} is set, but compression is not supported; unset it"
-        ));
-    }
-    Ok(true)
 }
 
 /// The library's messages quote the collector's URL, which may contain a password.
@@ -135,7 +122,7 @@ impl SpanExporter for LoggedExporter {
         match &result {
             Err(error) if !was_failing => tracing::warn!(
                 error = without_urls(&error.to_string()),
-                "dropping spans: the collector does not accept them; check that OTEL_EXPORTER_OTLP_ENDPOINT is its HTTP port (usually 4318)"
+                "dropping spans: the collector does not accept them; check that OTEL_EXPORTER_OTLP_ENDPOINT is its HTTP port (usually 4318), and for https the certificates"
             ),
             Ok(()) if was_failing => tracing::info!("the collector accepts spans again"),
             _ => {}

@@ -112,42 +112,6 @@ fn a_request_outside_any_trace_has_no_span_and_no_header() {
 }
 
 #[test]
-fn the_standard_variables_turn_traces_on() {
-    let wanted = |environment: &str| {
-        export::is_wanted(|name| {
-            let name = name.replace("OTEL_", "").replace("EXPORTER_OTLP_", "");
-            let mut pairs = environment
-                .split(' ')
-                .filter_map(|pair| pair.split_once('='));
-            pairs.find_map(|(key, value)| (key == name).then(|| value.to_owned()))
-        })
-    };
-    for (environment, expected) in [
-        ("", false),
-        ("SERVICE_NAME=a PROTOCOL=grpc", false),
-        ("ENDPOINT=a", true),
-        ("TRACES_ENDPOINT=a", true),
-        ("TRACES_EXPORTER=otlp", true),
-        ("ENDPOINT=a TRACES_EXPORTER=none", false),
-        ("ENDPOINT=a SDK_DISABLED=TRUE", false),
-        (
-            "ENDPOINT=a PROTOCOL=grpc TRACES_PROTOCOL=http/protobuf",
-            true,
-        ),
-        ("ENDPOINT=a COMPRESSION=none", true),
-    ] {
-        assert_eq!(wanted(environment), Ok(expected), "{environment}");
-    }
-    for (environment, named) in [
-        ("ENDPOINT=a PROTOCOL=grpc", "OTEL_EXPORTER_OTLP_PROTOCOL"),
-        ("TRACES_EXPORTER=zipkin", "OTEL_TRACES_EXPORTER"),
-        ("ENDPOINT=a COMPRESSION=gzip", "OTLP_COMPRESSION"),
-    ] {
-        assert!(wanted(environment).unwrap_err().contains(named));
-    }
-}
-
-#[test]
 fn the_collectors_url_is_not_logged() {
     let message = export::without_urls("invalid endpoint 'http://user:secret@host': bad port");
     assert_eq!(message, "invalid endpoint <URL> bad port");

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::RootCertStore;
+use rustls::pki_types::{ServerName, UnixTime};
 
 use super::*;
 
