@@ -5,9 +5,12 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::{Subcommand, ValueEnum};
+use darner_mirror::sources::upstream::credentials_warning;
 use darner_proto::id::Role as Member;
 use darner_service::access::check_directory;
-use darner_service::config::{self, ProcessCommand, SettingFault, StartFault};
+use darner_service::config::{
+    self, CheckedSettings, GivenSetting, ProcessCommand, SettingFault, StartFault,
+};
 use darner_service::directory::Directory;
 use darner_service::identity::ProcessIdentity;
 use darner_service::listener::try_bind;
@@ -32,7 +35,8 @@ enum ConfigSubcommand {
 /// Reads the settings file, the DARNER_ variables and the flags as that command does, and every file that it reads at
 /// its start: certificates, keys, tokens, and the data directory. Run it on the command's host, as the user that the
 /// command runs as. It starts and changes nothing, and reports all faults at once, with exit status 2.
-/// A full disk or a wrong [store] runtime_content does not stop a mirror: these are warnings, with exit status 0.
+/// Without faults it prints each given setting as it was understood. An ambiguous value, a wrong credentials_file or
+/// [store] runtime_content, and a full disk do not stop a mirror: these are warnings, with exit status 0.
 #[allow(rustdoc::broken_intra_doc_links, reason = "help text")]
 #[derive(Debug, clap::Args)]
 struct Check {
@@ -70,23 +74,24 @@ impl ConfigCommand {
             ConfigRoleArg::Controller => ProcessCommand::Controller,
         };
         let checked = run::check_start(command, args);
-        let warnings = match (command, &checked) {
-            (ProcessCommand::Mirror | ProcessCommand::Up, Ok(settings)) => {
-                darner_mirror::server::start_warnings(settings)
-            }
-            _ => Vec::new(),
-        };
+        let given = checked.as_ref().map_or(&[][..], |checked| &checked.given);
+        let mut warnings = checked
+            .as_ref()
+            .map_or(Vec::new(), |it| warnings(command, it));
+        if let (ProcessCommand::Mirror | ProcessCommand::Up, Ok(checked)) = (command, &checked) {
+            warnings.extend(darner_mirror::server::start_warnings(&checked.settings));
+        }
         let printed = match (output, &checked) {
-            (OutputFormat::Text, Ok(_)) if warnings.is_empty() => {
-                run::result(format_args!("nothing is wrong with these settings\n"))
-            }
             (OutputFormat::Text, Ok(_)) => {
                 for warning in &warnings {
                     run::say(format_args!("warning: {warning}"));
                 }
-                run::result(format_args!(
-                    "the mirror starts with these settings, but is degraded\n"
-                ))
+                let verdict = match warnings.is_empty() {
+                    true => "nothing is wrong with these settings",
+                    false => "the process starts with these settings, but see the warnings",
+                };
+                let lines: String = given.iter().map(setting_as_line).collect();
+                run::result(format_args!("{lines}{verdict}\n"))
             }
             (OutputFormat::Text, Err(error)) => {
                 run::say_lines(format_args!("{error}"));
@@ -100,6 +105,9 @@ impl ConfigCommand {
                     .flat_map(|error| &error.faults);
                 let faults: Vec<_> = faults.map(fault_as_json).collect();
                 let mut report = json!({ "faults": faults });
+                if !given.is_empty() {
+                    report["settings"] = given.iter().map(setting_as_json).collect();
+                }
                 if !warnings.is_empty() {
                     report["warnings"] = json!(warnings);
                 }
@@ -108,6 +116,25 @@ impl ConfigCommand {
         };
         checked.map_or(ExitCode::from(run::USAGE), |_| printed)
     }
+}
+
+/// The values that may not mean what the operator meant, and the files of credentials that cannot be used.
+pub(crate) fn warnings(command: ProcessCommand, checked: &CheckedSettings) -> Vec<String> {
+    let is_node = matches!(command, ProcessCommand::Mirror | ProcessCommand::Up);
+    let upstreams = checked.settings.upstreams.iter().filter(|_| is_node);
+    checked
+        .warnings()
+        .chain(upstreams.filter_map(credentials_warning))
+        .collect()
+}
+
+fn setting_as_line(given: &GivenSetting) -> String {
+    let assignment = format!("{} = {}", given.setting, given.value);
+    format!("{assignment:<54}  # {}\n", given.origin)
+}
+
+fn setting_as_json(given: &GivenSetting) -> serde_json::Value {
+    json!({ "origin": given.origin.to_string(), "setting": given.setting, "value": given.value })
 }
 
 fn fault_as_json(fault: &SettingFault) -> serde_json::Value {

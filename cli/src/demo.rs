@@ -11,8 +11,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use bytesize::ByteSize;
-use darner_service::rate::bytes_per_second;
 use darner_service::settings::LogSettings;
 use darner_service::telemetry;
 use futures_util::future::try_join_all;
@@ -253,7 +251,7 @@ impl DemoContext<'_> {
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    let ByteSize(size) = text.parse()?;
+    let size = crate::flags::size(text)?;
     if SIZES.contains(&size) {
         return Ok(size);
     }
@@ -261,7 +259,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let rate = bytes_per_second(text)?;
+    let rate = crate::flags::rate(text)?;
     if rate == 0 || rate >= MIN_RATE {
         return Ok(rate);
     }

@@ -75,11 +75,15 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
         DoctorRoleArg::Up => ProcessCommand::Up,
         DoctorRoleArg::Mirror => ProcessCommand::Mirror,
     };
-    let settings = match run::settings(command, doctor.args.clone()) {
-        Ok(settings) => settings,
+    let checked = match run::checked_settings(command, doctor.args.clone()) {
+        Ok(checked) => checked,
         Err(status) => return status,
     };
-    let findings = doctor.run_checks(command, &settings).await;
+    let warnings = crate::config::warnings(command, &checked).into_iter();
+    let mut findings: Vec<_> = warnings
+        .map(|found| Finding::warning("settings", "", found))
+        .collect();
+    findings.extend(doctor.run_checks(command, &checked.settings).await);
     let text = match doctor.output {
         OutputFormat::Text => findings.iter().map(Finding::to_string).collect(),
         OutputFormat::Json => format!("{}\n", finding::json(&findings)),

@@ -20,6 +20,7 @@ mod created;
 mod demo;
 mod doctor;
 mod file_lock;
+mod flags;
 mod get;
 mod join;
 mod leave;

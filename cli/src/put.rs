@@ -36,7 +36,7 @@ pub(crate) struct PutArgs {
     /// The file, or - for standard input
     file: PathBuf,
     /// Keep it for this time on each node that has it, such as 12h or 7d, and then remove it
-    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::nonzero_seconds)]
     ttl: Option<Duration>,
     /// Wait until this many other nodes have it too
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
@@ -47,14 +47,6 @@ pub(crate) struct PutArgs {
     /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
     output: OutputFormat,
-}
-
-fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    match ttl.as_secs() {
-        0 => Err("must be at least one second".to_owned()),
-        _ => Ok(ttl),
-    }
 }
 
 /// Uploads the file and returns the exit status.

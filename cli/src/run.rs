@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use darner_service::admin::AdminListener;
-use darner_service::config::{self, Flag, Sources, StartFault};
+use darner_service::config::{self, CheckedSettings, Flag, Sources, StartFault};
 use darner_service::health::ProcessHealth;
 use darner_service::identity::{IdentityMetrics, warn_insecure};
 use darner_service::kubernetes::{self, NodeEvents};
@@ -25,7 +25,7 @@ use darner_service::traces;
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::config::start_faults;
+use crate::config::{start_faults, warnings};
 
 mod uninstall;
 
@@ -129,11 +129,19 @@ impl RoleProcess {
         start_log: impl FnOnce(&LogSettings) -> Result<(), TelemetryError>,
     ) -> Result<Self, ExitCode> {
         let sources = args.sources();
-        let settings = load(command, &sources, |_| Vec::new())?;
-        start_log(&settings.log).map_err(|error| {
+        let checked = load(command, &sources, |_| Vec::new())?;
+        start_log(&checked.settings.log).map_err(|error| {
             say(format_args!("error: {:#}", anyhow::Error::new(error)));
             ExitCode::FAILURE
         })?;
+        for warning in warnings(command, &checked) {
+            match tracing::enabled!(tracing::Level::WARN) {
+                true => tracing::warn!("{warning}"),
+                // The filter itself may be the mistake.
+                false => say(format_args!("warning: {warning}")),
+            }
+        }
+        let settings = checked.settings;
         if settings.identity.insecure {
             warn_insecure();
         }
@@ -297,7 +305,10 @@ impl RoleProcess {
     }
 
     async fn failed(&self, error: anyhow::Error) -> ExitCode {
-        tracing::error!(error = format!("{error:#}"), "the process cannot start");
+        match tracing::enabled!(tracing::Level::ERROR) {
+            true => tracing::error!(error = format!("{error:#}"), "the process cannot start"),
+            false => say(format_args!("error: the process cannot start: {error:#}")),
+        }
         self.shutdown.finish(FAILED_GRACE).await;
         // Status 2 tells the service manager that a restart would not help.
         let permanent_faults = |settings: &_| {
@@ -338,6 +349,14 @@ pub(crate) fn settings(
     command: config::ProcessCommand,
     args: RoleArgs,
 ) -> Result<Settings, ExitCode> {
+    checked_settings(command, args).map(|checked| checked.settings)
+}
+
+/// As [`settings`], with how they were understood.
+pub(crate) fn checked_settings(
+    command: config::ProcessCommand,
+    args: RoleArgs,
+) -> Result<CheckedSettings, ExitCode> {
     load(command, &args.sources(), |_| Vec::new())
 }
 
@@ -345,7 +364,7 @@ pub(crate) fn settings(
 pub(crate) fn check_start(
     command: config::ProcessCommand,
     args: RoleArgs,
-) -> Result<Settings, config::ConfigError> {
+) -> Result<CheckedSettings, config::ConfigError> {
     let start = |settings: &_| start_faults(command, settings);
     config::check(command, &args.sources(), start)
 }
@@ -354,7 +373,7 @@ fn load(
     command: config::ProcessCommand,
     sources: &Sources,
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
-) -> Result<Settings, ExitCode> {
+) -> Result<CheckedSettings, ExitCode> {
     config::check(command, sources, start).map_err(|error| {
         say_lines(format_args!("{error}"));
         ExitCode::from(USAGE)

@@ -80,6 +80,7 @@ pub struct WebhookSettings {
     /// Bytes per second that each node downloads for it; by default unlimited.
     #[cfg_attr(test, schema(minimum = 1048576))]
     #[serde(default)]
+    #[serde(deserialize_with = "darner_service::values::json::rate")]
     pub bytes_per_second: Option<u64>,
     /// After the download, each node's container runtime pulls the images, so that containers start at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -74,6 +74,37 @@ pub struct Machine {
     pub root: bool,
 }
 
+/// Settings without faults.
+#[derive(Debug)]
+pub struct CheckedSettings {
+    pub settings: Settings,
+    pub given: Vec<GivenSetting>,
+}
+
+/// A setting that a source has given, as it was understood. It has no secret: those are in files.
+#[derive(Debug)]
+pub struct GivenSetting {
+    pub origin: SettingOrigin,
+    /// Such as `[registry] listen`.
+    pub setting: String,
+    pub value: String,
+    warning: Option<String>,
+}
+
+impl CheckedSettings {
+    /// The ambiguous and absurd values, each with its origin and how it was read.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.given.iter().filter_map(|given| {
+            let warning = SettingFault {
+                message: given.warning.clone()?,
+                origin: given.origin.clone(),
+                setting: given.setting.clone(),
+            };
+            Some(warning.to_string())
+        })
+    }
+}
+
 impl Flag {
     /// `--set section.key=value`
     pub fn set(argument: &str) -> Self {
@@ -137,7 +168,7 @@ impl Sources {
 /// # Errors
 /// All faults, together.
 pub fn load(command: ProcessCommand, sources: &Sources) -> Result<Settings, ConfigError> {
-    check(command, sources, |_| Vec::new())
+    check(command, sources, |_| Vec::new()).map(|checked| checked.settings)
 }
 
 /// Loads the settings of `command`, and checks with `start` whether a process could start with them.
@@ -148,7 +179,7 @@ pub fn check(
     command: ProcessCommand,
     sources: &Sources,
     start: impl FnOnce(&Settings) -> Vec<StartFault>,
-) -> Result<Settings, ConfigError> {
+) -> Result<CheckedSettings, ConfigError> {
     let reader = read::SettingsReader::new(sources.directory("HOME"));
     let table = layers::read(sources, &reader);
     // If a source does not parse, settings that seem to be missing may be in the unread part.

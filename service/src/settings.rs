@@ -469,15 +469,17 @@ pub struct StoreSettings {
     pub runtime_content: Option<PathBuf>,
 }
 
-/// `[limits]`: bytes per second, such as `"50 MB"`, or in bits, such as `"400 Mbit/s"`.
+pub type BytesPerSecond = u64;
+
+/// `[limits]`
 #[derive(Debug, Clone, Default)]
 pub struct LimitsSettings {
     /// Pieces sent to other nodes. Default: no limit.
-    pub upload: Option<u64>,
+    pub upload: Option<BytesPerSecond>,
     /// Everything received, from other nodes and from registries. Default: no limit.
-    pub download: Option<u64>,
+    pub download: Option<BytesPerSecond>,
     /// Everything received from registries. Default: no limit.
-    pub upstream: Option<u64>,
+    pub upstream: Option<BytesPerSecond>,
 }
 
 /// `[admin]`

@@ -35,14 +35,6 @@ pub enum TelemetryError {
     Started(#[source] TryInitError),
 }
 
-/// Checks a log filter.
-///
-/// # Errors
-/// What is wrong with it.
-pub fn check_filter(filter: &str) -> Result<(), ParseError> {
-    EnvFilter::builder().parse(filter).map(|_| ())
-}
-
 /// An error with its causes, in one line. A cause that the error quotes itself is not repeated.
 pub fn with_causes(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(error.source(), |error| (*error).source());
@@ -215,7 +207,7 @@ mod tests {
 
     #[test]
     fn an_error_is_shown_with_its_causes() {
-        let source = check_filter("=no=level=").unwrap_err();
+        let source = EnvFilter::builder().parse("=no=level=").unwrap_err();
         let cause = source.to_string();
         let filter = "=no=level=".to_owned();
         let error = TelemetryError::Filter { filter, source };
@@ -278,11 +270,5 @@ mod tests {
         assert_eq!(line["level"], "ERROR");
         assert_eq!(line["panic"], "no such thing: 7");
         assert!(line["location"].as_str().unwrap().contains("telemetry.rs"));
-    }
-
-    #[test]
-    fn a_filter_is_checked() {
-        assert!(check_filter("info,darner_mirror=debug").is_ok());
-        assert!(check_filter("info,=,").is_err());
     }
 }

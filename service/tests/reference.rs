@@ -34,7 +34,8 @@ url = \"https://registry.example\"
 The variable `DARNER_STORE__CAPACITY` and the flag `--set store.capacity='200 GiB'` set the same key. Flags
 override variables, and variables override the file. One file can serve all roles. A process with an unknown
 key, a wrong value or an unreadable file does not start: it names all faults and exits with status 2.
-`darner config check mirror --config FILE` finds the faults without starting the mirror.
+`darner config check mirror --config FILE` finds the faults without starting the mirror, and prints each given
+setting as it was understood.
 
 | type | written as |
 |---|---|
@@ -43,10 +44,15 @@ key, a wrong value or an unreadable file does not start: it names all faults and
 | list | `[\"a\", \"b\"]`; in variables and flags also `a,b` |
 | number | `16` |
 | path | `\"ca.pem\"`, in a file relative to that file; `\"~/ca.pem\"` in the home directory |
-| size | `\"20 GiB\"`, or a number of bytes |
+| rate | `\"50 MB/s\"`, `\"400 Mbit/s\"`, `\"1Gbps\"`, or a number of bytes per second |
+| size | `\"20 GiB\"`, `\"20Gi\"`, `\"1.5 TB\"`, or a number of bytes |
 | table | `{ zone = \"a\" }`; in variables and flags also `zone=a,rack=b` |
 | text | `\"docker.io\"` |
-| time | `\"30s\"`, `\"1h 30m\"` |
+| time | `\"30s\"`, `\"1h 30m\"`, `\"7d\"` |
+
+Rates, sizes and times are written alike in flags, chart values, the console and requests to the API. An ambiguous or
+absurd one gets a warning that says how it was read: `100Mb/s` is bytes, `3M` is months, and a size of `20` is bytes. The
+console and the API refuse such a text.
 ";
 
 /// Structs whose fields are keys of the section before them: all of them are set, or none.
@@ -106,6 +112,7 @@ fn kind(rust: &str) -> &'static str {
         "u32" | "usize" => "number",
         "PathBuf" | "Secret" => "path",
         "u64" => "size",
+        "BytesPerSecond" => "rate",
         "Duration" => "time",
         "String" | "HostId" | "RegistryName" | "RegistryPattern" | "RouteHost" | "RouteTo"
         | "Role" | "LogFormat" => "text",

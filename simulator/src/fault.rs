@@ -114,24 +114,7 @@ fn parse_span(text: &str) -> Result<(Duration, Duration), String> {
 
 /// `3s`, `500ms`, `10m`, `0.5ms`.
 pub(crate) fn parse_time(text: &str) -> Result<Duration, String> {
-    let at = text.find(|c: char| !c.is_ascii_digit() && c != '.');
-    let (number, unit) = text.split_at(at.unwrap_or(text.len()));
-    let factor = match unit {
-        "us" => 1e-6,
-        "ms" => 1e-3,
-        "s" => 1.0,
-        "m" | "min" => 60.0,
-        _ if number == "0" => 1.0,
-        _ => {
-            return Err(format!(
-                "\"{text}\" is not a duration such as 3s, 500ms or 10m"
-            ));
-        }
-    };
-    let number: f64 = number
-        .parse()
-        .map_err(|_| format!("\"{text}\" is not a duration such as 3s, 500ms or 10m"))?;
-    Duration::try_from_secs_f64(number * factor).map_err(|error| error.to_string())
+    Ok(darner_service::values::duration(text)?.for_flag())
 }
 
 impl World {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use darner_service::rate::bytes_per_second;
+use darner_service::values;
 
 use crate::fault::{self, SimFault};
 
@@ -95,7 +95,7 @@ fn parse_peers(text: &str) -> Result<usize, String> {
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    let ByteSize(size) = text.parse()?;
+    let size = values::size(text)?.for_flag();
     match size {
         1..=darner_proto::geometry::MAX_SIZE => Ok(size),
         _ => Err("an image is from 1 byte to 1TiB".to_owned()),
@@ -103,7 +103,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let rate = bytes_per_second(text)?;
+    let rate = values::rate(text)?.for_flag();
     if rate < 1000 {
         return Err("a rate is at least 1kB/s".to_owned());
     }

@@ -16,9 +16,9 @@ pub(crate) struct JobTargetArgs {
     /// How many mirrors download at the same time [default: 64]
     #[arg(long, value_name = "COUNT")]
     at_once: Option<u32>,
-    /// Download limit of each node in bytes per second, such as 20MiB [default: none]
-    #[arg(long, value_name = "BYTES")]
-    rate: Option<bytesize::ByteSize>,
+    /// Download limit of each node, such as 20MB/s or 200Mbit/s [default: none]
+    #[arg(long, value_name = "RATE", value_parser = crate::flags::rate)]
+    rate: Option<u64>,
     /// Have each node's container runtime pull the images too, so that containers start at once
     #[arg(long, conflicts_with = "platform")]
     unpack: bool,
@@ -53,7 +53,7 @@ impl JobTargetArgs {
             body["at_once"] = json!(at_once);
         }
         if let Some(rate) = self.rate {
-            body["bytes_per_second"] = json!(rate.as_u64());
+            body["bytes_per_second"] = json!(rate);
         }
         if self.unpack {
             body["unpack"] = json!(true);

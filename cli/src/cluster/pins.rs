@@ -64,7 +64,7 @@ pub(crate) struct PinArgs {
     #[command(flatten)]
     target: JobTargetArgs,
     /// How often a node checks whether a tag has moved [default: 5m]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds)]
     check_every: Option<Duration>,
 }
 

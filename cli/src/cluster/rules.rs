@@ -1,10 +1,11 @@
 //! `darner cluster show|limit|block|registry`: the settings for the nodes of a cluster.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use bytesize::ByteSize;
 use clap::{ArgGroup, Args};
 use darner_proto::blocked::Blocked;
+use darner_service::values::show_rate;
 use reqwest::StatusCode;
 use serde_json::{Map, Value, json};
 
@@ -15,6 +16,7 @@ use super::collection::ApiSession;
 use super::login::read_password;
 use super::output::print_line;
 use super::table::{CliTable, column, formatted};
+use crate::flags;
 use crate::run::say;
 
 const REGISTRIES: CliTable = CliTable {
@@ -49,7 +51,7 @@ pub(crate) struct ClusterLimitArgs {
     /// The cluster
     #[arg(add = cluster_names())]
     name: String,
-    /// Limit for what a node sends to other nodes
+    /// Limit for what a node sends to other nodes, such as 50MB/s or 400Mbit/s
     #[arg(long, value_name = "RATE|none", value_parser = parse_rate)]
     upload: Option<Rate>,
     /// Limit for what a node receives, from other nodes and from registries
@@ -94,14 +96,14 @@ pub(crate) struct ClusterRegistryArgs {
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// How long the registry's answer for a tag is fresh, such as 60s; 0s asks every time
-    #[arg(long, value_name = "TIME")]
-    tag_ttl: Option<humantime::Duration>,
+    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
+    tag_ttl: Option<Duration>,
     /// How long a tag is served while the registry cannot be reached
-    #[arg(long, value_name = "TIME")]
-    tag_stale: Option<humantime::Duration>,
+    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
+    tag_stale: Option<Duration>,
     /// How long nodes serve what they have after the registry has removed it, such as 30d
-    #[arg(long, value_name = "TIME")]
-    keep_removed: Option<humantime::Duration>,
+    #[arg(long, value_name = "TIME", value_parser = flags::seconds)]
+    keep_removed: Option<Duration>,
     /// Maximum number of connections of each node
     #[arg(long, value_name = "COUNT")]
     max_connections: Option<u32>,
@@ -228,7 +230,7 @@ impl ClusterRegistryArgs {
             read.map_err(|error| ClientError::Usage(format!("{} {error}", path.display())))
         };
         let ca = self.ca.as_ref().map(read).transpose()?;
-        let seconds = |time: Option<humantime::Duration>| time.map(|time| time.as_secs());
+        let seconds = |time: Option<Duration>| time.map(|time| time.as_secs());
         let rule = json!({
             "registry": self.registry,
             "url": self.url,
@@ -266,8 +268,8 @@ fn print_text(rules: &Value) {
     }
     let limits = rules["limits"].as_object().into_iter().flatten();
     for (direction, rate) in limits {
-        let rate = ByteSize(rate.as_u64().unwrap_or(0)).display().iec();
-        print_line(&format!("{direction} of each node: {rate} a second"));
+        let rate = show_rate(rate.as_u64().unwrap_or(0));
+        print_line(&format!("{direction} of each node: {rate}"));
     }
     for blocked in elements(&rules["blocked"]) {
         print_line(&format!("blocked: {}", printable(&text(blocked))));
@@ -282,8 +284,7 @@ fn parse_rate(text: &str) -> Result<Rate, String> {
     if text == "none" {
         return Ok(None);
     }
-    let rate: ByteSize = text.parse()?;
-    match rate.as_u64() {
+    match flags::rate(text)? {
         0 => Err("is 0: write none for no limit".to_owned()),
         rate => Ok(Some(rate)),
     }

@@ -95,11 +95,16 @@ enum TasksSubcommand {
     },
 }
 
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let with_unit = text.parse().map(|seconds: u64| format!("{seconds}s"));
+    crate::flags::nonzero_seconds(with_unit.as_deref().unwrap_or(text))
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// Seconds between updates
-    #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
-    every: u64,
+    /// Time between updates, such as 5s; a number counts seconds
+    #[arg(long, value_name = "TIME", default_value = "1", value_parser = parse_interval)]
+    every: Duration,
     /// Exit after this many updates [default: when you press q]
     #[arg(long, value_name = "COUNT")]
     times: Option<u64>,
@@ -151,7 +156,7 @@ impl TopArgs {
                 Err(error @ ClientError::NoSchedulerAnswers { .. }) => say(format_args!("{error}")),
                 result => result?,
             }
-            tokio::time::sleep(Duration::from_secs(self.every)).await;
+            tokio::time::sleep(self.every).await;
         }
     }
 }

@@ -53,6 +53,15 @@ pub(crate) const LOCAL_JOIN_TOKENS: CliTable = CliTable {
     ],
 };
 
+/// Says when a new token expires. Standard output has only the token.
+fn say_expiry(token: &Value, lifetime: Duration) {
+    let lifetime = darner_service::values::show_duration(lifetime);
+    let end = cells::time(&token["expires_ms"]);
+    say(format_args!(
+        "the token is valid for {lifetime}, until {end}"
+    ));
+}
+
 fn uses(token: &Value) -> String {
     match &token["uses"] {
         Value::Null => format!("{}/any", token["used"]),
@@ -69,7 +78,7 @@ pub(crate) struct JoinTokenOutput {
 
 impl JoinTokenOutput {
     /// Scripts get the secret only on standard output: they may log standard error.
-    pub(crate) fn print(&self, output: &OutputFlags, token: &Value) {
+    pub(crate) fn print(&self, output: &OutputFlags, token: &Value, lifetime: Duration) {
         output.bare(
             token,
             if self.print_join_command {
@@ -78,6 +87,7 @@ impl JoinTokenOutput {
                 "token"
             },
         );
+        say_expiry(token, lifetime);
         let explains = !self.print_join_command && output.is_text() && io::stdout().is_terminal();
         if let Some(command) = token["command"].as_str().filter(|_| explains) {
             super::output::print_line(&format!(
@@ -121,7 +131,7 @@ pub(crate) enum JoinTokenSubcommand {
         #[arg(long, value_name = "COUNT", default_value_t = 1)]
         uses: u32,
         /// How long it is valid
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::flags::seconds)]
         expires: Duration,
     },
     /// List the join tokens that have not expired, without their secrets
@@ -160,7 +170,7 @@ impl JoinTokenSubcommand {
                 let seconds = expires.as_secs();
                 let body = json!({ "role": role, "uses": uses, "expires_in_seconds": seconds });
                 let token = api.create(&JOIN_TOKENS, &body).await?;
-                shown.print(&api.output, &token);
+                shown.print(&api.output, &token, expires);
                 Ok(())
             }
         }

@@ -239,6 +239,7 @@ fn image_finding(
              nevertheless",
         ),
         UpstreamErrorKind::NotFound => failed.fix("check the spelling of the image"),
+        _ if error.is_of_own_credentials() => misconfigured(failed),
         UpstreamErrorKind::Unavailable => unreachable(failed),
         UpstreamErrorKind::Invalid => misconfigured(failed),
     }
@@ -259,10 +260,10 @@ fn registry_finding(given: &settings::UpstreamSettings, response: UpstreamProbeR
                 return Finding::warning("upstream", subject, found)
                     .fix("name an image that the credentials may read with --image, to be sure");
             }
-            UpstreamErrorKind::Invalid => {
+            UpstreamErrorKind::Unavailable if !error.is_of_own_credentials() => with_causes(&error),
+            UpstreamErrorKind::Invalid | UpstreamErrorKind::Unavailable => {
                 return misconfigured(unusable(given, with_causes(&error)));
             }
-            UpstreamErrorKind::Unavailable => with_causes(&error),
         },
     };
     unreachable(unusable(given, found))

@@ -3,7 +3,7 @@
 
 use std::io::Write as _;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Subcommand, ValueEnum};
 use darner_manager::authority::join_address::JoinAddress;
@@ -36,7 +36,7 @@ pub(super) enum ManagerTokenSubcommand {
         #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         uses: u32,
         /// How long it is valid
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::flags::seconds)]
         expires: Duration,
         #[command(flatten)]
         output: OutputFlags,
@@ -109,13 +109,14 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
             output,
         } => {
             let create = async |authority: Authority, settings: &Settings| {
-                let token = authority.create_token(role.into(), Some(uses), expires, AUDIT_ACTOR);
+                let end = UNIX_EPOCH.elapsed()?.saturating_add(expires).as_secs();
+                let token = authority.create_token_until(role.into(), Some(uses), end, AUDIT_ACTOR);
                 let token = token.await?.reveal();
                 let address = JoinAddress::new(&settings.manager, settings.manager.listen);
                 let (command, warning) = (address.command(&token), address.warning());
                 shown.print(
                     &output,
-                    &json!({ "token": token, "command": command, "warning": warning }),
+                    &json!({ "token": token, "command": command, "warning": warning, "expires_ms": end.saturating_mul(1000) }), expires,
                 );
                 Ok(())
             };

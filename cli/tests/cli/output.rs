@@ -130,7 +130,11 @@ fn respond(api: &Value, mut tcp: &TcpStream) {
 }
 
 fn stdout(output: Output) -> String {
-    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    let notes = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        notes.lines().all(|it| it.starts_with("the token is valid")),
+        "{notes}"
+    );
     String::from_utf8(output.stdout).unwrap()
 }
 

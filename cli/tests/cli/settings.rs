@@ -225,3 +225,110 @@ fn the_check_and_the_process_report_the_same_startup_errors() {
         assert_eq!(stderr.ends_with(&errors), status == 2, "{stderr}\n{errors}");
     }
 }
+
+/// Standard output and standard error of a command that ends with `status`.
+fn printed(command: &mut Command, status: i32) -> [String; 2] {
+    let finished = command
+        .timeout(Duration::from_secs(60))
+        .assert()
+        .code(status);
+    let output = finished.get_output();
+    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+}
+
+#[test]
+fn config_check_says_how_values_were_read() {
+    let state = tempfile::tempdir().unwrap();
+    fs::write(
+        state.path().join("up.toml"),
+        "[store]\ncapacity = 20\nscrub_every = '1m'",
+    )
+    .unwrap();
+    let mut check = darner(state.path());
+    check
+        .current_dir(state.path())
+        .env("DARNER_LIMITS__DOWNLOAD", "100Mb/s");
+    check.args(["config", "check", "up", "--config=up.toml", "--log=warning"]);
+    let [understood, warnings] = printed(&mut check, 0);
+    for (text, part) in [
+        (&understood, "[log] filter = warn "),
+        (&understood, "[limits] download = 100 MB/s (800 Mbit/s) "),
+        (&understood, "see the warnings"),
+        (
+            &warnings,
+            "up.toml:2: [store] capacity: \"20\" is read as 20 B",
+        ),
+        (&warnings, "m stands for minutes"),
+        (&warnings, "DARNER_LIMITS__DOWNLOAD: \"100Mb/s\" is read as"),
+    ] {
+        assert!(text.contains(part), "{text} lacks {part}");
+    }
+}
+
+#[test]
+fn config_check_reads_credentials_and_prints_none() {
+    let state = tempfile::tempdir().unwrap();
+    for (entry, warning) in [
+        (r#""GHCR.io:443/team":{"username":"canary"}"#, None),
+        (
+            r#""ghcr.io":{"username":"canary"},"#,
+            Some("trailing comma at line 1"),
+        ),
+        (r#""ghcr.io":"canary""#, Some("is not Docker's JSON")),
+        (r#""gcr.io":{"username":"canary"}"#, Some("no usable entry")),
+    ] {
+        fs::write(
+            state.path().join("login"),
+            format!(r#"{{"auths":{{{entry}}}}}"#),
+        )
+        .unwrap();
+        let mut check = darner(state.path());
+        check
+            .current_dir(state.path())
+            .args(["config", "check", "up"]);
+        check.arg("--set=upstream=[{name='ghcr.io',credentials_file='login'}]");
+        let text = printed(&mut check, 0).concat();
+        assert_eq!(text.contains("warning: login"), warning.is_some(), "{text}");
+        assert!(
+            text.contains(warning.unwrap_or_default()) && !text.contains("canary"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn no_log_filter_hides_a_warning_or_why_a_start_failed() {
+    let state = tempfile::tempdir().unwrap();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let admin = format!("--set=admin.listen={}", taken.local_addr().unwrap());
+    for filter in ["warning", "off", "access=debug"] {
+        let mut up = darner(state.path());
+        up.args(["up", "--log", filter, "--set=store.capacity=20"])
+            .args(LISTEN)
+            .arg(&admin);
+        let [_, log] = printed(&mut up, 1);
+        assert!(
+            log.contains("cannot start") && log.contains("read as 20 B"),
+            "{filter}: {log}"
+        );
+    }
+}
+
+#[test]
+fn a_new_token_comes_with_its_expiry() {
+    let state = tempfile::tempdir().unwrap();
+    let mut create = darner(state.path());
+    create.args([
+        "manager",
+        "token",
+        "create",
+        "--role=mirror",
+        "--expires=90M",
+        "--data-dir",
+    ]);
+    let [token, notes] = printed(create.arg(state.path()), 0);
+    assert_eq!(token.lines().count(), 1);
+    for part in ["M stands for months", "valid for 2739d 14h 24m, until 2"] {
+        assert!(notes.contains(part), "{notes}");
+    }
+}

@@ -28,6 +28,7 @@ pub(crate) struct NewPin {
     /// How often a node checks whether a tag has moved; by default 300.
     #[serde(default)]
     #[cfg_attr(test, schema(minimum = 1))]
+    #[serde(deserialize_with = "darner_service::values::json::seconds")]
     check_every_seconds: Option<u64>,
 }
 

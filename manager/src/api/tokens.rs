@@ -28,6 +28,7 @@ pub(crate) struct NewToken {
     pub(crate) role: UserRole,
     /// Its lifetime.
     #[cfg_attr(test, schema(minimum = 60, maximum = 31622400))]
+    #[serde(deserialize_with = "darner_service::values::json::seconds")]
     pub(crate) expires_in_seconds: u64,
 }
 

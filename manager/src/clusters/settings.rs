@@ -79,16 +79,19 @@ pub struct RegistryRule {
     /// huggingface.co 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(maximum = 86400))]
+    #[serde(deserialize_with = "darner_service::values::json::seconds")]
     pub tag_ttl_seconds: Option<u32>,
     /// For how many seconds a stale tag is still served while the registry is unreachable. Default
     /// 86400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(maximum = 31622400))]
+    #[serde(deserialize_with = "darner_service::values::json::seconds")]
     pub tag_stale_seconds: Option<u32>,
     /// For how many seconds content that the registry has removed is still served from the nodes.
     /// Default 0: not at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(maximum = 31622400))]
+    #[serde(deserialize_with = "darner_service::values::json::seconds")]
     pub keep_removed_seconds: Option<u32>,
     /// Concurrent connections of one node. Default 16, for seeds 64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -113,13 +116,16 @@ pub struct NodeLimits {
     /// Uploads to other nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(minimum = 1))]
+    #[serde(deserialize_with = "darner_service::values::json::rate")]
     pub upload: Option<u64>,
     /// All downloads of the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(minimum = 1))]
+    #[serde(deserialize_with = "darner_service::values::json::rate")]
     pub download: Option<u64>,
     /// Downloads from registries.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schema(minimum = 1))]
+    #[serde(deserialize_with = "darner_service::values::json::rate")]
     pub upstream: Option<u64>,
 }

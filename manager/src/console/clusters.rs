@@ -2,11 +2,13 @@
 //! still has the version that the page has shown.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_service::values;
 use maud::{Markup, html};
 
 use super::confirm::confirm_button_with;
@@ -26,7 +28,6 @@ use crate::users::credentials::ApiCaller;
 use crate::users::{Name, UserRole};
 
 const AT: &str = "/clusters";
-const MIB: u64 = 1 << 20;
 
 pub(super) async fn list(
     State(api): State<Api>,
@@ -171,7 +172,10 @@ fn tags(rule: &RegistryRule) -> String {
         ("removed content kept for", rule.keep_removed_seconds),
     ];
     let parts = times.into_iter();
-    let parts = parts.filter_map(|(what, seconds)| Some(format!("{what} {} s", seconds?)));
+    let parts = parts.filter_map(|(what, seconds)| {
+        let time = Duration::from_secs(seconds?.into());
+        Some(format!("{what} {}", values::show_duration(time)))
+    });
     or_dash(parts.collect())
 }
 
@@ -238,19 +242,18 @@ fn registry() -> Vec<FormField> {
         FormField::text("token_service", "Token service")
             .hint("its URL, if it is not at the registry's own host"),
         FormField::lines("ca", "Certificate authorities, PEM"),
-        FormField::number("tag_ttl", "Seconds that a tag stays fresh", "0", "86400"),
-        FormField::number(
+        FormField::text("tag_ttl", "Time that a tag stays fresh")
+            .hint("such as 60s; at most a day"),
+        FormField::text(
             "tag_stale",
-            "Seconds that a stale tag is served while the registry is unreachable",
-            "0",
-            "31622400",
-        ),
-        FormField::number(
+            "Time that a stale tag is served while the registry is unreachable",
+        )
+        .hint("such as 24h"),
+        FormField::text(
             "keep_removed",
-            "Seconds that content removed from the registry is still served",
-            "0",
-            "31622400",
-        ),
+            "Time that content removed from the registry is still served",
+        )
+        .hint("such as 30d"),
         FormField::number(
             "max_connections",
             "Maximum connections of a node",
@@ -269,19 +272,11 @@ fn registry() -> Vec<FormField> {
 
 fn limits(cluster: &ClusterSettings) -> Vec<FormField> {
     let limits = cluster.rules.limits;
-    let field = |name, label, rate| {
-        FormField::number(name, label, "0.01", "1000000")
-            .value(mib(rate))
-            .hint("empty for no limit")
-    };
+    let field = |name, label, rate| FormField::rate(name, label).value(shown_rate(rate));
     vec![
-        field("upload", "Uploads of a node, MiB/s", limits.upload),
-        field("download", "Downloads of a node, MiB/s", limits.download),
-        field(
-            "upstream",
-            "Downloads from registries, MiB/s",
-            limits.upstream,
-        ),
+        field("upload", "Uploads of a node", limits.upload),
+        field("download", "Downloads of a node", limits.download),
+        field("upstream", "Downloads from registries", limits.upstream),
     ]
 }
 
@@ -315,36 +310,25 @@ fn members(cluster: &ClusterSettings) -> Vec<FormField> {
     ]
 }
 
-/// A rate as a form shows it, in MiB to a hundredth.
-fn mib(rate: Option<u64>) -> String {
-    let hundredths = |rate: u64| rate.saturating_mul(100) / MIB;
-    rate.map_or_else(String::new, |rate| {
-        let hundredths = hundredths(rate).max(1);
-        format!("{}.{:02}", hundredths / 100, hundredths % 100)
-    })
+fn shown_rate(rate: Option<u64>) -> String {
+    rate.map(values::show_rate).unwrap_or_default()
 }
 
-/// The rate in a field. An unchanged field keeps the exact number of bytes.
+/// The rate in a field. An unchanged one stays, even if the form would refuse it.
 fn rate(
     submitted: &SubmittedForm,
     name: &str,
     before: Option<u64>,
 ) -> Result<Option<u64>, Problem> {
-    if submitted.get(name) == mib(before) {
-        return Ok(before);
+    match submitted.get(name) == shown_rate(before) {
+        true => Ok(before),
+        false => submitted.typed(name, values::rate),
     }
-    let mib = submitted.optional::<f64>(name)?;
-    let fits = |mib: &f64| mib.is_finite() && (0.0..1e9).contains(mib);
-    if !mib.as_ref().is_none_or(fits) {
-        return Err(Problem::bad_request(format!("{name}: is not a valid rate")));
-    }
-    #[allow(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "it is neither negative nor as large"
-    )]
-    let bytes = |mib: f64| (mib * MIB as f64) as u64;
-    Ok(mib.map(bytes))
+}
+
+fn seconds(submitted: &SubmittedForm, name: &str) -> Result<Option<u32>, Problem> {
+    let time = submitted.typed(name, values::seconds)?;
+    Ok(time.map(|time| time.as_secs().try_into().unwrap_or(u32::MAX)))
 }
 
 fn lines(submitted: &SubmittedForm, name: &str) -> Vec<String> {
@@ -379,9 +363,9 @@ fn registry_of(submitted: &SubmittedForm) -> Result<RegistryRule, Problem> {
         mirrors: lines(submitted, "mirrors"),
         token_service: given(submitted, "token_service"),
         ca: given(submitted, "ca"),
-        tag_ttl_seconds: submitted.optional("tag_ttl")?,
-        tag_stale_seconds: submitted.optional("tag_stale")?,
-        keep_removed_seconds: submitted.optional("keep_removed")?,
+        tag_ttl_seconds: seconds(submitted, "tag_ttl")?,
+        tag_stale_seconds: seconds(submitted, "tag_stale")?,
+        keep_removed_seconds: seconds(submitted, "keep_removed")?,
         max_connections: submitted.optional("max_connections")?,
         username: given(submitted, "username"),
         keep_private_on_node: given(submitted, "keep_private_on_node").is_some(),

@@ -41,7 +41,6 @@ enum FormInput {
     Number {
         min: &'static str,
         max: &'static str,
-        step: &'static str,
     },
     /// Values with their labels.
     Choice(Vec<(String, String)>),
@@ -101,6 +100,10 @@ impl FormField {
         Self::new(name, label, FormInput::Text { autocomplete })
     }
 
+    pub(super) fn rate(name: &'static str, label: &'static str) -> Self {
+        Self::text(name, label).hint("such as 50 MB/s or 400 Mbit/s; empty for no limit")
+    }
+
     /// A field for an existing password.
     pub(super) fn password(name: &'static str, label: &'static str) -> Self {
         let autocomplete = "current-password";
@@ -122,8 +125,7 @@ impl FormField {
         min: &'static str,
         max: &'static str,
     ) -> Self {
-        let step = if min.contains('.') { "any" } else { "1" };
-        Self::new(name, label, FormInput::Number { min, max, step })
+        Self::new(name, label, FormInput::Number { min, max })
     }
 
     pub(super) fn choice(
@@ -195,8 +197,8 @@ impl FormField {
                 FormInput::Lines => {
                     textarea id=(name) name=(name) rows="4" required[*required] aria-describedby=[hint] { (value) }
                 }
-                FormInput::Number { min, max, step } => {
-                    input id=(name) name=(name) type="number" value=(value) min=(min) max=(max) step=(step)
+                FormInput::Number { min, max } => {
+                    input id=(name) name=(name) type="number" value=(value) min=(min) max=(max)
                         required[*required] aria-describedby=[hint];
                 }
                 FormInput::Choice(choices) => {

@@ -10,6 +10,7 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use darner_service::values::Reading;
 use tokio::time::timeout;
 
 use super::layout::{self, see_other};
@@ -59,6 +60,17 @@ impl SubmittedForm {
             "" => Ok(None),
             _ => self.number(name).map(Some),
         }
+    }
+
+    /// Parses a field that is empty or has a unit, with a parser of [`darner_service::values`].
+    pub(super) fn typed<T>(
+        &self,
+        name: &str,
+        parse: fn(&str) -> Result<Reading<T>, String>,
+    ) -> Result<Option<T>, Problem> {
+        let text = Some(self.get(name)).filter(|text| !text.is_empty());
+        let value = text.map(|text| parse(text)?.strict()).transpose();
+        value.map_err(|why| Problem::bad_request(format!("{name}: {why}")))
     }
 
     /// Parses a field that is a number.

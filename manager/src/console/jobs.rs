@@ -195,13 +195,7 @@ pub(super) fn target_fields() -> [FormField; 8] {
             .hint("seeds, nodes (seeds and mirrors), or a label of mirrors such as label=zone=a"),
         FormField::text("platform", "Platform").hint("os/architecture; empty for each node's own"),
         FormField::number("at_once", "Mirrors at once", "1", "1000").hint("empty for 64"),
-        FormField::number(
-            "mib_per_second",
-            "Limit for each node, MiB/s",
-            "1",
-            "1000000",
-        )
-        .hint("empty for no limit"),
+        FormField::rate("rate", "Limit for each node"),
         FormField::checkbox("unpack", "Unpack")
             .hint("container runtimes pull the images too, so containers start at once"),
         FormField::text("namespace", "Namespace")
@@ -247,10 +241,9 @@ pub(super) fn plan(submitted: &SubmittedForm) -> Result<JobPlan, Problem> {
     })
 }
 
-/// Parses a rate in MiB per second to bytes.
+/// The limit of a job in bytes per second.
 pub(super) fn rate(submitted: &SubmittedForm) -> Result<Option<u64>, Problem> {
-    let mib = submitted.optional::<u64>("mib_per_second")?;
-    Ok(mib.map(|mib| mib.saturating_mul(1 << 20)))
+    submitted.typed("rate", darner_service::values::rate)
 }
 
 async fn begin(api: Api, visit: &PageVisit, submitted: &SubmittedForm) -> Result<String, Problem> {

@@ -476,21 +476,21 @@ async fn cluster_settings_are_changed_part_by_part() {
     let fill = async |part: &str, fields: &[(&str, &str)]| {
         browser.fill(page, &format!("{page}/{part}"), fields).await
     };
-    let set = fill("limits", &[("upload", "1.5"), ("download", "")]).await;
+    let set = fill("limits", &[("upload", "1.5MiB/s"), ("download", "")]).await;
     assert_eq!((set.status, set.to.as_str()), (303, page));
     fill("blocked", &[("blocked", "docker.io/evil/*\r\nquay.io/*")]).await;
     let registry = [
         ("registry", "r.example"),
         ("url", "https://r.example"),
-        ("tag_ttl", "7"),
+        ("tag_ttl", "7m"),
     ];
     fill("registries", &registry).await;
     let reply = browser.page(page).await;
     for part in [
-        "1.50",
+        "1.5 MiB/s",
         "docker.io/evil/*",
         "https://r.example",
-        "7 s",
+        "fresh for 7m",
         "no limit",
     ] {
         assert!(reply.contains(part), "{part}: {reply}");
@@ -511,6 +511,8 @@ async fn cluster_settings_are_changed_part_by_part() {
         ("blocked", &[("blocked", "r.example/a/")]),
         ("limits", &[("upload", "0")]),
         ("limits", &[("upload", "NaN")]),
+        ("limits", &[("upload", "50")]),
+        ("limits", &[("upload", "100Mb/s")]),
     ] {
         let refused = fill(part, fields).await;
         assert_eq!(refused.status, 400, "{part} {fields:?}");

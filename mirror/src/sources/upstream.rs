@@ -78,7 +78,7 @@ use crate::sources::bandwidth::Bandwidth;
 use account::PublicBlobs;
 pub use body::ByteStream;
 pub(crate) use connect::first_to_accept;
-pub use credentials::password_in;
+pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
 use endpoint::Endpoint;
 use error::UpstreamFault;

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use darner_proto::id::{Role, parse_address};
 use darner_proto::invalid::Invalid;
 use url::Url;
@@ -18,18 +17,15 @@ use url::Url;
 use super::fault::SettingOrigin;
 use super::value::{SettingItem, SettingValue};
 use crate::kubernetes::is_key;
-use crate::rate::bytes_per_second;
 use crate::secret::Secret;
 use crate::settings::LogFormat;
-use crate::telemetry;
 use crate::text_file;
+use crate::values::{self, Reading, YEAR};
 
 /// The limit of the wire format.
 const MAX_LABELS: usize = 32;
 /// Labels are sent with every registration.
 const MAX_LABEL: usize = 128;
-/// Longer ones are mistakes, and might overflow when added up.
-const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// A shorter one would expire before it is renewed.
 const MIN_LIFETIME: Duration = Duration::from_secs(10);
@@ -68,65 +64,71 @@ pub(super) fn count(item: &SettingItem, range: RangeInclusive<u32>) -> Result<u3
 }
 
 /// Bytes per second, above zero.
-pub(super) fn rate(item: &SettingItem) -> Result<u64, String> {
-    let (SettingValue::Raw(text) | SettingValue::Text(text)) = &item.value else {
-        return size(item);
-    };
-    match bytes_per_second(text)? {
-        0 => Err("must be more than zero".to_owned()),
-        rate => Ok(rate),
-    }
+pub(super) fn rate(item: &SettingItem) -> Result<Reading<u64>, String> {
+    nonzero(values::rate(&quantity(
+        item,
+        "a rate such as \"50 MB/s\"",
+    )?)?)
 }
 
 /// A number of bytes, above zero.
-pub(super) fn size(item: &SettingItem) -> Result<u64, String> {
-    match size_or_zero(item)? {
-        0 => Err("must be more than zero".to_owned()),
-        bytes => Ok(bytes),
-    }
+pub(super) fn size(item: &SettingItem) -> Result<Reading<u64>, String> {
+    nonzero(size_or_zero(item)?)
 }
 
 /// A number of bytes, including zero.
-pub(super) fn size_or_zero(item: &SettingItem) -> Result<u64, String> {
-    let example = "a size such as \"20 GiB\" or a number of bytes";
-    let bytes = match &item.value {
-        SettingValue::Integer(bytes) => u64::try_from(*bytes).ok(),
-        SettingValue::Raw(text) | SettingValue::Text(text) => {
-            text.trim().parse::<ByteSize>().ok().map(|size| size.0)
-        }
-        _ => return Err(format!("is {}, not {example}", item.kind())),
-    };
-    bytes.ok_or_else(|| match &item.value {
-        SettingValue::Raw(text) | SettingValue::Text(text) => format!("{text:?} is not {example}"),
-        _ => format!("is not {example}"),
-    })
+pub(super) fn size_or_zero(item: &SettingItem) -> Result<Reading<u64>, String> {
+    values::size(&quantity(item, "a size such as \"20 GiB\"")?)
 }
 
 /// A duration, including zero.
-pub(super) fn duration(item: &SettingItem) -> Result<Duration, String> {
-    let example = "a span of time such as \"30s\" or \"1h 30m\"";
-    let text = text(item).map_err(|_| format!("is {}, not {example}", item.kind()))?;
-    let duration =
-        humantime::parse_duration(text.trim()).map_err(|_| format!("{text:?} is not {example}"))?;
-    if duration > MAX_DURATION {
-        return Err(format!("{text:?} is more than a year"));
+pub(super) fn duration(item: &SettingItem) -> Result<Reading<Duration>, String> {
+    let text = quantity(item, "a span of time such as \"30s\"")?;
+    let reading = values::duration(&text)?;
+    // Longer ones are mistakes, and might overflow when added up.
+    if reading.value > YEAR {
+        return Err(format!(
+            "{text:?} is more than a year: it is read as {}",
+            reading.shown
+        ));
     }
-    Ok(duration)
+    Ok(reading)
 }
 
 /// A duration, above zero.
-pub(super) fn nonzero_duration(item: &SettingItem) -> Result<Duration, String> {
-    match duration(item)? {
-        Duration::ZERO => Err("must be more than zero".to_owned()),
-        duration => Ok(duration),
-    }
+pub(super) fn nonzero_duration(item: &SettingItem) -> Result<Reading<Duration>, String> {
+    nonzero(duration(item)?)
+}
+
+/// A duration that is usually days, so that `6m` may be meant as months.
+pub(super) fn long_duration(item: &SettingItem) -> Result<Reading<Duration>, String> {
+    let reading = duration(item)?;
+    let is_minutes = text(item).is_ok_and(|text| text.ends_with('m'))
+        && (60..=12 * 60).contains(&reading.value.as_secs());
+    Ok(reading.warn_if(is_minutes, "m stands for minutes: write 30d for a month"))
 }
 
 /// The lifetime of certificates.
-pub(super) fn lifetime(item: &SettingItem) -> Result<Duration, String> {
-    match duration(item)? {
-        short if short < MIN_LIFETIME => Err("must be at least 10s".to_owned()),
+pub(super) fn lifetime(item: &SettingItem) -> Result<Reading<Duration>, String> {
+    match long_duration(item)? {
+        short if short.value < MIN_LIFETIME => Err("must be at least 10s".to_owned()),
         lifetime => Ok(lifetime),
+    }
+}
+
+/// The text of a number with or without a unit.
+fn quantity(item: &SettingItem, expected: &str) -> Result<String, String> {
+    match &item.value {
+        SettingValue::Raw(text) | SettingValue::Text(text) => Ok(text.clone()),
+        SettingValue::Integer(number) => Ok(number.to_string()),
+        _ => Err(format!("is {}, not {expected}", item.kind())),
+    }
+}
+
+fn nonzero<T: Default + PartialEq>(reading: Reading<T>) -> Result<Reading<T>, String> {
+    match reading.value == T::default() {
+        true => Err("must be more than zero".to_owned()),
+        false => Ok(reading),
     }
 }
 
@@ -356,12 +358,8 @@ pub(super) fn mirror_role(item: &SettingItem) -> Result<Role, String> {
     }
 }
 
-pub(super) fn log_filter(item: &SettingItem) -> Result<String, String> {
-    let text = text(item)?;
-    telemetry::check_filter(text).map_err(|error| {
-        format!("{text:?} is not a filter such as \"info,darner_mirror=debug\": {error}")
-    })?;
-    Ok(text.to_owned())
+pub(super) fn log_filter(item: &SettingItem) -> Result<Reading<String>, String> {
+    values::log_filter(text(item)?)
 }
 
 pub(super) fn log_format(item: &SettingItem) -> Result<LogFormat, String> {

@@ -25,7 +25,7 @@ fn pin(mut section: Section<'_>, reader: &SettingsReader) -> Option<PinSettings>
     let namespace = section.read("namespace", text);
     let pull_secrets = section.read("pull_secrets", texts);
     let service_account = section.read("service_account", text);
-    let check_every = section.read("check_every", parse::nonzero_duration);
+    let check_every = section.read_typed("check_every", parse::nonzero_duration);
     for (setting, is_read) in [
         ("pin.name", name.is_some()),
         ("pin.images", images.is_some()),

@@ -1,6 +1,7 @@
 //! Reads settings from tables and collects faults. Every key that is read is a known setting; keys that
 //! remain unread are reported with a suggestion.
 
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -8,6 +9,9 @@ use std::path::{Path, PathBuf};
 use super::fault::{ConfigError, SettingFault, SettingOrigin};
 use super::parse::expand_home;
 use super::value::{SettingItem, SettingValue, SettingsTable};
+use super::{CheckedSettings, GivenSetting};
+use crate::settings::Settings;
+use crate::values::Reading;
 
 /// The least similarity (0 to 1) for suggesting a key.
 const MIN_SIMILARITY: f64 = 0.8;
@@ -18,6 +22,7 @@ const MAX_TYPOS: usize = 2;
 #[derive(Debug, Default)]
 pub(super) struct SettingsReader {
     faults: RefCell<BTreeSet<SettingFault>>,
+    given: RefCell<Vec<GivenSetting>>,
     /// Settings with a fault, such as `registry.listen`.
     bad: RefCell<BTreeSet<String>>,
     /// The names of all settings.
@@ -132,13 +137,16 @@ impl SettingsReader {
     }
 
     /// Returns `settings` if there are no faults.
-    pub(super) fn finish<T>(self, settings: Option<T>) -> Result<T, ConfigError> {
+    pub(super) fn finish(self, settings: Option<Settings>) -> Result<CheckedSettings, ConfigError> {
         for (section, key, origin) in self.unread.take() {
             self.unknown(&section, &key, &origin);
         }
         let faults: Vec<_> = self.faults.into_inner().into_iter().collect();
         match settings {
-            Some(settings) if faults.is_empty() => Ok(settings),
+            Some(settings) if faults.is_empty() => Ok(CheckedSettings {
+                settings,
+                given: self.given.into_inner(),
+            }),
             _ => Err(ConfigError { faults }),
         }
     }
@@ -221,16 +229,50 @@ impl<'a> Section<'a> {
     }
 
     /// Takes and parses `key`; notes a fault if that fails.
-    pub(super) fn read<T>(
+    pub(super) fn read<T: 'static>(
         &mut self,
         key: &'static str,
         parse: impl FnOnce(&SettingItem) -> Result<T, String>,
     ) -> Option<T> {
+        let (value, item) = self.parse(key, parse)?;
+        let shown = match (&value as &dyn Any).downcast_ref::<PathBuf>() {
+            Some(resolved) => resolved.display().to_string(),
+            None => item.shown(),
+        };
+        self.note(key, item.origin, shown, None);
+        Some(value)
+    }
+
+    /// As [`Self::read`], for the types of [`crate::values`].
+    pub(super) fn read_typed<T>(
+        &mut self,
+        key: &'static str,
+        parse: impl FnOnce(&SettingItem) -> Result<Reading<T>, String>,
+    ) -> Option<T> {
+        let (reading, item) = self.parse(key, parse)?;
+        self.note(key, item.origin, reading.shown, reading.warning);
+        Some(reading.value)
+    }
+
+    fn note(&self, key: &str, origin: SettingOrigin, value: String, warning: Option<String>) {
+        self.reader.given.borrow_mut().push(GivenSetting {
+            origin,
+            setting: title(&joined(self.name, key)),
+            value,
+            warning,
+        });
+    }
+
+    fn parse<T>(
+        &mut self,
+        key: &'static str,
+        parse: impl FnOnce(&SettingItem) -> Result<T, String>,
+    ) -> Option<(T, SettingItem)> {
         let item = self.take(key)?;
         let origin = item.origin.clone();
         let item = item.expanded();
         let item = item.map(|item| expand_home(item, self.reader.home.as_deref()));
-        match item.and_then(|item| parse(&item)) {
+        match item.and_then(|item| Ok((parse(&item)?, item))) {
             Ok(value) => Some(value),
             Err(message) => {
                 let name = joined(self.name, key);

@@ -135,7 +135,7 @@ fn mirror(mut section: Section<'_>, command: ProcessCommand) -> MirrorSettings {
 fn registry(mut section: Section<'_>) -> Option<RegistrySettings> {
     let listen = section.read("listen", parse::socket);
     let default_upstream: Option<RegistryName> = section.read("default_upstream", parse::named);
-    let first_byte_timeout = section.read("first_byte_timeout", parse::nonzero_duration);
+    let first_byte_timeout = section.read_typed("first_byte_timeout", parse::nonzero_duration);
     let max_requests = section.read("max_requests", |item| parse::count(item, 1..=65_536));
     let tls = section.read("tls", parse::boolean);
     let logins = section.read("logins", parse::names);
@@ -186,7 +186,7 @@ fn scheduler(mut section: Section<'_>, command: ProcessCommand) -> SchedulerSett
     let listen = section.read("listen", parse::socket);
     let advertise = section.read("advertise", parse::advertised);
     let addresses = section.read("addresses", parse::addresses);
-    let settle = section.read("settle", parse::duration);
+    let settle = section.read_typed("settle", parse::duration);
     section.close();
     SchedulerSettings {
         listen: listen.unwrap_or(internal(command, SCHEDULER_PORT)),
@@ -206,7 +206,7 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
     let api_key = section.read("api_key", parse::path);
     let address = section.read("address", parse::process_address);
     let database = section.read("database", parse::path);
-    let lifetime = section.read("certificate_lifetime", parse::lifetime);
+    let lifetime = section.read_typed("certificate_lifetime", parse::lifetime);
     let join_tokens_file = section.read("join_tokens_file", parse::path);
     let join_tokens_secret = section.read("join_tokens_secret", parse::kubernetes_secret);
     let seal_key = section.read("seal_key_file", parse::seal_key);
@@ -235,7 +235,7 @@ fn kubernetes(mut section: Section<'_>) -> KubernetesSettings {
     let unpack_namespaces = section.read("unpack_namespaces", parse::kubernetes_namespaces);
     let follow_rollouts = section.read("follow_rollouts", parse::boolean);
     let startup_taint = section.read("startup_taint", parse::taint_key);
-    let startup_timeout = section.read("startup_timeout", parse::nonzero_duration);
+    let startup_timeout = section.read_typed("startup_timeout", parse::nonzero_duration);
     let port = section.read("mirror_admin_port", |item| parse::count(item, 1..=65_535));
     section.close();
     KubernetesSettings {
@@ -291,10 +291,10 @@ fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
 }
 
 fn store(mut section: Section<'_>) -> StoreSettings {
-    let capacity = section.read("capacity", parse::size);
-    let private_capacity = section.read("private_capacity", parse::size_or_zero);
+    let capacity = section.read_typed("capacity", parse::size);
+    let private_capacity = section.read_typed("private_capacity", parse::size_or_zero);
     let keep_free = section.read("keep_free", |item| parse::count(item, 0..=90));
-    let scrub_every = section.read("scrub_every", parse::duration);
+    let scrub_every = section.read_typed("scrub_every", parse::long_duration);
     let scrub_share = section.read("scrub_share", |item| parse::count(item, 1..=100));
     let runtime_content = section.read("runtime_content", parse::path);
     section.close();
@@ -315,9 +315,9 @@ fn models(mut section: Section<'_>) -> ModelsSettings {
 }
 
 fn limits(mut section: Section<'_>) -> LimitsSettings {
-    let upload = section.read("upload", parse::rate);
-    let download = section.read("download", parse::rate);
-    let upstream = section.read("upstream", parse::rate);
+    let upload = section.read_typed("upload", parse::rate);
+    let download = section.read_typed("download", parse::rate);
+    let upstream = section.read_typed("upstream", parse::rate);
     section.close();
     LimitsSettings {
         upload,
@@ -377,7 +377,7 @@ fn identity(
 }
 
 fn shutdown(mut section: Section<'_>) -> ShutdownSettings {
-    let grace = section.read("grace", parse::duration);
+    let grace = section.read_typed("grace", parse::duration);
     section.close();
     ShutdownSettings {
         grace: grace.unwrap_or(ShutdownSettings::default().grace),
@@ -385,7 +385,7 @@ fn shutdown(mut section: Section<'_>) -> ShutdownSettings {
 }
 
 fn log(mut section: Section<'_>) -> LogSettings {
-    let filter = section.read("filter", parse::log_filter);
+    let filter = section.read_typed("filter", parse::log_filter);
     let format = section.read("format", parse::log_format);
     section.close();
     let default = LogSettings::default();

@@ -1,13 +1,12 @@
 //! `[[upstream]]`: the registries that content comes from, and the built-in ones.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use darner_proto::hub::{REGISTRY, SCHEME};
 use darner_proto::id::Role;
 use darner_proto::name::RepositoryName;
 use darner_proto::pattern::RegistryPattern;
-use darner_proto::rules::{MAX_CONNECTIONS, MAX_KEEP_REMOVED, MAX_MIRRORS};
+use darner_proto::rules::{MAX_CONNECTIONS, MAX_MIRRORS};
 use url::Url;
 
 use super::Sources;
@@ -202,14 +201,14 @@ fn upstream(
     });
     let keep_private_on_node = section.read("keep_private_on_node", parse::boolean);
     let seeds_see_passwords = section.read("seeds_see_passwords", parse::boolean);
-    let tag_ttl = section.read("tag_ttl", parse::duration);
-    let tag_stale = section.read("tag_stale", tag_stale);
-    let keep_removed = section.read("keep_removed", parse::duration);
+    let tag_ttl = section.read_typed("tag_ttl", parse::duration);
+    let tag_stale = section.read_typed("tag_stale", parse::duration);
+    let keep_removed = section.read_typed("keep_removed", parse::long_duration);
     let public_registry = section.read("public_registry", parse::boolean);
     let connections = section.read("max_connections", |item| {
         parse::count(item, 1..=MAX_CONNECTIONS)
     });
-    let connect_timeout = section.read("connect_timeout", parse::nonzero_duration);
+    let connect_timeout = section.read_typed("connect_timeout", parse::nonzero_duration);
     section.close();
     let connections = connections.map_or(default_connections(role), |given| given as usize);
     let defaults = UpstreamSettings::new(name?, url.or(known_url)?, connections);
@@ -401,14 +400,6 @@ fn mirrors(item: &SettingItem) -> Result<Vec<String>, String> {
         return Err(format!("has more than {MAX_MIRRORS} mirrors"));
     }
     Ok(urls)
-}
-
-fn tag_stale(item: &SettingItem) -> Result<Duration, String> {
-    let stale = parse::duration(item)?;
-    if stale > MAX_KEEP_REMOVED {
-        return Err("is more than a year".to_owned());
-    }
-    Ok(stale)
 }
 
 fn client_certificate(

@@ -70,6 +70,25 @@ impl SettingItem {
         Ok(Self::new(&parsed, &|_| origin.clone()))
     }
 
+    /// The value on one line.
+    pub(super) fn shown(&self) -> String {
+        match &self.value {
+            SettingValue::Raw(text) | SettingValue::Text(text) => text.clone(),
+            SettingValue::Integer(number) => number.to_string(),
+            SettingValue::Boolean(value) => value.to_string(),
+            SettingValue::List(items) => {
+                items.iter().map(Self::shown).collect::<Vec<_>>().join(",")
+            }
+            SettingValue::Table(entries) => {
+                let pairs = entries
+                    .iter()
+                    .map(|(key, item)| format!("{key}={}", item.shown()));
+                pairs.collect::<Vec<_>>().join(",")
+            }
+            SettingValue::Other(kind) => (*kind).to_owned(),
+        }
+    }
+
     /// The name of the type, for messages.
     pub(super) fn kind(&self) -> &'static str {
         match &self.value {

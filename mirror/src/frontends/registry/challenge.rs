@@ -28,7 +28,7 @@ impl RegistryFront {
             return None;
         }
         let challenge = self.content.challenges()?.of(registry)?;
-        let message = "the registry is unreachable, and usually demands a password";
+        let message = "the registry is unreachable or failing, and usually demands a password";
         let refusal = RegistryRefusal::new(
             StatusCode::UNAUTHORIZED,
             OciErrorCode::Unauthorized,

@@ -127,12 +127,7 @@ impl Keyring {
             }));
         }
         if let Some(path) = &self.file {
-            let text = text_file::read(path)
-                .map_err(|error| UpstreamFault::CredentialsFile("credentials_file", error))?;
-            let config = DockerConfig::parse(text.as_bytes()).ok_or(UpstreamFault::Credentials(
-                "credentials_file is not Docker's JSON",
-            ))?;
-            match config.find(&self.hosts, repository) {
+            match read_config(path)?.find(&self.hosts, repository) {
                 Some(DockerConfigEntry::Login(login)) => return Ok(Some(login)),
                 Some(DockerConfigEntry::Helper(name)) => return ask(&name, &self.server).await,
                 None => {}
@@ -171,6 +166,35 @@ pub async fn password_in(
         )),
         None => Ok(None),
     }
+}
+
+fn read_config(path: &Path) -> Result<DockerConfig, UpstreamFault> {
+    let text = text_file::read(path)
+        .map_err(|error| UpstreamFault::CredentialsFile("credentials_file", error))?;
+    DockerConfig::parse(text.as_bytes()).map_err(UpstreamFault::CredentialsJson)
+}
+
+/// What is wrong with the `credentials_file` of an entry. It stops no start, since the file is read again for each login.
+pub fn credentials_warning(upstream: &settings::UpstreamSettings) -> Option<String> {
+    let (name, path) = (&upstream.name, upstream.credentials_file.as_ref()?);
+    let fault = match read_config(path) {
+        Err(fault) => fault,
+        Ok(config) => {
+            let urls = upstream.mirrors.iter().chain([&upstream.url]);
+            let mut origins = urls.filter_map(|url| RegistryOrigin::new(name, url).ok());
+            let has_other = upstream.credentials.is_some()
+                || upstream.credential_helper.is_some()
+                || upstream.cloud_identity.is_some();
+            if has_other
+                || name.single_registry().is_none()
+                || origins.any(|origin| config.covers(&hosts(name, &origin).0))
+            {
+                return None;
+            }
+            UpstreamFault::Credentials("its credentials_file has no usable entry for this host")
+        }
+    };
+    Some(format!("{}: {name} {fault}", path.display()))
 }
 
 fn hosts(name: &RegistryPattern, origin: &RegistryOrigin) -> (Vec<String>, String) {

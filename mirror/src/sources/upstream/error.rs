@@ -54,6 +54,8 @@ pub(super) enum UpstreamFault {
     Pem(&'static str, #[source] PemError),
     #[error("cannot be sent credentials: its {0} {1}")]
     CredentialsFile(&'static str, #[source] TextFileError),
+    #[error("cannot be sent credentials: its credentials_file is not Docker's JSON: {0}")]
+    CredentialsJson(String),
     #[error("cannot be sent credentials: the credential helper cannot be run")]
     CredentialHelper(#[source] std::io::Error),
     #[error("cannot be sent credentials: cloud_identity gives none: {0}")]
@@ -150,6 +152,7 @@ impl UpstreamFault {
             | Self::File(..)
             | Self::Pem(..)
             | Self::CredentialsFile(..)
+            | Self::CredentialsJson(_)
             | Self::CredentialHelper(_)
             | Self::Credentials(_)
             | Self::CloudIdentity(_)
@@ -232,6 +235,18 @@ impl UpstreamFault {
         self.kind() == UpstreamErrorKind::NotFound
     }
 
+    fn is_of_own_credentials(&self) -> bool {
+        match self {
+            Self::CredentialsFile(..)
+            | Self::CredentialsJson(_)
+            | Self::CredentialHelper(_)
+            | Self::Credentials(_)
+            | Self::CloudIdentity(_) => true,
+            Self::Token(fault) => fault.is_of_own_credentials(),
+            _ => false,
+        }
+    }
+
     /// Whether the registry is rate limiting us.
     pub(super) fn is_limit(&self) -> bool {
         match self {
@@ -282,6 +297,7 @@ impl UpstreamFault {
             | Self::File(..)
             | Self::Pem(..)
             | Self::CredentialsFile(..)
+            | Self::CredentialsJson(_)
             | Self::CredentialHelper(_)
             | Self::Credentials(_)
             | Self::CloudIdentity(_)
@@ -347,6 +363,11 @@ fn kind_of_status(status: StatusCode) -> UpstreamErrorKind {
 }
 
 impl UpstreamError {
+    /// Whether this node cannot get its configured credentials, so that the registry is not at fault.
+    pub fn is_of_own_credentials(&self) -> bool {
+        self.fault.is_of_own_credentials()
+    }
+
     pub(super) fn new(registry: &impl fmt::Display, fault: UpstreamFault) -> Self {
         Self {
             subject: format!("registry {registry}"),

@@ -307,7 +307,7 @@ fn invalid_upstreams_are_refused_with_the_reason() {
         (
             "name = \"docker.io\"\ntag_ttl = 60",
             3,
-            "is an integer, not a span of time",
+            "\"60\" is not a span of time",
         ),
     ];
     for (text, line, message) in wrong {

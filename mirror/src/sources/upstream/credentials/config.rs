@@ -46,9 +46,14 @@ pub(super) enum DockerConfigEntry {
 }
 
 impl DockerConfig {
-    /// `None` if the format is invalid.
-    pub(super) fn parse(json: &[u8]) -> Option<Self> {
-        let value: serde_json::Value = serde_json::from_slice(json).ok()?;
+    /// The error quotes nothing of the file.
+    pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
+        // Errors of syntax have only a position, but those of types would quote a value.
+        let value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        Self::of(value).ok_or_else(|| r#"write {"auths": {"HOST": {"auth": "BASE64"}}}"#.to_owned())
+    }
+
+    fn of(value: serde_json::Value) -> Option<Self> {
         let known = ["auths", "credHelpers", "credsStore"];
         let object = value.as_object()?;
         let new = object.is_empty() || known.iter().any(|key| object.contains_key(*key));
@@ -61,6 +66,16 @@ impl DockerConfig {
             auths,
             ..Self::default()
         })
+    }
+
+    /// Whether any repository of the registry has an entry.
+    pub(super) fn covers(&self, hosts: &[String]) -> bool {
+        let mut paths = self
+            .auths
+            .keys()
+            .map(|key| parts(key).1)
+            .chain([String::new()]);
+        paths.any(|path| self.find(hosts, &path).is_some())
     }
 
     /// The entry for a repository of a registry that is called any of `hosts`: a helper of its own,
@@ -170,7 +185,9 @@ mod tests {
 
     fn find(json: &str, hosts: &[&str], repository: &str) -> Option<String> {
         let hosts: Vec<_> = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let entry = DockerConfig::parse(json.as_bytes())?.find(&hosts, repository)?;
+        let entry = DockerConfig::parse(json.as_bytes())
+            .ok()?
+            .find(&hosts, repository)?;
         Some(match entry {
             DockerConfigEntry::Helper(name) => format!("helper {name}"),
             DockerConfigEntry::Login(RegistryCredential::Password { username, password }) => {
