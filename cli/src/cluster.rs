@@ -16,6 +16,7 @@ mod client;
 mod cluster_document;
 mod clusters;
 mod collection;
+mod disk;
 mod images;
 mod job_tables;
 mod job_target;
@@ -27,8 +28,11 @@ mod nodes;
 mod output;
 mod paths;
 mod pins;
+mod pull_source;
+mod pulls;
 mod rollout;
 mod rules;
+mod savings;
 mod status;
 mod table;
 mod tasks;
@@ -82,6 +86,12 @@ pub(crate) enum ClusterCommand {
     Images(ApiCommand<images::ImagesCommand>),
     /// Show which nodes have an image, are pulling it, and lack it
     Rollout(ApiCommand<rollout::RolloutArgs>),
+    /// List recent pulls, and show why one was slow or bypassed the mirror
+    Pulls(ApiCommand<pulls::PullsCommand>),
+    /// Show the traffic that was saved, and the images that saved most
+    Savings(ApiCommand<savings::SavingsArgs>),
+    /// List the images, models and files that fill a node's disk
+    Disk(ApiCommand<disk::DiskArgs>),
     /// List the running downloads
     Tasks(ApiCommand<tasks::TasksCommand>),
     /// Show the running downloads, and keep updating
@@ -118,6 +128,9 @@ impl ClusterCommand {
             Self::Rollout(it) => return it.command.run(&it.flags.session()?).await,
             Self::Nodes(it) => it.command.run(&it.flags.session()?).await?,
             Self::Images(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Pulls(it) => it.command.run(&it.flags).await?,
+            Self::Savings(it) => it.command.run(&it.flags).await?,
+            Self::Disk(it) => it.command.run(&it.flags).await?,
             Self::Tasks(it) => it.command.run(&it.flags.session()?).await?,
             Self::Top(it) => it.command.run(&it.flags.session()?).await?,
             Self::Pin(it) => it.command.run(&it.flags.session()?).await?,

@@ -30,6 +30,7 @@ use crate::jobs::pins::Pins;
 use crate::jobs::schedules::Schedules;
 use crate::members::Members;
 use crate::oidc::OidcLogin;
+use crate::pulls::PullHistory;
 use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
 use crate::users::UserRole;
@@ -55,6 +56,7 @@ pub(crate) mod page;
 pub(crate) mod people;
 pub(crate) mod pins;
 pub(crate) mod problem;
+pub(crate) mod pulls;
 pub(crate) mod removals;
 pub(crate) mod rollout;
 pub(crate) mod schedules;
@@ -98,6 +100,7 @@ pub struct Api {
     pub hooks: Hooks,
     pub counters: NodeCounterTracker,
     pub images: ImageCatalogHandle,
+    pub pulls: PullHistory,
     pub removals: Removals,
     /// Running downloads between nodes.
     pub swarms: SwarmsCache,
@@ -160,6 +163,7 @@ impl Api {
         Self {
             members,
             clusters,
+            pulls: PullHistory::new(database.clone()),
             schedules: Schedules::new(database.clone(), jobs.clone()),
             jobs,
             pins,
@@ -239,6 +243,11 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(get, "/images", images::list),
         route!(get, "/images/{digest}", images::show),
         route!(get, "/rollout", rollout::show),
+        route!(get, "/pulls", pulls::list),
+        route!(get, "/pulls/{id}", pulls::show),
+        route!(get, "/bypasses", pulls::bypasses),
+        route!(get, "/savings", pulls::savings),
+        route!(get, "/nodes/{id}/disk", pulls::disk),
         route!(get, "/tasks", tasks::list),
         route!(get, "/tasks/events", tasks::all_events),
         route!(get, "/tasks/{id}", tasks::show),

@@ -23,6 +23,7 @@ mod account;
 mod audit;
 mod clusters;
 mod confirm;
+mod disk;
 mod form;
 mod gate;
 mod images;
@@ -33,8 +34,10 @@ mod oidc;
 mod overview;
 mod people;
 mod picture;
+mod pulls;
 mod removals;
 mod rollout;
+mod savings;
 mod search;
 mod settings;
 mod tasks;
@@ -72,6 +75,11 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/images", images::list),
         get("/images/{digest}", images::show),
         get("/rollout", rollout::show),
+        get("/pulls", pulls::list),
+        get("/pulls/{id}", pulls::show),
+        get("/bypasses", pulls::bypasses),
+        get("/savings", savings::show),
+        get("/nodes/{id}/disk", disk::show),
         get("/tasks", tasks::list),
         get("/tasks/{id}", tasks::show),
         get("/swarm", tasks::swarm),
@@ -156,7 +164,11 @@ pub(crate) fn routes(api: &Api) -> Router<Api> {
 
 async fn style() -> impl IntoResponse {
     let kind = [(header::CONTENT_TYPE, "text/css; charset=utf-8")];
-    (kind, include_str!("console/console.css"))
+    let sheets = concat!(
+        include_str!("console/console.css"),
+        include_str!("console/pulls.css")
+    );
+    (kind, sheets)
 }
 
 async fn script() -> impl IntoResponse {

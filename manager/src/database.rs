@@ -29,6 +29,7 @@ use tokio::sync::{Mutex, Notify};
 
 pub(crate) mod authority;
 pub mod backup;
+pub(crate) mod batch;
 pub(crate) mod conditions;
 mod error;
 pub mod members;

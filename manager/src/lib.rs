@@ -11,6 +11,7 @@
 //! [`users`] has accounts, sessions and API tokens; [`clusters`] divides the nodes and sets rules
 //! for them; [`jobs`] loads images onto nodes ahead of time; [`figures`] sums the members'
 //! counters; [`images`] lists which nodes hold which images, and [`removals`] removes them;
+//! [`pulls`] keeps records of pulls and totals of traffic;
 //! [`swarms`] asks schedulers for running downloads. [`rpc`] serves members over gRPC, [`api`]
 //! serves people and programs over HTTP, and `console` renders the API's data as web pages.
 
@@ -28,6 +29,7 @@ pub mod members;
 pub mod membership;
 pub mod metrics;
 pub mod oidc;
+pub mod pulls;
 pub mod random;
 pub mod removals;
 pub mod rpc;

@@ -33,9 +33,11 @@ use crate::jobs::Jobs;
 use crate::members::{ConfigurationWatch, Members};
 use crate::membership::{MAX_MIRRORS, MemberKey, MembershipRefusal};
 use crate::metrics::ManagerMetrics;
+use crate::pulls::writer::PullReportQueue;
 use crate::removals::Removals;
 
 mod catalog;
+mod pulls;
 
 /// Maximum size of a request. It fits a host description of the largest size and a full keep-alive,
 /// and is small enough that the longest configuration (every scheduler and seed of this size, and
@@ -85,6 +87,7 @@ pub(crate) struct RpcParts {
     pub(crate) removals: Removals,
     pub(crate) counters: NodeCounterTracker,
     pub(crate) images: ImageCatalogHandle,
+    pub(crate) pull_reports: PullReportQueue,
     pub(crate) metrics: ManagerMetrics,
 }
 
@@ -98,8 +101,12 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         removals,
         counters,
         images,
+        pull_reports,
         metrics,
     } = parts;
+    let pulls = pulls::PullsService {
+        reports: pull_reports,
+    };
     let catalog = catalog::CatalogService {
         images: images.clone(),
         members: members.clone(),
@@ -132,7 +139,8 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         .http2_keepalive_timeout(Some(PROBE_INTERVAL));
     let routes = Routes::new(service)
         .add_service(authority)
-        .add_service(catalog.into_server());
+        .add_service(catalog.into_server())
+        .add_service(pulls.into_server());
     let serving = listener.serve_grpc(server, routes, policy, &shutdown);
     let ended = shutdown.cancellation().run_until_cancelled_owned(serving);
     if let Some(Err(error)) = ended.await {

@@ -37,6 +37,8 @@ use crate::members::Members;
 use crate::membership::Timing;
 use crate::metrics::ManagerMetrics;
 use crate::oidc::{OidcLogin, ProviderError};
+use crate::pulls::metrics::PullReportMetrics;
+use crate::pulls::writer::PullReportWriter;
 use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
 use crate::users::credentials;
@@ -62,6 +64,7 @@ pub struct ManagerInstance {
     invitation: Option<Secret>,
     /// The API's certificate; `None` for plain HTTP.
     tls: Option<Tls>,
+    pulls_writer: PullReportWriter,
     members_writer: MembersWriter,
     rpc: Listener,
     api: Listener,
@@ -129,6 +132,7 @@ impl ManagerInstance {
     ) -> Result<Self, ManagerStartError> {
         let part = health.part("manager");
         let identity_metrics = identity;
+        let pull_metrics = PullReportMetrics::new(metrics);
         let metrics = ManagerMetrics::new(metrics);
         let manager = &settings.manager;
         let (rpc, api) = listen(manager).await?;
@@ -201,6 +205,7 @@ impl ManagerInstance {
             counters,
             images,
             removals,
+            pulls_writer: PullReportWriter::new(database.clone(), pull_metrics),
             members_writer: MembersWriter::new(database, stored_members, health.part("database")),
             rpc,
             api,
@@ -247,6 +252,7 @@ impl ManagerInstance {
             served,
             invitation: _,
             tls,
+            pulls_writer,
             members_writer,
             rpc,
             api,
@@ -255,6 +261,7 @@ impl ManagerInstance {
             shutdown,
         } = self;
         let parts = rpc::RpcParts {
+            pull_reports: pulls_writer.queue(),
             identity: identity.clone(),
             authority: authority.clone(),
             members: members.clone(),
@@ -289,6 +296,7 @@ impl ManagerInstance {
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));
         shutdown.spawn(images.run(members.clone(), shutdown.clone()));
         shutdown.spawn(removals.run(shutdown.clone()));
+        shutdown.spawn(pulls_writer.run(served_all.clone()));
         shutdown.spawn(members_writer.run(members, served_all, shutdown.clone()));
         part.ready();
         let ending = shutdown.clone();

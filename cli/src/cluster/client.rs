@@ -56,6 +56,10 @@ pub(crate) enum ClientError {
     NoLogin,
     #[error("{path} cannot be read: {cause}; log in first: darner login [URL] --user NAME")]
     NotLoggedIn { path: PathBuf, cause: io::Error },
+    #[error(
+        "the mirror at {mirror} cannot be read: {why}; name another with --via, or ask the manager after darner login"
+    )]
+    MirrorUnreachable { mirror: String, why: String },
     /// Other users can read the login file.
     #[error(
         "{path} can be read by other users (mode {mode:o}): revoke its token, remove it, and log in again"
@@ -111,7 +115,9 @@ impl ClientError {
 
     pub(super) fn exit_status(&self) -> u8 {
         match self {
-            Self::Unreachable { .. } | Self::NoSchedulerAnswers { .. } => UNREACHABLE,
+            Self::Unreachable { .. }
+            | Self::MirrorUnreachable { .. }
+            | Self::NoSchedulerAnswers { .. } => UNREACHABLE,
             Self::Refused {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 ..

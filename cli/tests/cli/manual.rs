@@ -56,7 +56,7 @@ fn help_starts_with_the_summary_from_the_command_list() {
 /// The help of all commands that use the manager's API, and of their subcommands.
 #[test]
 fn help_is_the_committed_one() {
-    let commands = "login status nodes images rollout tasks top preheat job pin schedule webhook cluster token user completion";
+    let commands = "login status nodes images rollout pulls savings disk tasks top preheat job pin schedule webhook cluster token user completion";
     let mut all = String::new();
     for command in commands.split(' ') {
         add_help(&[command], &mut all);

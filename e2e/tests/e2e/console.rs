@@ -4,6 +4,8 @@
 //! These tests make the pictures in the documentation:
 //! `DARNER_WRITE_SCREENSHOTS=1 e2e/alone cargo test --workspace --test e2e console::`.
 
+mod pulls;
+
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -533,7 +535,16 @@ async fn open_the_menu(browser: &mut Browser, site: &str) -> Result<()> {
     browser.until("the menu", visible).await?;
     let first = texts(browser, "#menu ul:first-of-type a").await?;
     ensure!(
-        first == ["Overview", "Nodes", "Images", "Downloads", "Jobs"],
+        first
+            == [
+                "Overview",
+                "Nodes",
+                "Images",
+                "Pulls",
+                "Savings",
+                "Downloads",
+                "Jobs"
+            ],
         "{first:?}"
     );
     ensure!(texts(browser, "#menu .group").await? == ["Configuration", "Access"]);

@@ -147,6 +147,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
             "manager/src/users",
             "manager/src/jobs",
             "manager/src/removals",
+            "manager/src/pulls",
             "manager/src/hooks",
             "manager/src/clusters",
         ],

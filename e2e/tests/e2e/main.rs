@@ -60,6 +60,7 @@ mod process_failures;
 mod proxy;
 mod proxy_programs;
 mod proxy_refused;
+mod pull_answers;
 mod pull_records;
 mod quirks;
 mod replicas;

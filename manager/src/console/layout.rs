@@ -34,6 +34,8 @@ const MENU: &[(&str, &[MenuEntry])] = &[
             ("/", "Overview", UserRole::Viewer),
             ("/nodes", "Nodes", UserRole::Viewer),
             ("/images", "Images", UserRole::Viewer),
+            ("/pulls", "Pulls", UserRole::Viewer),
+            ("/savings", "Savings", UserRole::Viewer),
             ("/tasks", "Downloads", UserRole::Viewer),
             ("/jobs", "Jobs", UserRole::Viewer),
         ],
@@ -114,6 +116,11 @@ impl PageVisit {
 
     pub(super) fn page(&self, page: &ConsolePage) -> Response {
         document(Some(self), page, false, StatusCode::OK)
+    }
+
+    /// Serves a page, or why it cannot be shown.
+    pub(super) fn result(&self, page: Result<ConsolePage, Problem>) -> Response {
+        page.map_or_else(|problem| self.problem(&problem), |page| self.page(&page))
     }
 
     /// Serves the result of a submitted form, if it is more than a redirect.
@@ -420,6 +427,11 @@ pub(super) fn badge(tone: BadgeTone, words: &str) -> Markup {
 /// The answer of a page in one line, at its top.
 pub(super) fn banner(tone: BadgeTone, word: &str, rest: &Markup) -> Markup {
     html! { p class={ "health " (tone.class()) } { strong { (word) } span { (rest) } } }
+}
+
+/// A [`banner`] that is one sentence.
+pub(super) fn answer(tone: BadgeTone, sentence: &str) -> Markup {
+    html! { p class={ "answer health " (tone.class()) } { (sentence) } }
 }
 
 /// A meter with its numbers.

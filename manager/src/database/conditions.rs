@@ -14,6 +14,7 @@ pub(crate) struct SqlConditions {
 pub(crate) enum SqlValue {
     Text(String),
     Number(i64),
+    Bytes(Vec<u8>),
 }
 
 impl From<&str> for SqlValue {
@@ -28,12 +29,34 @@ impl From<i64> for SqlValue {
     }
 }
 
+impl From<u64> for SqlValue {
+    fn from(number: u64) -> Self {
+        Self::Number(i64::try_from(number).unwrap_or(i64::MAX))
+    }
+}
+
 impl SqlConditions {
     /// Adds the condition `left value`, such as `seq < 7`, if there is a `value`.
     pub(crate) fn and(mut self, left: &'static str, value: Option<impl Into<SqlValue>>) -> Self {
         if let Some(value) = value {
             let placeholder = self.bind(value);
             self.terms.push(format!("{left} {placeholder}"));
+        }
+        self
+    }
+
+    /// Adds the condition `term`, with a value for each `?`, if there are `values`.
+    pub(crate) fn and_term<const N: usize>(
+        mut self,
+        term: &'static str,
+        values: Option<[impl Into<SqlValue>; N]>,
+    ) -> Self {
+        if let Some(values) = values {
+            let mut term = term.to_owned();
+            for value in values {
+                term = term.replacen('?', &self.bind(value), 1);
+            }
+            self.terms.push(term);
         }
         self
     }
@@ -69,18 +92,28 @@ impl SqlConditions {
             false => format!("WHERE {}", self.terms.join(" AND ")),
         };
         let sql = format!("{select} {terms} {order} LIMIT {limit}");
-        let mut query = sqlx::query(AssertSqlSafe(sql));
-        for value in self.bound {
-            query = match value {
-                SqlValue::Text(text) => query.bind(text),
-                SqlValue::Number(number) => query.bind(number),
-            };
-        }
-        query.fetch_all(connection).await
+        fetch(connection, sql, self.bound).await
     }
 
     fn bind(&mut self, value: impl Into<SqlValue>) -> String {
         self.bound.push(value.into());
         format!("${}", self.bound.len())
     }
+}
+
+/// Runs a statement with `values` for its parameters. `sql` must be made of this program's own texts.
+pub(crate) async fn fetch(
+    connection: &mut AnyConnection,
+    sql: impl Into<String>,
+    values: Vec<SqlValue>,
+) -> Result<Vec<AnyRow>, sqlx::Error> {
+    let mut query = sqlx::query(AssertSqlSafe::<String>(sql.into()));
+    for value in values {
+        query = match value {
+            SqlValue::Text(text) => query.bind(text),
+            SqlValue::Number(number) => query.bind(number),
+            SqlValue::Bytes(bytes) => query.bind(bytes),
+        };
+    }
+    query.fetch_all(connection).await
 }

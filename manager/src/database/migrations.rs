@@ -25,6 +25,7 @@ macro_rules! embedded {
             43 "0043_filters",
             44 "0044_default_cluster",
             45 "0045_pins",
+            46 "0046_pulls",
             47 "0047_departures",
         )
     };

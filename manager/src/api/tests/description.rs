@@ -22,6 +22,7 @@ use super::*;
     tags(
         (name = "cluster", description = "Members and their configuration"),
         (name = "images", description = "Images that nodes hold"),
+        (name = "pulls", description = "Pulls, the traffic that they saved, and what fills disks"),
         (name = "tasks", description = "Running downloads between nodes"),
         (name = "jobs", description = "Loading images onto nodes ahead of time"),
         (name = "people", description = "Accounts, sessions, tokens and the audit log")

@@ -76,8 +76,11 @@ impl<Q> ListQuery<Q> {
     }
 
     /// The address with the same filters, and this parameter.
-    fn with(&self, name: &str, value: Option<String>) -> String {
-        let filters = self.parameters.iter().filter(|(name, _)| is_filter(name));
+    pub(in crate::console) fn with(&self, name: &str, value: Option<String>) -> String {
+        let filters = self
+            .parameters
+            .iter()
+            .filter(|(it, _)| is_filter(it) && it != name);
         address(
             &self.at,
             filters.chain(&value.map(|value| (name.to_owned(), value))),

@@ -1,0 +1,320 @@
+//! An operator's questions about pulls, asked with the command line on clusters in which the true answer is known.
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::client::TestClient;
+use darner_e2e::cluster::{TestCluster, in_plain_text, join_with, mirror_settings, seeds};
+use darner_e2e::darner::{Darner, TestSettings};
+use darner_e2e::hub::{MODEL, ModelHub};
+use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::{file_commands, process, wait};
+use serde_json::{Value, json};
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// What a command prints for people.
+fn text(scene: &Scene, line: &str) -> Result<String> {
+    let output = run_darner(scene, &words(line), "")?;
+    ensure!(output.status.success(), "{line}: {output:?}");
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    println!("$ darner {line}\n{text}");
+    Ok(text)
+}
+
+/// Checks that the first line of a command's output has all `parts`.
+fn check_answer(scene: &Scene, line: &str, parts: &[&str]) -> Result<String> {
+    let text = text(scene, line)?;
+    let first = text.lines().next().unwrap_or_default();
+    ensure!(
+        parts.iter().all(|part| first.contains(part)),
+        "{parts:?}: {text}"
+    );
+    Ok(text)
+}
+
+/// Repeats a command until its JSON is as expected: nodes report every few seconds.
+async fn until(scene: &Scene, line: &str, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
+    let mut last = Ok(Value::Null);
+    let found = wait::until(line, async || {
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        last = run_json(scene, &words(line));
+        last.as_ref().ok().filter(|it| is_expected(it)).cloned()
+    });
+    found
+        .await
+        .with_context(|| format!("{:#?}", last.map(|it| it.to_string())))
+}
+
+/// Starts a manager, a scheduler and the named nodes, and logs in.
+async fn start(
+    scene: &Scene,
+    upstream: &TestUpstream,
+    names: &[&str],
+    change: impl Fn(&str, TestSettings) -> TestSettings,
+) -> Result<TestCluster> {
+    let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
+    for name in names {
+        let settings = change(name, mirror_settings(scene, upstream, name)?);
+        let (role, nodes) = match name.starts_with("seed") {
+            true => ("seed", &mut cluster.seeds),
+            false => ("mirror", &mut cluster.mirrors),
+        };
+        nodes.push(join_with(scene, &cluster.manager, settings, role, name).await?);
+    }
+    cluster.wait_for_nodes().await?;
+    operator::set_up(scene, &cluster.manager)?;
+    Ok(cluster)
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn a_slow_pull_names_the_registry_or_the_limit() {
+        scene::run_healthy("answers_slow", async |scene| {
+            let upstream = TestUpstream::start(scene).await?;
+            let image = &upstream.images.middle;
+            let rate = image.largest()?.size / 6;
+            let limit = |name: &str, settings: TestSettings| match name {
+                "node-2" => settings.set("limits.download", format!("{rate} B")),
+                _ => settings,
+            };
+            let cluster = start(scene, &upstream, &["seed-1", "node-1", "node-2"], limit).await?;
+            upstream.throttle(Some(rate / 2));
+            let causes = [
+                ("node-1", "waiting for the registry"),
+                ("node-2", "waiting for a limit ([limits] download"),
+            ];
+            for (client, (node, cause)) in cluster.clients()?.iter().zip(causes) {
+                client.pull(image).await?;
+                let line = format!(
+                    "pulls {} --node {node} --outcome complete",
+                    image.repository
+                );
+                let pulls = until(scene, &line, |it| it[0]["total_bytes"] == image.bytes()).await?;
+                let show = format!("pulls show {}", pulls[0]["id"].as_str().context("no id")?);
+                let shown = check_answer(scene, &show, &["Took ", cause])?;
+                for blob in &image.blobs {
+                    let row = shown
+                        .lines()
+                        .find(|row| row.starts_with(&blob.digest.hex()[..12]));
+                    ensure!(row.is_some_and(|row| row.contains('#')), "{shown}");
+                }
+            }
+            let listed = text(scene, "pulls --sort duration --since 1h")?;
+            ensure!(
+                listed.matches(&image.reference(NAME)).count() == 2,
+                "{listed}"
+            );
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn bypasses_are_counted_by_registry_with_their_setting() {
+    scene::run("answers_bypassed", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = start(scene, &upstream, &["node-1", "node-2"], |_, it| it).await?;
+        check_answer(scene, "pulls bypassed", &["No pull"])?;
+        cluster.pull_everywhere(&upstream.images.tiny).await?;
+        for (node, registry) in [
+            (0, "registry.example"),
+            (1, "registry.example"),
+            (1, "other.example"),
+        ] {
+            let client = TestClient::new(&cluster.mirrors[node], registry)?;
+            client.head("team/app/manifests/v1").await?;
+        }
+        until(scene, "pulls bypassed", |it| it["pulls"] == 3).await?;
+        let most = "2 of them to registry.example: add [[upstream]] name = \"registry.example\"";
+        let shown = check_answer(scene, "pulls bypassed", &["3 pulls", most])?;
+        ensure!(
+            shown.contains("other.example") && !shown.contains(NAME),
+            "{shown}"
+        );
+        until(scene, "pulls other.example --outcome bypassed", |it| {
+            it[0]["node"] == "node-2"
+        })
+        .await?;
+        let metrics = cluster.manager.metrics().await?;
+        ensure!(metrics.sum("darner_manager_bypassed_pulls_total", "") == 3.0);
+        Ok(())
+    });
+}
+
+#[test]
+fn savings_match_the_registry_s_own_count_and_survive_a_crash_of_the_manager() {
+    scene::run_healthy("answers_savings", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let zoned = |name: &str, settings: TestSettings| {
+            let zone = toml::Value::from(&name[name.len() - 1..]);
+            settings.set(
+                "node.labels",
+                toml::Table::from_iter([("zone".to_owned(), zone)]),
+            )
+        };
+        let mut cluster = start(scene, &upstream, &["seed-a", "node-a", "node-b"], zoned).await?;
+        let (image, unused) = (&upstream.images.middle, &upstream.images.tiny);
+        text(
+            scene,
+            &format!("preheat {} --to seeds --wait", unused.reference(NAME)),
+        )?;
+        let clients = cluster.clients()?;
+        for client in &clients {
+            client.pull(image).await?;
+        }
+        let size = image.bytes();
+        until(scene, "savings", |it| {
+            it["total"]["served_bytes"] == 2 * size && it["total"]["pulls"] == 2
+        })
+        .await?;
+
+        cluster.manager.kill()?;
+        clients[1].pull(image).await?;
+        cluster.manager.restart().await?;
+        let read =
+            upstream.request_log().blob_bytes(image) + upstream.request_log().blob_bytes(unused);
+        let is_complete = |it: &Value| {
+            let total = &it["total"];
+            total["pulls"] == 3
+                && total["served_bytes"] == 3 * size
+                && total["upstream_bytes"].as_u64() >= Some(size + unused.bytes())
+        };
+        let savings = until(scene, "savings", is_complete).await?;
+        // The registry has sent more only if a node cancelled a read.
+        let counted = savings["total"]["upstream_bytes"].as_u64().unwrap_or(0);
+        ensure!(
+            counted <= read && savings["total"]["saved_bytes"] == 3 * size - counted,
+            "{read}: {savings}"
+        );
+        // A piece that is late may be fetched twice.
+        let crossed = savings["total"]["cross_zone_bytes"].as_u64().unwrap_or(0);
+        ensure!((size..size * 5 / 4).contains(&crossed), "{savings}");
+        let items = &savings["items"];
+        ensure!(
+            items[0]["name"] == format!("{NAME}/{}", image.repository)
+                && items[0]["private"] == false,
+            "{items}"
+        );
+        ensure!(
+            items[1]["saved_bytes"] == -i64::try_from(unused.bytes())?,
+            "{items}"
+        );
+        check_answer(scene, "savings", &["Saved ", "crossed zones"])?;
+        check_answer(scene, "savings --since 30d --until 2d", &["Saved nothing"])?;
+        let metrics = cluster.manager.metrics().await?;
+        ensure!(metrics.sum("darner_manager_served_bytes_total", "") == size as f64);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_disk_lists_its_images_models_and_files_by_size() {
+    scene::run("answers_disk", async |scene| {
+        const FILE_BYTES: usize = 100_000;
+        let (upstream, hub) = (TestUpstream::start(scene).await?, ModelHub::start()?);
+        let cluster = start(scene, &upstream, &["node-1"], |_, it| {
+            hub.add_as_upstream(it)
+        })
+        .await?;
+        let (node, image) = (&cluster.mirrors[0], &upstream.images.tiny);
+        cluster.pull_everywhere(image).await?;
+        std::fs::write(scene.path("file"), vec![7; FILE_BYTES])?;
+        let put = file_commands::put(node, &scene.path("file"), &[]).await?;
+        ensure!(put.status.success(), "{put:?}");
+        let model = format!("hf://{MODEL}");
+        process::run(file_commands::get(node, &model, &scene.path("model"))?).await?;
+
+        let disk = until(scene, "disk node-1", |it| {
+            it["model_bytes"].as_u64() >= Some(hub.size())
+        })
+        .await?;
+        let items = disk["items"].as_array().context("no items")?;
+        ensure!(
+            items
+                .iter()
+                .map(|it| &it["kind"])
+                .eq(["model", "file", "image"]),
+            "{disk}"
+        );
+        ensure!(disk["file_bytes"] == FILE_BYTES, "{disk}");
+        ensure!(
+            items[2]["size_bytes"] == image.bytes() + image.own_manifest()?.size,
+            "{disk}"
+        );
+        check_answer(
+            scene,
+            "disk node-1",
+            &["node-1 stores ", "97.7 KiB of files", &model],
+        )?;
+        let by_use = run_json(scene, &words("disk node-1 --sort last-used"))?;
+        let by_use = by_use["items"].as_array().context("no items")?;
+        ensure!(
+            by_use.is_sorted_by_key(|it| it["last_used_ms"].as_u64()),
+            "{by_use:?}"
+        );
+        until(scene, &format!("pulls {model}"), |it| {
+            it[0]["outcome"] == "complete"
+        })
+        .await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_lone_node_answers_and_shows_private_names_only_with_its_token() {
+    scene::run("answers_alone", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let image = &upstream.images.tiny;
+        let tokens = [(image.repository.clone(), "secret".to_owned())];
+        upstream.guard(TestUpstreamAuth::Tokens(tokens.into_iter().collect()));
+        let settings = in_plain_text(mirror_settings(scene, &upstream, "alone")?);
+        let mut node = Darner::start(scene, "alone", "mirror", &settings).await?;
+        TestClient::new(&node, NAME)?
+            .with_token("secret")
+            .pull(image)
+            .await?;
+        TestClient::new(&node, "other.example")?
+            .head("app/manifests/v1")
+            .await?;
+
+        let via = format!("--via {}", node.url("registry")?);
+        let owner = format!("{via} --data-dir {}", scene.path("data-alone").display());
+        let pulls = until(scene, &format!("pulls --outcome complete {owner}"), |it| {
+            *it != json!([])
+        })
+        .await?;
+        let id = pulls[0]["id"].as_str().context("no id")?;
+        check_answer(
+            scene,
+            &format!("pulls show {id} {owner}"),
+            &["came from the registry"],
+        )?;
+        until(scene, &format!("pulls bypassed {via}"), |it| {
+            it["pulls"] == 1
+        })
+        .await?;
+        until(scene, &format!("savings {via}"), |it| {
+            it["total"]["served_bytes"] == image.bytes()
+        })
+        .await?;
+        until(scene, &format!("disk {owner}"), |it| {
+            it["items"][0]["kind"] == "image"
+        })
+        .await?;
+        for command in ["pulls", "savings", "disk"] {
+            ensure!(text(scene, &format!("{command} {owner}"))?.contains(&image.repository));
+            ensure!(!text(scene, &format!("{command} {via} -o json"))?.contains(&image.repository));
+        }
+        node.stop().await?;
+        for (line, status) in [("pulls", 4), ("pulls --since 7", 2)] {
+            let output = run_darner(scene, &words(&format!("{line} {via}")), "")?;
+            ensure!(output.status.code() == Some(status), "{line}: {output:?}");
+        }
+        Ok(())
+    });
+}

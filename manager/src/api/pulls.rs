@@ -1,0 +1,105 @@
+//! Pulls, the traffic that they saved, and what fills a node's disk.
+//!
+//! As with images, viewers see no private names. Sums include private content for every role.
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use darner_service::clock::now_ms;
+
+use super::Api;
+use super::body::Query;
+use super::images::visibility_of;
+use super::page::{List, Page};
+use super::problem::Problem;
+use crate::pulls::query::{PeriodQuery, PullQuery};
+use crate::pulls::totals::{BypassList, Savings};
+use crate::pulls::views::{DiskView, PullView};
+use crate::users::credentials::ApiCaller;
+
+/// Pulls of images and models, without their layers
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/pulls", tag = "pulls", params(PullQuery),
+    responses((status = 200, body = List<PullView>))))]
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Query(query): Query<PullQuery>,
+) -> Result<Json<List<PullView>>, Problem> {
+    let limit = checked_limit(query.limit)?;
+    let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
+    let found = api
+        .pulls
+        .list(visibility_of(&caller), &filter, limit + 1)
+        .await?;
+    Ok(Json(List::of(found, limit, |pull| {
+        filter.cursor(&pull.record)
+    })))
+}
+
+/// A pull, with the timeline of its layers
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/pulls/{id}", tag = "pulls",
+    params(("id" = String, Path, description = "The pull's id, as in the node's log")),
+    responses((status = 200, body = PullView))))]
+pub(crate) async fn show(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Path(id): Path<String>,
+) -> Result<Json<PullView>, Problem> {
+    let not_found = || Problem::not_found(&format!("record of a pull with the id {id}"));
+    let wanted = id.parse().map_err(|_| not_found())?;
+    let found = api.pulls.get(visibility_of(&caller), wanted).await?;
+    found.map(Json).ok_or_else(not_found)
+}
+
+/// Pulls that bypassed the mirror, by registry, with the setting that would mirror them
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/bypasses", tag = "pulls", params(PeriodQuery),
+    responses((status = 200, body = BypassList))))]
+pub(crate) async fn bypasses(
+    State(api): State<Api>,
+    Query(query): Query<PeriodQuery>,
+) -> Result<Json<BypassList>, Problem> {
+    let limit = checked_limit(query.limit)?;
+    let period = query.period(now_ms()).map_err(Problem::bad_request)?;
+    Ok(Json(api.pulls.bypasses(period, limit).await?))
+}
+
+/// The traffic that was saved in a period, and the images that saved most
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/savings", tag = "pulls", params(PeriodQuery),
+    responses((status = 200, body = Savings))))]
+pub(crate) async fn savings(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Query(query): Query<PeriodQuery>,
+) -> Result<Json<Savings>, Problem> {
+    let limit = checked_limit(query.limit)?;
+    let period = query.period(now_ms()).map_err(Problem::bad_request)?;
+    Ok(Json(
+        api.pulls
+            .savings(visibility_of(&caller), period, limit)
+            .await?,
+    ))
+}
+
+/// The largest images, models and files on a node's disk
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/nodes/{id}/disk", tag = "pulls",
+    params(("id" = String, Path, description = "The id of a mirror or seed")),
+    responses((status = 200, body = DiskView))))]
+pub(crate) async fn disk(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Path(id): Path<String>,
+) -> Result<Json<DiskView>, Problem> {
+    let not_found = || {
+        let why = format!(
+            "no node {id} has reported its disk; check the id, and that the node runs this version"
+        );
+        Problem::new(StatusCode::NOT_FOUND, why)
+    };
+    let node = id.parse().map_err(|_| not_found())?;
+    let found = api.pulls.disk(visibility_of(&caller), &node).await?;
+    found.map(Json).ok_or_else(not_found)
+}
+
+fn checked_limit(limit: Option<usize>) -> Result<usize, Problem> {
+    Page { limit, after: None }.limit()
+}

@@ -1,0 +1,342 @@
+//! Pulls: the list, one pull with the timeline of its layers, and those that bypassed the mirror.
+
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
+use maud::{Markup, html};
+
+use super::layout::ConsoleColumn::{Number, Text};
+use super::layout::{
+    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, SortLink, badge, secondary_action,
+};
+use super::picture::{self, BarPart, Traffic};
+use super::search::{Filter, FilterKind, ListQuery, link};
+use super::{savings, text};
+use crate::api::body::Query;
+use crate::api::problem::Problem;
+use crate::api::{Api, pulls};
+use crate::pulls::query::{PeriodQuery, PullOrder, PullQuery};
+use crate::pulls::views::{PullView, count_text, duration_text, layer_name, source_label};
+use crate::users::UserRole;
+use crate::users::credentials::ApiCaller;
+
+const TIMELINE_WIDTH: u64 = 200;
+
+const FILTERS: &[Filter] = &[
+    Filter {
+        name: "name",
+        label: "Image or model",
+        kind: FilterKind::Text("redis:7"),
+    },
+    Filter {
+        name: "node",
+        label: "Node",
+        kind: FilterKind::Text(""),
+    },
+    Filter {
+        name: "outcome",
+        label: "Outcome",
+        kind: FilterKind::OneOf(&[
+            "running",
+            "complete",
+            "checked",
+            "cancelled",
+            "failed",
+            "refused",
+            "bypassed",
+        ]),
+    },
+    Filter {
+        name: "since",
+        label: "Since (UTC)",
+        kind: FilterKind::Text("2h or 2026-07-01"),
+    },
+];
+
+pub(super) async fn list(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    headers: HeaderMap,
+    listing: Result<ListQuery<PullQuery>, Problem>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/pulls", &headers);
+    match listing {
+        // A search may read all records, which is too much to repeat twice a second.
+        Ok(listing) if listing.is_filtered() => {
+            visit.result(list_page(api, visit.clone(), listing).await)
+        }
+        Ok(listing) => visit.live(&api, listing, list_page).await,
+        Err(problem) => visit.problem(&problem),
+    }
+}
+
+async fn list_page(
+    api: Api,
+    visit: PageVisit,
+    listing: ListQuery<PullQuery>,
+) -> Result<ConsolePage, Problem> {
+    let found = pulls::list(State(api), visit.extension(), Query(listing.query.clone()))
+        .await?
+        .0;
+    let columns = [
+        Text("Image"),
+        Text("Node"),
+        Text("Outcome"),
+        Number("Took"),
+        Text("Waited for"),
+        Number("Size"),
+        Text("Most from"),
+        Number("Started"),
+    ];
+    let rows = found.items.iter().map(|pull| {
+        let record = &pull.record;
+        [
+            html! {
+                a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
+                @if record.kind == PullKind::Preheat { span.note { " preheat" } }
+            },
+            html! { (pull.node) },
+            badge(tone(record.outcome), record.outcome.as_str()),
+            html! { (duration_text(record.duration_ms)) },
+            cause(pull.waited_for),
+            html! { (text::bytes(pull.total_bytes)) },
+            main_source(&record.bytes),
+            text::time(record.started_ms),
+        ]
+    });
+    let empty = match listing.is_filtered() {
+        true => html! { "No pull matches." },
+        false => {
+            html! { "No node has reported a pull. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
+        }
+    };
+    let caption = if visit.has_role(UserRole::Operator) {
+        "Pulls on all nodes"
+    } else {
+        "Pulls of public content"
+    };
+    Ok(ConsolePage {
+        title: "Pulls".to_owned(),
+        actions: secondary_action("/bypasses", "Bypassed pulls"),
+        filters: listing.filters(FILTERS),
+        main: html! {
+            (layout::sortable_table(caption, columns, rows, &empty, |column| sort_link(&listing, column)))
+            (layout::next_page_link(&listing.path(), found.next.as_deref()))
+        },
+        ..ConsolePage::default()
+    })
+}
+
+fn sort_link(listing: &ListQuery<PullQuery>, column: ConsoleColumn) -> Option<SortLink> {
+    let (order, value) = match column.name() {
+        "Started" => (PullOrder::Started, None),
+        "Took" => (PullOrder::Duration, Some("duration")),
+        "Size" => (PullOrder::Size, Some("size")),
+        _ => return None,
+    };
+    Some(SortLink {
+        href: listing.with("sort", value.map(str::to_owned)),
+        is_descending: (listing.query.sort.unwrap_or_default() == order).then_some(true),
+    })
+}
+
+pub(super) async fn show(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    headers: HeaderMap,
+    Path(id): Path<String>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/pulls", &headers);
+    visit.live(&api, id, pull_page).await
+}
+
+async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage, Problem> {
+    let pull = pulls::show(State(api), visit.extension(), Path(id))
+        .await?
+        .0;
+    let record = &pull.record;
+    let kind = match record.kind {
+        PullKind::Pull => "Pull",
+        PullKind::Preheat => "Preheat",
+    };
+    Ok(ConsolePage {
+        title: format!("{kind} of {}", short_name(&pull.name)),
+        actions: secondary_action(&link("/pulls", "name", &pull.name), "Other pulls"),
+        main: html! {
+            (layout::answer(tone(record.outcome), &pull.summary))
+            div.halves {
+                @if pull.waited_for.is_some() { (waits(&record.waits_ms)) }
+                @if pull.total_bytes > 0 { (picture::bar("Where the bytes came from", &sources(&record.bytes))) }
+            }
+            @if !record.layers.is_empty() { (timeline(&pull)) }
+            h2 { "Details" }
+            dl.facts {
+                div { dt { "Node" } dd { a href={ "/nodes/" (pull.node) } { (pull.node) } } }
+                div { dt { "Started" } dd { (text::exact_time(record.started_ms)) } }
+                div { dt { "Outcome" } dd { (badge(tone(record.outcome), record.outcome.as_str())) } }
+                @if !record.client.is_empty() { div { dt { "Client" } dd { (record.client) } } }
+                @if let Some(digest) = record.digest { div { dt { "Digest" } dd { code { (digest) } } } }
+                div { dt { "Id in the node's log" } dd { code { (record.id) } } }
+            }
+        },
+        ..ConsolePage::default()
+    })
+}
+
+fn waits(waits: &WaitTimes) -> Markup {
+    html! {
+        figure {
+            figcaption { "What it waited for" }
+            div.waits {
+                @for cause in WaitCause::ALL {
+                    span { (cause.as_str()) }
+                    (span(waits.total(), 0, waits[*cause], None))
+                    span { (duration_text(waits[*cause])) }
+                }
+            }
+        }
+    }
+}
+
+fn timeline(pull: &PullView) -> Markup {
+    let columns = [
+        Text("Layer"),
+        Text("Timeline"),
+        Number("Start"),
+        Number("Took"),
+        Text("Waited for"),
+        Number("Size"),
+        Text("Most from"),
+    ];
+    let rows = pull.record.layers.iter().map(|layer| {
+        let (start, length) = pull.bar_of(layer, TIMELINE_WIDTH);
+        [
+            html! { @if layer.path.is_empty() { code title=(layer.digest) { (layer_name(layer)) } } @else { (text::breakable(&layer.path)) } },
+            span(TIMELINE_WIDTH, start, length, layer.bytes.largest().map(traffic)),
+            html! { (duration_text(layer.start_ms)) },
+            html! { (duration_text(layer.duration_ms)) },
+            cause(layer.waits_ms.largest()),
+            html! { (text::bytes(layer.size_bytes)) },
+            main_source(&layer.bytes),
+        ]
+    });
+    let caption = format!("Layers over {}", duration_text(pull.record.duration_ms));
+    html! {
+        (layout::table(&caption, columns, rows, &html! {}))
+        @if pull.record.layers_left_off > 0 { p.note { "And " (count_text(pull.record.layers_left_off, "faster layer")) "." } }
+    }
+}
+
+/// A bar from `start` on a track of the length `whole`. Its numbers must stand beside it as text.
+pub(super) fn span(whole: u64, start: u64, length: u64, traffic: Option<Traffic>) -> Markup {
+    let scaled = |value: u64| u128::from(value) * 1000 / u128::from(whole.max(1));
+    html! {
+        svg.span viewBox="0 0 1000 1" preserveAspectRatio="none" aria-hidden="true" {
+            rect.track width="1000" height="1" {}
+            rect class={ "part " (traffic.map_or("", Traffic::class)) } x=(scaled(start)) width=(scaled(length)) height="1" {}
+        }
+    }
+}
+
+/// The colour of a kind of traffic, before its name.
+pub(super) fn key(traffic: Traffic) -> Markup {
+    html! { svg.key viewBox="0 0 12 12" aria-hidden="true" { rect class={ "part " (traffic.class()) } width="12" height="12" {} } }
+}
+
+fn sources(bytes: &SourceBytes) -> Vec<BarPart> {
+    let parts = ByteSource::ALL.iter().map(|source| BarPart {
+        name: source_label(*source),
+        value: bytes[*source],
+        traffic: traffic(*source),
+    });
+    parts.filter(|part| part.value > 0).collect()
+}
+
+fn traffic(source: ByteSource) -> Traffic {
+    match source {
+        ByteSource::Store => Traffic::Store,
+        ByteSource::SameZone => Traffic::Peer,
+        ByteSource::Seed => Traffic::Seed,
+        ByteSource::OtherZone | ByteSource::SeedOtherZone => Traffic::FarPeer,
+        ByteSource::Registry => Traffic::Registry,
+    }
+}
+
+fn main_source(bytes: &SourceBytes) -> Markup {
+    html! { @if let Some(source) = bytes.largest() { (key(traffic(source))) (source_label(source)) } @else { "–" } }
+}
+
+fn cause(cause: Option<WaitCause>) -> Markup {
+    html! { (cause.map_or("–", WaitCause::as_str)) }
+}
+
+fn tone(outcome: PullOutcome) -> BadgeTone {
+    match outcome {
+        PullOutcome::Running => BadgeTone::Busy,
+        PullOutcome::Complete => BadgeTone::Good,
+        PullOutcome::Checked | PullOutcome::Cancelled => BadgeTone::Calm,
+        PullOutcome::Refused | PullOutcome::Bypassed => BadgeTone::Warning,
+        PullOutcome::Failed => BadgeTone::Bad,
+    }
+}
+
+/// A name with only the first digits of the digest at its end.
+pub(super) fn short_name(name: &str) -> &str {
+    let digest = name.rfind("sha256:");
+    digest.map_or(name, |at| &name[..at + text::short(&name[at..]).len()])
+}
+
+pub(super) async fn bypasses(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    listing: Result<ListQuery<PeriodQuery>, Problem>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/pulls", &HeaderMap::new());
+    visit.result(async { bypasses_page(api, &visit, listing?.query).await }.await)
+}
+
+async fn bypasses_page(
+    api: Api,
+    visit: &PageVisit,
+    query: PeriodQuery,
+) -> Result<ConsolePage, Problem> {
+    let found = pulls::bypasses(State(api), Query(query.clone())).await?.0;
+    let columns = [
+        Text("Registry"),
+        Number("Pulls"),
+        Text("Why"),
+        Text("To mirror them"),
+    ];
+    let rows = found.items.iter().map(|item| {
+        let name = match &item.registry {
+            Some(name) if visit.has_role(UserRole::Operator) => {
+                html! { a href={ (link("/pulls", "name", name)) "&outcome=bypassed" } { (name) } }
+            }
+            name => html! { (name.as_deref().unwrap_or("Others")) },
+        };
+        [
+            name,
+            html! { (text::number(item.pulls)) },
+            html! { (item.why) },
+            html! { div.long { (item.remedy.as_deref().unwrap_or("–")) } },
+        ]
+    });
+    let tone = if found.pulls == 0 {
+        BadgeTone::Good
+    } else {
+        BadgeTone::Warning
+    };
+    Ok(ConsolePage {
+        title: "Bypassed pulls".to_owned(),
+        actions: html! { @if visit.has_role(UserRole::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
+        filters: savings::periods("/bypasses", &query),
+        main: html! {
+            (layout::answer(tone, &found.summary))
+            @if found.pulls > 0 { (layout::table("By registry", columns, rows, &html! {})) }
+            p.note { "A runtime that never asks its mirror leaves no record. " code { "darner doctor" } " on the node finds that." }
+        },
+        ..ConsolePage::default()
+    })
+}

@@ -1,0 +1,201 @@
+//! The traffic that was saved in a period, and the images that saved most.
+
+use axum::Extension;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use darner_proto::pulls::HOUR_MS;
+use maud::{Markup, html};
+
+use super::layout::ConsoleColumn::{Number, Text};
+use super::layout::{self, BadgeTone, ConsolePage, PageVisit};
+use super::picture::Traffic;
+use super::pulls::key;
+use super::search::{ListQuery, SortKeys, link};
+use super::text;
+use crate::api::body::Query;
+use crate::api::problem::Problem;
+use crate::api::{Api, pulls};
+use crate::pulls::query::{DEFAULT_SINCE, PeriodQuery};
+use crate::pulls::totals::{RepositorySavings, Savings, SavingsStep, TrafficSums};
+use crate::pulls::views::{count_text, signed_size_text, utc_text};
+use crate::users::credentials::ApiCaller;
+
+const CHART_HEIGHT: u64 = 1000;
+/// Up to this many columns each have a label.
+const MAX_LABELS: usize = 8;
+
+const SORTS: SortKeys<RepositorySavings> = &[
+    ("Image", |it| it.name.as_str().into()),
+    ("Saved", |it| it.sums.saved_bytes.abs_diff(i64::MIN).into()),
+    ("Pulls", |it| it.sums.pulls.into()),
+    ("To clients", |it| it.sums.served_bytes.into()),
+    ("From registries", |it| it.sums.upstream_bytes.into()),
+    ("Across zones", |it| it.sums.cross_zone_bytes.into()),
+];
+
+pub(super) async fn show(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    listing: Result<ListQuery<PeriodQuery>, Problem>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/savings", &HeaderMap::new());
+    visit.result(async { page(api, &visit, listing?).await }.await)
+}
+
+async fn page(
+    api: Api,
+    visit: &PageVisit,
+    listing: ListQuery<PeriodQuery>,
+) -> Result<ConsolePage, Problem> {
+    let savings = pulls::savings(State(api), visit.extension(), Query(listing.query.clone()))
+        .await?
+        .0;
+    let items = listing.page(SORTS, savings.items.clone())?.items;
+    let columns = [
+        Text("Image"),
+        Number("Saved"),
+        Number("Pulls"),
+        Number("To clients"),
+        Number("From registries"),
+        Number("Across zones"),
+    ];
+    let rows = items.iter().map(|item| {
+        let name =
+            html! { a href=(link("/pulls", "name", &item.name)) { (text::breakable(&item.name)) } };
+        row(name, item.sums)
+    });
+    let others = (savings.others != TrafficSums::default())
+        .then(|| row(html! { "Files and others" }, savings.others));
+    let empty = html! { "No node has reported traffic in this period. " a href="/pulls" { "Show all pulls" } "." };
+    Ok(ConsolePage {
+        title: "Savings".to_owned(),
+        filters: periods("/savings", &listing.query),
+        main: html! {
+            (layout::answer(BadgeTone::Calm, &savings.summary))
+            @if savings.total != TrafficSums::default() { (headline(savings.total)) (chart(&savings)) }
+            (listing.table("Images and models that saved most", columns, SORTS, rows.chain(others), &empty))
+            p.note { "A saving is what clients got, less what any node read from a registry. A preheat is negative until clients pull it." }
+        },
+        ..ConsolePage::default()
+    })
+}
+
+/// Links to the same page for other periods.
+pub(super) fn periods(path: &str, query: &PeriodQuery) -> Markup {
+    let chosen = query.since.as_deref().unwrap_or(DEFAULT_SINCE);
+    html! {
+        nav.spans aria-label="Period" {
+            @for (since, words) in [("24h", "24 hours"), ("7d", "7 days"), ("30d", "30 days"), ("365d", "1 year")] {
+                a href=(link(path, "since", since)) aria-current=[(since == chosen).then_some("true")] { (words) }
+            }
+        }
+    }
+}
+
+fn row(name: Markup, sums: TrafficSums) -> [Markup; 6] {
+    [
+        name,
+        html! { (signed_size_text(sums.saved_bytes)) },
+        html! { (text::number(sums.pulls)) },
+        html! { (text::bytes(sums.served_bytes)) },
+        html! { (text::bytes(sums.upstream_bytes)) },
+        html! { (text::bytes(sums.cross_zone_bytes)) },
+    ]
+}
+
+fn headline(total: TrafficSums) -> Markup {
+    layout::figures([
+        (
+            "To clients",
+            text::bytes(total.served_bytes),
+            format!("in {}", count_text(total.pulls, "pull")),
+        ),
+        (
+            "From registries",
+            text::bytes(total.upstream_bytes),
+            "also by seeds and preheats".to_owned(),
+        ),
+        (
+            "Saved",
+            signed_size_text(total.saved_bytes),
+            "the difference".to_owned(),
+        ),
+        (
+            "Saved within zones",
+            signed_size_text(total.zone_saved_bytes),
+            format!("{} crossed zones", text::bytes(total.cross_zone_bytes)),
+        ),
+    ])
+}
+
+/// A column for each step: what registries sent, and the saving on top of it.
+fn chart(savings: &Savings) -> Markup {
+    let steps = &savings.steps;
+    let tops = steps
+        .iter()
+        .map(|it| it.sums.served_bytes.max(it.sums.upstream_bytes));
+    let max = tops.max().unwrap_or(0).max(1);
+    let tick = max.div_ceil(4).next_power_of_two();
+    let ticks = max.div_ceil(tick);
+    let height = |bytes: u64| {
+        u128::from(bytes) * u128::from(CHART_HEIGHT) / (u128::from(tick) * u128::from(ticks))
+    };
+    let is_hourly = savings.step_ms == HOUR_MS;
+    let name = if is_hourly {
+        "Traffic by hour (UTC)"
+    } else {
+        "Traffic by day (UTC)"
+    };
+    let label = |step: &SavingsStep| {
+        let time = utc_text(step.start_ms);
+        time.get(if is_hourly { 11..16 } else { 5..10 })
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let is_short = steps.len() <= MAX_LABELS;
+    let is_labelled = |at: usize| is_short || [0, steps.len() / 2, steps.len() - 1].contains(&at);
+    let width = steps.len() * 10;
+    html! {
+        figure.chart {
+            figcaption { (name) }
+            div.plot {
+                ol.marks aria-hidden="true" { @for at in (0..=ticks).rev() { li { (text::bytes(tick.saturating_mul(at)).replace(".0 ", " ")) } } }
+                svg.lines role="img" viewBox={ "0 -" (CHART_HEIGHT) " " (width) " " (CHART_HEIGHT) } preserveAspectRatio="none"
+                    aria-label={ (name) ": at most " (text::bytes(max)) } {
+                    @for at in 0..=ticks { path.tick d={ "M0 -" (CHART_HEIGHT * at / ticks) "H" (width) } {} }
+                    @for (at, step) in steps.iter().enumerate() {
+                        @for (traffic, bytes) in [(Traffic::Saved, step.sums.served_bytes), (Traffic::Registry, step.sums.upstream_bytes)] {
+                            rect class={ "part " (traffic.class()) } x=(at * 10 + 2) y={ "-" (height(bytes)) } width="6" height=(height(bytes)) {}
+                        }
+                    }
+                }
+                ol.times.each[is_short] aria-hidden="true" {
+                    @for (at, step) in steps.iter().enumerate() { @if is_labelled(at) { li { (label(step)) } } }
+                }
+            }
+            ul.legend { li { (key(Traffic::Saved)) "Saved" } li { (key(Traffic::Registry)) "Read from registries" } }
+            (data(steps))
+        }
+    }
+}
+
+fn data(steps: &[SavingsStep]) -> Markup {
+    html! {
+        details {
+            summary { "Data" }
+            table.plain {
+                thead { tr { th scope="col" { "From (UTC)" } th.number scope="col" { "Saved" } th.number scope="col" { "Read" } } }
+                tbody {
+                    @for step in steps.iter().rev() {
+                        tr {
+                            th scope="row" { (utc_text(step.start_ms)) }
+                            td.number { (signed_size_text(step.sums.saved_bytes)) }
+                            td.number { (text::bytes(step.sums.upstream_bytes)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

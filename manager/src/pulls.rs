@@ -1,0 +1,146 @@
+//! What nodes report about their pulls: records, totals of traffic, and what fills their disks.
+//!
+//! All of it is in the database, so every manager gives the same answers, also after a restart. A node repeats a report
+//! until it gets a reply, and gets one only after the commit. The same transaction stores the report's number, so a
+//! repeated report changes nothing.
+//!
+//! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`, `total_rows` and
+//! `disk_rows` each bound their table. [`query`], [`totals`] and [`views`] are pure, and also give `darner pulls` its
+//! answers on a node without a manager.
+
+use darner_proto::id::{HostId, Role};
+use darner_proto::pulls::{PullId, PullOutcome};
+use darner_service::clock::now_ms;
+
+use crate::database::{DatabaseError, ManagerDatabase};
+use crate::images::Visibility;
+use crate::membership::MemberKey;
+
+mod disk_rows;
+pub(crate) mod metrics;
+pub mod query;
+mod record_rows;
+#[cfg(test)]
+pub(crate) mod tests;
+mod total_rows;
+pub mod totals;
+pub mod views;
+pub(crate) mod writer;
+
+use query::{PullFilter, TotalsPeriod};
+use totals::{BypassList, Savings, TotalKind};
+use views::{DiskView, PullView};
+
+/// More than the ring of running pulls holds of usual records.
+const MAX_RUNNING: usize = 20_000;
+
+/// Reads what nodes have reported. Each method fails only if the database cannot be read.
+#[derive(Debug, Clone)]
+pub struct PullHistory {
+    database: ManagerDatabase,
+}
+
+impl PullHistory {
+    pub fn new(database: ManagerDatabase) -> Self {
+        Self { database }
+    }
+
+    /// Pulls without their layers.
+    pub async fn list(
+        &self,
+        visibility: Visibility,
+        filter: &PullFilter,
+        limit: usize,
+    ) -> Result<Vec<PullView>, DatabaseError> {
+        let mut connection = self.database.read().await?;
+        let found = record_rows::list(&mut connection, visibility, filter, limit, now_ms()).await;
+        found.map_err(|error| self.database.failed(error))
+    }
+
+    /// The pulls and preheats in progress on all nodes.
+    pub async fn running(&self, visibility: Visibility) -> Result<Vec<PullView>, DatabaseError> {
+        let filter = PullFilter {
+            outcome: Some(PullOutcome::Running),
+            ..PullFilter::default()
+        };
+        self.list(visibility, &filter, MAX_RUNNING).await
+    }
+
+    pub async fn get(
+        &self,
+        visibility: Visibility,
+        id: PullId,
+    ) -> Result<Option<PullView>, DatabaseError> {
+        let mut connection = self.database.read().await?;
+        let found = record_rows::get(&mut connection, visibility, id, now_ms()).await;
+        found.map_err(|error| self.database.failed(error))
+    }
+
+    /// The savings of a period, with the `limit` repositories that saved most.
+    pub async fn savings(
+        &self,
+        visibility: Visibility,
+        period: TotalsPeriod,
+        limit: usize,
+    ) -> Result<Savings, DatabaseError> {
+        let failed = |error| self.database.failed(error);
+        let mut connection = self.database.read().await?;
+        // Names first: if a report arrives in between, they still do not exceed the whole.
+        let by_name = total_rows::by_name(
+            &mut connection,
+            TotalKind::Traffic,
+            visibility,
+            period,
+            limit + 1,
+        );
+        let by_name = by_name.await.map_err(failed)?;
+        let by_hour = total_rows::traffic_by_hour(&mut connection, period).await;
+        Ok(Savings::new(
+            period,
+            &by_hour.map_err(failed)?,
+            by_name,
+            limit,
+        ))
+    }
+
+    /// The `limit` registries and causes with the most bypassing pulls.
+    pub async fn bypasses(
+        &self,
+        period: TotalsPeriod,
+        limit: usize,
+    ) -> Result<BypassList, DatabaseError> {
+        let mut connection = self.database.read().await?;
+        let mut by_name = Vec::new();
+        for kind in TotalKind::bypasses() {
+            let found =
+                total_rows::by_name(&mut connection, kind, Visibility::All, period, usize::MAX);
+            by_name.extend(found.await.map_err(|error| self.database.failed(error))?);
+        }
+        Ok(BypassList::new(period, by_name, limit))
+    }
+
+    /// The disk of the mirror with this id, else that of the seed.
+    pub async fn disk(
+        &self,
+        visibility: Visibility,
+        id: &HostId,
+    ) -> Result<Option<DiskView>, DatabaseError> {
+        let mut connection = self.database.read().await?;
+        for role in [Role::Mirror, Role::Seed] {
+            let key = MemberKey {
+                role,
+                id: id.clone(),
+            };
+            let found = disk_rows::get(&mut connection, &key).await;
+            if let Some((reported_ms, mut usage)) =
+                found.map_err(|error| self.database.failed(error))?
+            {
+                usage.keep(usize::MAX, |item| {
+                    visibility == Visibility::All || !item.private
+                });
+                return Ok(Some(DiskView::new(id.to_string(), reported_ms, usage)));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,75 @@
+//! Metrics of what nodes report. Each report counts at one manager, so their sum is the cluster's. No label has a name
+//! that a client chooses.
+
+use darner_service::metrics::MetricsRegistry;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+
+use super::totals::{NamedTotal, TotalKind};
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PullReportMetrics {
+    served: Counter,
+    upstream: Counter,
+    cross_zone: Counter,
+    bypassed: Family<BypassLabel, Counter>,
+    pub(super) dropped: Counter,
+    pub(super) deferred: Counter,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct BypassLabel {
+    problem: &'static str,
+}
+
+impl PullReportMetrics {
+    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
+        let new = Self::default();
+        metrics.register(|registry| {
+            registry.register(
+                "manager_served_bytes",
+                "Bytes of layers and files that nodes sent to clients",
+                new.served.clone(),
+            );
+            registry.register(
+                "manager_upstream_bytes",
+                "Bytes that nodes read upstream, also as seeds and for preheats",
+                new.upstream.clone(),
+            );
+            registry.register(
+                "manager_cross_zone_bytes",
+                "Bytes that nodes got from nodes in other zones",
+                new.cross_zone.clone(),
+            );
+            registry.register(
+                "manager_bypassed_pulls",
+                "Pulls that mirrors left to the registry",
+                new.bypassed.clone(),
+            );
+            registry.register(
+                "manager_dropped_pull_records",
+                "Records that nodes dropped before they could report them",
+                new.dropped.clone(),
+            );
+            registry.register(
+                "manager_deferred_pull_reports",
+                "Reports that nodes must repeat because the database is slow or fails",
+                new.deferred.clone(),
+            );
+        });
+        new
+    }
+
+    pub(super) fn count(&self, total: &NamedTotal) {
+        self.served.inc_by(total.sums.served_bytes);
+        self.upstream.inc_by(total.sums.upstream_bytes);
+        self.cross_zone.inc_by(total.sums.cross_zone_bytes);
+        if let TotalKind::Bypass(problem) = total.kind {
+            let label = BypassLabel {
+                problem: problem.as_str(),
+            };
+            self.bypassed.get_or_create(&label).inc_by(total.sums.pulls);
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Records of pulls in the database.
+//!
+//! Each outcome belongs to a ring of a fixed number of bytes, so a flood of checks or refusals pushes out no real pull.
+
+use std::collections::BTreeMap;
+
+use darner_proto::id::HostId;
+use darner_proto::pulls::{HOUR_MS, PullId, PullOutcome, PullRecord};
+use darner_proto::wire;
+use prost::Message as _;
+use sqlx::any::AnyRow;
+use sqlx::{AnyConnection, Row as _};
+
+use super::query::{DAY_HOURS, PullFilter, PullOrder};
+use super::views::PullView;
+use crate::database::batch::for_rows;
+use crate::database::conditions::{SqlConditions, SqlValue, fetch};
+use crate::images::Visibility;
+
+/// The size of all rings together.
+pub(super) const MAX_RECORD_BYTES: u64 = 96 << 20;
+/// Each ring's name and outcomes, and its twelfths of the whole size.
+const RINGS: [(&str, &[PullOutcome], u64); 4] = [
+    ("running", &[PullOutcome::Running], 2),
+    (
+        "served",
+        &[PullOutcome::Complete, PullOutcome::Cancelled],
+        8,
+    ),
+    (
+        "unserved",
+        &[
+            PullOutcome::Failed,
+            PullOutcome::Refused,
+            PullOutcome::Bypassed,
+        ],
+        1,
+    ),
+    ("checked", &[PullOutcome::Checked], 1),
+];
+/// A row's numbers and its entries in the indexes.
+const ROW_OVERHEAD: usize = 200;
+const RETENTION_MS: u64 = 30 * DAY_HOURS * HOUR_MS;
+/// A node repeats its running pulls every few seconds. One that it has not repeated for this long is not shown.
+pub(super) const RUNNING_EXPIRY_MS: u64 = 30_000;
+
+const SELECT: &str = "SELECT node, record FROM pull";
+const UPSERT: &str = "INSERT INTO pull
+    (id, node, ring, ring_offset, reported_ms, name, private, outcome, started_ms, duration_ms, bytes, record) VALUES ?
+    ON CONFLICT (id, node) DO UPDATE SET ring = excluded.ring, ring_offset = excluded.ring_offset,
+        reported_ms = excluded.reported_ms, name = excluded.name, private = excluded.private,
+        outcome = excluded.outcome, started_ms = excluded.started_ms, duration_ms = excluded.duration_ms,
+        bytes = excluded.bytes, record = excluded.record";
+
+/// Records by their key in the table.
+pub(super) type NewRecords<'a> = BTreeMap<(PullId, &'a HostId), &'a PullRecord>;
+
+/// Makes the writers of other managers wait for this transaction, so that they cannot deadlock with it.
+pub(super) async fn lock(tx: &mut AnyConnection) -> Result<(), sqlx::Error> {
+    let sql = "UPDATE pull_ring SET written = written WHERE ring = 'served'";
+    fetch(tx, sql, Vec::new()).await.map(drop)
+}
+
+/// Adds or replaces records, and removes those that they push out of their rings.
+pub(super) async fn add(
+    tx: &mut AnyConnection,
+    records: &NewRecords<'_>,
+    max_bytes: u64,
+    now_ms: u64,
+) -> Result<(), sqlx::Error> {
+    for (ring, outcomes, twelfths) in RINGS {
+        if !records.values().any(|it| outcomes.contains(&it.outcome)) {
+            continue;
+        }
+        let written = sqlx::query_scalar("SELECT written FROM pull_ring WHERE ring = $1");
+        let mut written: i64 = written.bind(ring).fetch_one(&mut *tx).await?;
+        let mut rows = Vec::new();
+        for ((_, node), record) in records {
+            if outcomes.contains(&record.outcome) {
+                rows.push(row(node, record, ring, &mut written, now_ms));
+            }
+        }
+        for_rows(tx, UPSERT, rows).await?;
+        let sql = "UPDATE pull_ring SET written = $2 WHERE ring = $1";
+        fetch(tx, sql, vec![ring.into(), written.into()]).await?;
+        let oldest = written.saturating_sub_unsigned(max_bytes / 12 * twelfths);
+        let sql = "DELETE FROM pull WHERE ring = $1 AND ring_offset < $2";
+        fetch(tx, sql, vec![ring.into(), oldest.into()]).await?;
+    }
+    Ok(())
+}
+
+/// The values for [`UPSERT`]. Adds their size to `written`.
+fn row(
+    node: &HostId,
+    record: &PullRecord,
+    ring: &str,
+    written: &mut i64,
+    now_ms: u64,
+) -> Vec<SqlValue> {
+    let mut encoded = wire::PullRecord::from(record);
+    // Else the pulls of a node whose clock is ahead would stay at the top of the list.
+    let started_ms = record.started_ms.min(now_ms);
+    encoded.started_ms = started_ms;
+    let (name, encoded) = (record.name().to_lowercase(), encoded.encode_to_vec());
+    let offset = *written;
+    *written += (ROW_OVERHEAD + 2 * node.as_str().len() + name.len() + encoded.len()) as i64;
+    vec![
+        record.id.get().into(),
+        node.as_str().into(),
+        ring.into(),
+        offset.into(),
+        now_ms.into(),
+        SqlValue::Text(name),
+        i64::from(record.private).into(),
+        record.outcome.as_str().into(),
+        started_ms.into(),
+        record.duration_ms.into(),
+        record.bytes.total().into(),
+        SqlValue::Bytes(encoded),
+    ]
+}
+
+pub(super) async fn expire(tx: &mut AnyConnection, now_ms: u64) -> Result<(), sqlx::Error> {
+    // The start has an index, but is by the node's clock.
+    let sql = "DELETE FROM pull WHERE started_ms < $1 AND reported_ms < $1";
+    fetch(tx, sql, vec![now_ms.saturating_sub(RETENTION_MS).into()])
+        .await
+        .map(drop)
+}
+
+fn visible(visibility: Visibility, now_ms: u64) -> SqlConditions {
+    let fresh = now_ms.saturating_sub(RUNNING_EXPIRY_MS);
+    SqlConditions::default()
+        .and(
+            "private =",
+            (visibility == Visibility::Public).then_some(0_i64),
+        )
+        .and_term("(ring <> 'running' OR reported_ms > ?)", Some([fresh]))
+}
+
+pub(super) async fn list(
+    connection: &mut AnyConnection,
+    visibility: Visibility,
+    filter: &PullFilter,
+    limit: usize,
+    now_ms: u64,
+) -> Result<Vec<PullView>, sqlx::Error> {
+    let (after, order) = match filter.order {
+        PullOrder::Started => (
+            "(started_ms, id) < (?, ?)",
+            "ORDER BY started_ms DESC, id DESC",
+        ),
+        PullOrder::Duration => (
+            "(duration_ms, id) < (?, ?)",
+            "ORDER BY duration_ms DESC, id DESC",
+        ),
+        PullOrder::Size => ("(bytes, id) < (?, ?)", "ORDER BY bytes DESC, id DESC"),
+    };
+    let names = filter
+        .names
+        .as_ref()
+        .map(|names| names.each_ref().map(|part| containing(part)));
+    // The ring has an index.
+    let ring = filter
+        .outcome
+        .and_then(|outcome| RINGS.into_iter().find(|ring| ring.1.contains(&outcome)));
+    let conditions = visible(visibility, now_ms)
+        .and_term("(name LIKE ? ESCAPE '!' OR name LIKE ? ESCAPE '!')", names)
+        .and("node =", filter.node.as_ref().map(HostId::as_str))
+        .and("ring =", ring.map(|ring| ring.0))
+        .and("outcome =", filter.outcome.map(PullOutcome::as_str))
+        .and("started_ms >=", filter.since_ms)
+        .and("started_ms <", filter.until_ms)
+        .and_term(after, filter.after.map(|(value, id)| [value, id.get()]));
+    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+    let rows = conditions.rows(connection, SELECT, order, limit).await?;
+    Ok(rows
+        .iter()
+        .filter_map(parse)
+        .map(PullView::without_layers)
+        .collect())
+}
+
+/// The pattern of `LIKE` for texts that contain `part`.
+fn containing(part: &str) -> SqlValue {
+    let part = part
+        .replace('!', "!!")
+        .replace('%', "!%")
+        .replace('_', "!_");
+    SqlValue::Text(format!("%{part}%"))
+}
+
+pub(super) async fn get(
+    connection: &mut AnyConnection,
+    visibility: Visibility,
+    id: PullId,
+    now_ms: u64,
+) -> Result<Option<PullView>, sqlx::Error> {
+    let conditions = visible(visibility, now_ms).and("id =", Some(id.get()));
+    let rows = conditions
+        .rows(connection, SELECT, "ORDER BY node", 1)
+        .await?;
+    Ok(rows.first().and_then(parse))
+}
+
+/// `None` for a record that only a later version can read.
+fn parse(row: &AnyRow) -> Option<PullView> {
+    let encoded: Vec<u8> = row.try_get("record").ok()?;
+    let record = wire::PullRecord::decode(&encoded[..]).ok()?;
+    Some(PullView::new(
+        row.try_get("node").ok()?,
+        record.try_into().ok()?,
+    ))
+}

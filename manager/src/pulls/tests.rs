@@ -1,0 +1,413 @@
+use darner_proto::digest::Digest;
+use darner_proto::pulls::{
+    ByteSource, DiskItem, DiskItemKind, DiskUsage, HOUR_MS, ProblemTotal, PullKind, PullProblem,
+    PullRecord, PulledLayer, PullsReport, SourceBytes, TrafficTotal, WaitCause, WaitTimes,
+};
+use serde_json::{Value, from_value, json};
+
+use super::query::{PeriodQuery, PullQuery};
+use super::writer::{MemberReport, PullReportWriter};
+use super::*;
+use crate::api::tests::ApiFixture;
+use crate::database::conditions::fetch;
+use crate::database::testing::TestDatabase;
+use crate::users::{UserRole, audit};
+
+mod bounds;
+
+const MIB: u64 = 1 << 20;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// A pull of eight layers of 1 MiB from a seed, which waited for the registry.
+fn record(id: u64, repository: &str) -> PullRecord {
+    let digest = Digest::sha256(repository.as_bytes());
+    let layer = |at: u64| PulledLayer {
+        digest: Digest::sha256(&at.to_le_bytes()),
+        path: String::new(),
+        size_bytes: MIB,
+        start_ms: at * 500,
+        duration_ms: 500,
+        bytes: SourceBytes::of(ByteSource::Seed, MIB),
+        waits_ms: WaitTimes::of(WaitCause::Registry, 500),
+    };
+    PullRecord {
+        id: PullId::new(id),
+        kind: PullKind::Pull,
+        repository: from_value(json!(repository)).unwrap(),
+        tag: "v1".parse().ok(),
+        digest: Some(digest),
+        index: None,
+        private: false,
+        client: "containerd/v2.1.4".to_owned(),
+        started_ms: now_ms() - 5000,
+        duration_ms: 4000,
+        outcome: PullOutcome::Complete,
+        problem: None,
+        detail: String::new(),
+        requests: 10,
+        bytes: SourceBytes::of(ByteSource::Seed, 8 * MIB),
+        waits_ms: WaitTimes::of(WaitCause::Registry, 4000),
+        layers: (0..8).map(layer).collect(),
+        layers_left_off: 0,
+    }
+}
+
+/// A mirror's report of ended pulls, with their traffic, and their images on its disk.
+fn report(node: &str, sequence: u64, ended: Vec<PullRecord>) -> MemberReport {
+    let traffic = ended.iter().map(|record| TrafficTotal {
+        hour: record.started_ms / HOUR_MS,
+        repository: Some(record.repository.clone()),
+        private: record.private,
+        pulls: 1,
+        served: record.bytes,
+        fetched: record.bytes,
+    });
+    let items = ended.iter().map(|record| DiskItem {
+        kind: DiskItemKind::Image,
+        name: record.name(),
+        digest: record.digest,
+        private: record.private,
+        size_bytes: 8 * MIB,
+        unique_bytes: 8 * MIB,
+        last_used_ms: record.started_ms,
+    });
+    let disk = DiskUsage {
+        image_bytes: ended.len() as u64 * 8 * MIB,
+        items: items.collect(),
+        ..DiskUsage::default()
+    };
+    let report = PullsReport {
+        run: u64::MAX,
+        sequence,
+        traffic: traffic.collect(),
+        disk: (!ended.is_empty()).then_some(disk),
+        ended,
+        ..PullsReport::default()
+    };
+    (
+        MemberKey {
+            role: Role::Mirror,
+            id: node.parse().unwrap(),
+        },
+        report,
+    )
+}
+
+fn manager(database: &ManagerDatabase) -> (PullReportWriter, PullHistory) {
+    (
+        PullReportWriter::new(database.clone(), Default::default()),
+        PullHistory::new(database.clone()),
+    )
+}
+
+fn period(query: Value, now_ms: u64) -> TotalsPeriod {
+    from_value::<PeriodQuery>(query)
+        .unwrap()
+        .period(now_ms)
+        .unwrap()
+}
+
+async fn savings(history: &PullHistory) -> Savings {
+    history
+        .savings(Visibility::All, period(json!({}), now_ms()), 10)
+        .await
+        .unwrap()
+}
+
+fn ids(pulls: &[PullView]) -> Vec<u64> {
+    pulls.iter().map(|pull| pull.record.id.get()).collect()
+}
+
+#[tokio::test]
+async fn a_report_counts_once_whichever_manager_gets_it() {
+    for test_db in TestDatabase::each() {
+        let (mut one, at_one) = manager(&test_db.open().await);
+        let (mut other, at_other) = manager(&test_db.open().await);
+        let numbered = |sequence| report("a", sequence, vec![record(sequence, "r.test/app")]);
+        let twice = [numbered(1), numbered(1)];
+        let (first, second) =
+            tokio::join!(one.store(&twice, now_ms()), other.store(&twice, now_ms()));
+        first.or(second).unwrap();
+        assert_eq!(savings(&at_one).await.total.pulls, 1);
+
+        let (mut restarted, _) = manager(&test_db.open().await);
+        restarted
+            .store(&[numbered(1), numbered(2), numbered(1)], now_ms())
+            .await
+            .unwrap();
+        let mut new_process = report("a", 1, vec![record(3, "r.test/app")]);
+        new_process.1.run = 7;
+        one.store(&[new_process], now_ms()).await.unwrap();
+        // Requests of the old process that were delayed.
+        for sequence in [1, 2] {
+            other.store(&[numbered(sequence)], now_ms()).await.unwrap();
+        }
+        for history in [at_one, at_other] {
+            assert_eq!(savings(&history).await.total.counts(), [3, 24 * MIB, 0, 0]);
+            let pulls = history
+                .list(Visibility::All, &PullFilter::default(), 10)
+                .await;
+            assert_eq!(ids(&pulls.unwrap()), [3, 2, 1]);
+        }
+        let needs_disk = other
+            .store(&[report("a", 3, vec![]), report("b", 1, vec![])], now_ms())
+            .await;
+        assert_eq!(needs_disk.unwrap(), [false, true]);
+    }
+}
+
+#[tokio::test]
+async fn a_report_that_fails_half_way_counts_when_it_is_repeated() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let (mut writer, history) = manager(&database);
+        let numbered = |sequence| [report("a", sequence, vec![record(sequence, "r.test/app")])];
+        writer.store(&numbered(1), now_ms()).await.unwrap();
+        for (sql, pulls) in [
+            ("ALTER TABLE node_disk RENAME TO away", 1),
+            ("ALTER TABLE away RENAME TO node_disk", 2),
+        ] {
+            let mut tx = database.begin().await.unwrap();
+            fetch(&mut tx, sql, vec![]).await.unwrap();
+            tx.commit(&database).await.unwrap();
+            assert_eq!(
+                writer.store(&numbered(2), now_ms()).await.is_ok(),
+                pulls == 2
+            );
+            assert_eq!(savings(&history).await.total.pulls, pulls);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_database_and_a_lone_node_filter_sort_and_page_alike() {
+    let now = now_ms();
+    let mut records = [
+        record(1, "docker.io/library/redis"),
+        record(2, "r.test/my_app"),
+        record(3, "r.test/my-app"),
+    ];
+    records[0].started_ms = now - 2 * HOUR_MS;
+    records[0].duration_ms = 9000;
+    records[1].bytes.store = 1;
+    records[2].outcome = PullOutcome::Cancelled;
+    let on_nodes = || ["a", "a2", "b"].into_iter().zip(records.clone());
+    for test_db in TestDatabase::each() {
+        let (mut writer, history) = manager(&test_db.open().await);
+        let reports: Vec<_> = on_nodes()
+            .map(|(node, it)| report(node, 1, vec![it]))
+            .collect();
+        writer.store(&reports, now_ms()).await.unwrap();
+        for (query, expected) in [
+            (json!({}), &[3, 2, 1][..]),
+            (json!({ "sort": "duration" }), &[1, 3, 2]),
+            (json!({ "sort": "size" }), &[2, 3, 1]),
+            (json!({ "name": "docker.io/redis:v1" }), &[1]),
+            (json!({ "name": "MY_" }), &[2]),
+            (json!({ "name": "%" }), &[]),
+            (json!({ "node": "a" }), &[1]),
+            (json!({ "outcome": "complete", "since": "1h" }), &[2]),
+            (json!({ "until": "1h" }), &[1]),
+        ] {
+            let mut query: PullQuery = from_value(query).unwrap();
+            for skipped in 0..=expected.len() {
+                let filter = query.filter(now).unwrap();
+                let found = history.list(Visibility::All, &filter, 10).await.unwrap();
+                assert_eq!(ids(&found), expected[skipped..], "{query:?}");
+                let mut local = on_nodes()
+                    .map(|(node, it)| PullView::new(node.into(), it).without_layers())
+                    .collect();
+                filter.apply(&mut local);
+                assert_eq!(local, found);
+                query.after = found.first().map(|pull| filter.cursor(&pull.record));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pull_runs_until_it_ends_or_its_node_falls_silent() {
+    let test_db = TestDatabase::file();
+    let (mut writer, history) = manager(&test_db.open().await);
+    // The second one stays fresh however slow this test is.
+    for (id, node, at) in [
+        (1, "dead", now_ms() - record_rows::RUNNING_EXPIRY_MS),
+        (2, "a", now_ms() + HOUR_MS),
+    ] {
+        let mut running = report(node, 1, vec![]);
+        running.1.running = vec![PullRecord {
+            outcome: PullOutcome::Running,
+            ..record(id, "r.test/app")
+        }];
+        writer.store(&[running], at).await.unwrap();
+    }
+    assert_eq!(ids(&history.running(Visibility::All).await.unwrap()), [2]);
+    writer
+        .store(&[report("a", 2, vec![record(2, "r.test/app")])], now_ms())
+        .await
+        .unwrap();
+    assert_eq!(history.running(Visibility::All).await.unwrap(), []);
+    let pull = history
+        .get(Visibility::All, PullId::new(2))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        pull.summary,
+        "Took 4.0 s, 4.0 s of it waiting for the registry; 8.0 MiB came from seeds."
+    );
+    assert_eq!(pull.bar_of(&pull.record.layers[7], 80), (70, 10));
+}
+
+#[tokio::test]
+async fn savings_deduct_every_upstream_read_and_belong_to_their_period() {
+    /// 2026-07-31 12:30 UTC
+    const NOW: u64 = 1_785_501_000_000;
+    for test_db in TestDatabase::each() {
+        let (mut writer, history) = manager(&test_db.open().await);
+        let traffic = [
+            (20, "r.test/old", 5, ByteSource::Store, 0),
+            (1, "r.test/app", 0, ByteSource::Registry, 10),
+            (1, "r.test/app", 30, ByteSource::SameZone, 30),
+            (0, "r.test/app", 10, ByteSource::SeedOtherZone, 10),
+            (0, "r.test/preheated", 0, ByteSource::Registry, 4),
+        ];
+        for (sequence, (days_ago, name, served, source, fetched)) in (1..).zip(traffic) {
+            let at = NOW - days_ago * DAY_MS;
+            let mut report = report("a", sequence, vec![record(sequence, name)]);
+            let total = &mut report.1.traffic[0];
+            total.hour = at / HOUR_MS;
+            total.served = SourceBytes::of(source, served * MIB);
+            total.fetched = SourceBytes::of(source, fetched * MIB);
+            writer.store(&[report], at).await.unwrap();
+        }
+        let of = async |query| {
+            history
+                .savings(Visibility::All, period(query, NOW), 10)
+                .await
+                .unwrap()
+        };
+        let week = of(json!({})).await;
+        assert_eq!(
+            week.summary,
+            "Saved 26.0 MiB (65 %) since 2026-07-24 12:00 UTC: clients got 40.0 MiB, registries sent 14.0 MiB; \
+             10.0 MiB crossed zones, 16.0 MiB did not have to."
+        );
+        let items: Vec<_> = week
+            .items
+            .iter()
+            .map(|it| (&*it.name, it.sums.saved_bytes >> 20))
+            .collect();
+        assert_eq!(items, [("r.test/app", 30), ("r.test/preheated", -4)]);
+        let days: Vec<_> = week
+            .steps
+            .iter()
+            .map(|it| it.sums.saved_bytes >> 20)
+            .collect();
+        assert_eq!(days, [0, 0, 0, 0, 0, 0, 20, 6]);
+        for (query, saved) in [
+            (json!({ "since": "2h" }), 6),
+            (json!({ "since": "30d" }), 31),
+            (json!({ "since": "2026-07-01", "until": "2026-07-30" }), 5),
+            (
+                json!({ "since": "2026-07-30T12:00", "until": "2026-07-30T13:00" }),
+                20,
+            ),
+        ] {
+            assert_eq!(
+                of(query.clone()).await.total.saved_bytes >> 20,
+                saved,
+                "{query}"
+            );
+        }
+    }
+    for since in ["7", "1785501000", "soon", "", "2027-01-01"] {
+        let query: PeriodQuery = from_value(json!({ "since": since })).unwrap();
+        assert!(
+            query.period(NOW).unwrap_err().starts_with("since: "),
+            "{since}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn viewers_get_the_sums_but_no_private_name() {
+    let fixture = ApiFixture::with(&[]).await;
+    let private = PullRecord {
+        private: true,
+        ..record(1, "r.test/merger")
+    };
+    let reports = [report("a", 1, vec![private, record(2, "r.test/app")])];
+    manager(&fixture.api.database)
+        .0
+        .store(&reports, now_ms())
+        .await
+        .unwrap();
+    for role in UserRole::ALL {
+        let token = format!("Bearer {}", fixture.token(role));
+        for (path, for_all) in [
+            ("/pulls", "r.test/app"),
+            ("/pulls?name=merg", ""),
+            ("/pulls/000000000001", ""),
+            ("/savings", "Saved 16.0 MiB"),
+            ("/nodes/a/disk", "16.0 MiB of images"),
+        ] {
+            for uri in [path.to_owned(), format!("/api/v1{path}")] {
+                let (_, text) = fixture
+                    .send("GET", &uri, &[("authorization", &token)], String::new())
+                    .await;
+                let text = text.replace("<wbr>", "");
+                assert_eq!(
+                    text.contains("merger"),
+                    role != UserRole::Viewer,
+                    "{uri}: {text}"
+                );
+                assert!(text.contains(for_all), "{uri}: {text}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_database_from_before_pulls_keeps_its_rows_and_takes_reports() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let mut tx = database.begin().await.unwrap();
+        audit::add(&mut tx, "ann", "user.create", "bob", "")
+            .await
+            .unwrap();
+        for table in [
+            "pull",
+            "pull_ring",
+            "pull_reporter",
+            "pull_total",
+            "node_disk",
+        ] {
+            fetch(&mut tx, format!("DROP TABLE {table}"), vec![])
+                .await
+                .unwrap();
+        }
+        fetch(
+            &mut tx,
+            "DELETE FROM _sqlx_migrations WHERE version = 46",
+            vec![],
+        )
+        .await
+        .unwrap();
+        tx.commit(&database).await.unwrap();
+        database.close().await;
+
+        let database = test_db.open().await;
+        let lines = audit::read(&database, Default::default(), None, 10)
+            .await
+            .unwrap();
+        assert_eq!(lines[0].object, "bob");
+        let (mut writer, history) = manager(&database);
+        assert!(savings(&history).await.summary.starts_with("Saved nothing"));
+        writer
+            .store(&[report("a", 1, vec![record(1, "r.test/app")])], now_ms())
+            .await
+            .unwrap();
+        assert_eq!(savings(&history).await.total.pulls, 1);
+    }
+}

@@ -1,0 +1,394 @@
+//! Sums over a period: the traffic that was saved, and the pulls that bypassed the mirror.
+//!
+//! Without Darner, every byte that a client gets leaves a registry and enters the client's zone. The saving is that
+//! amount less what nodes did read, for whatever reason. So a preheat that no client has used is a negative saving.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use darner_proto::pulls::{
+    HOUR_MS, ProblemTotal, PullOutcome, PullProblem, TrafficTotal, display_name,
+};
+use serde::Serialize;
+
+use super::query::{DAY_HOURS, TotalsPeriod};
+use super::views::{count_text, problem_text, size_text, utc_text};
+
+/// Longer periods are divided into days.
+const MAX_HOURLY_STEPS: u64 = 49;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TotalKind {
+    Traffic,
+    Bypass(PullProblem),
+}
+
+/// The traffic of a repository, or the bypassing pulls of a registry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedTotal {
+    pub(super) kind: TotalKind,
+    /// Unix time in hours; 0 for the sum of a period.
+    pub(super) hour: u64,
+    /// Empty for files, and for names beyond a limit.
+    pub(super) name: String,
+    pub(super) private: bool,
+    pub(super) sums: TrafficSums,
+}
+
+/// Traffic of layers and files, summed over nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct TrafficSums {
+    /// Clients' pulls that got bytes of a layer.
+    pub pulls: u64,
+    /// Bytes sent to clients.
+    pub served_bytes: u64,
+    /// Bytes read upstream, also by seeds and for preheats.
+    pub upstream_bytes: u64,
+    /// Bytes that nodes got from nodes in other zones.
+    pub cross_zone_bytes: u64,
+    /// `served_bytes` less `upstream_bytes`; negative if nodes read more than clients pulled.
+    pub saved_bytes: i64,
+    /// `saved_bytes` less `cross_zone_bytes`: how much less traffic entered zones.
+    pub zone_saved_bytes: i64,
+}
+
+/// The traffic that was saved in a period.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct Savings {
+    /// The answer in one line, for people.
+    pub summary: String,
+    /// The start of the period, as Unix time in ms.
+    pub since_ms: u64,
+    /// Its end.
+    pub until_ms: u64,
+    /// All traffic.
+    pub total: TrafficSums,
+    /// The repositories that saved most, the best first.
+    pub items: Vec<RepositorySavings>,
+    /// The rest of `total`: files, and repositories that are not listed.
+    pub others: TrafficSums,
+    /// The length of a step: an hour or a day.
+    pub step_ms: u64,
+    /// `total` over time, the earliest first.
+    pub steps: Vec<SavingsStep>,
+}
+
+/// The traffic of all tags of an image, or of a model.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct RepositorySavings {
+    /// `registry/repository`, or `hf://…` for a model.
+    pub name: String,
+    /// True unless it is known to be public.
+    pub private: bool,
+    #[serde(flatten)]
+    pub sums: TrafficSums,
+}
+
+/// The traffic of an hour or a day, as far as that is in the period.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct SavingsStep {
+    /// Its start, as Unix time in ms.
+    pub start_ms: u64,
+    #[serde(flatten)]
+    pub sums: TrafficSums,
+}
+
+/// The pulls that mirrors left to registries in a period.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct BypassList {
+    /// The answer in one line, for people.
+    pub summary: String,
+    /// The number of all such pulls.
+    pub pulls: u64,
+    /// The most frequent first.
+    pub items: Vec<RegistryBypass>,
+}
+
+/// The pulls from one registry that bypassed the mirror for one reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct RegistryBypass {
+    /// Null for the registries beyond the limit of names.
+    pub registry: Option<String>,
+    /// The reason.
+    pub problem: PullProblem,
+    /// The reason in words.
+    pub why: String,
+    /// The number of pulls.
+    pub pulls: u64,
+    /// The change after which mirrors would serve them; null if there is none.
+    pub remedy: Option<String>,
+}
+
+impl TotalKind {
+    pub(super) fn bypasses() -> Vec<Self> {
+        PullProblem::ALL
+            .iter()
+            .copied()
+            .filter_map(Self::of_problem)
+            .collect()
+    }
+
+    fn of_problem(problem: PullProblem) -> Option<Self> {
+        (problem.outcome() == PullOutcome::Bypassed).then_some(Self::Bypass(problem))
+    }
+
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Traffic => "traffic",
+            Self::Bypass(problem) => problem.as_str(),
+        }
+    }
+}
+
+impl NamedTotal {
+    pub(super) fn of_traffic(total: &TrafficTotal) -> Self {
+        let name = total
+            .repository
+            .as_ref()
+            .map(|it| display_name(it, None, None));
+        let fetched = total.fetched;
+        Self {
+            kind: TotalKind::Traffic,
+            hour: total.hour,
+            name: name.unwrap_or_default(),
+            private: total.private,
+            sums: TrafficSums::new([
+                total.pulls,
+                total.served.total(),
+                fetched.registry,
+                fetched.across_zones(),
+            ]),
+        }
+    }
+
+    /// `None` if the problem is no bypass.
+    pub(super) fn of_problem(total: &ProblemTotal) -> Option<Self> {
+        let name = total.registry.as_ref().map(ToString::to_string);
+        Some(Self {
+            kind: TotalKind::of_problem(total.problem)?,
+            hour: total.hour,
+            name: name.unwrap_or_default(),
+            private: false,
+            sums: TrafficSums::new([total.pulls, 0, 0, 0]),
+        })
+    }
+}
+
+/// Sums the totals of each kind and name for which `bucket` gives the same hour.
+pub(super) fn summed(totals: &[NamedTotal], bucket: impl Fn(u64) -> u64) -> Vec<NamedTotal> {
+    let mut sums = BTreeMap::new();
+    for total in totals {
+        let hour = bucket(total.hour);
+        sums.entry((total.kind, hour, &total.name))
+            .and_modify(|sum: &mut NamedTotal| {
+                sum.sums = sum.sums.plus(total.sums);
+                // A node that only passes layers on may not know that they are public.
+                sum.private &= total.private;
+            })
+            .or_insert_with(|| NamedTotal {
+                hour,
+                ..total.clone()
+            });
+    }
+    sums.into_values().collect()
+}
+
+impl TrafficSums {
+    pub(super) fn new([pulls, served_bytes, upstream_bytes, cross_zone_bytes]: [u64; 4]) -> Self {
+        let saved_bytes = 0_i64
+            .saturating_add_unsigned(served_bytes)
+            .saturating_sub_unsigned(upstream_bytes);
+        Self {
+            pulls,
+            served_bytes,
+            upstream_bytes,
+            cross_zone_bytes,
+            saved_bytes,
+            zone_saved_bytes: saved_bytes.saturating_sub_unsigned(cross_zone_bytes),
+        }
+    }
+
+    /// What [`Self::new`] takes.
+    pub(super) fn counts(self) -> [u64; 4] {
+        [
+            self.pulls,
+            self.served_bytes,
+            self.upstream_bytes,
+            self.cross_zone_bytes,
+        ]
+    }
+
+    pub(super) fn plus(self, other: Self) -> Self {
+        self.combined(other, u64::saturating_add)
+    }
+
+    fn minus(self, other: Self) -> Self {
+        self.combined(other, u64::saturating_sub)
+    }
+
+    fn combined(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
+        let (own, other) = (self.counts(), other.counts());
+        Self::new(std::array::from_fn(|at| combine(own[at], other[at])))
+    }
+}
+
+impl TotalsPeriod {
+    fn includes(self, total: &NamedTotal) -> bool {
+        (self.first_hour..self.end_hour).contains(&total.hour)
+    }
+
+    fn text(self) -> String {
+        let since = utc_text(self.first_hour * HOUR_MS);
+        match self.is_open {
+            true => format!("since {since} UTC"),
+            false => format!("from {since} to {} UTC", utc_text(self.end_hour * HOUR_MS)),
+        }
+    }
+}
+
+impl Savings {
+    /// The savings by the totals of a single node.
+    pub fn of_node(period: TotalsPeriod, traffic: &[TrafficTotal], limit: usize) -> Self {
+        let totals = traffic.iter().map(NamedTotal::of_traffic);
+        let totals: Vec<_> = totals.filter(|total| period.includes(total)).collect();
+        Self::new(period, &totals, summed(&totals, |_| 0), limit)
+    }
+
+    /// `by_hour` has all traffic of the period; `by_name` may lack names.
+    pub(super) fn new(
+        period: TotalsPeriod,
+        by_hour: &[NamedTotal],
+        mut by_name: Vec<NamedTotal>,
+        limit: usize,
+    ) -> Self {
+        let is_short = period.end_hour - period.first_hour <= MAX_HOURLY_STEPS;
+        let step = if is_short {
+            period.unit_hours
+        } else {
+            DAY_HOURS
+        };
+        let numbers = period.first_hour / step..period.end_hour.div_ceil(step);
+        let steps = numbers.map(|number| SavingsStep {
+            start_ms: number * step * HOUR_MS,
+            sums: sum(by_hour.iter().filter(|total| total.hour / step == number)),
+        });
+        by_name.retain(|total| !total.name.is_empty());
+        by_name.sort_by_cached_key(|total| (Reverse(total.sums.saved_bytes), total.name.clone()));
+        by_name.truncate(limit);
+        let total = sum(by_hour);
+        let others = total.minus(sum(&by_name));
+        let items = by_name.into_iter().map(|total| RepositorySavings {
+            name: total.name,
+            private: total.private,
+            sums: total.sums,
+        });
+        Self {
+            summary: savings_text(total, &period.text()),
+            since_ms: period.first_hour * HOUR_MS,
+            until_ms: period.end_hour * HOUR_MS,
+            total,
+            items: items.collect(),
+            others,
+            step_ms: step * HOUR_MS,
+            steps: steps.collect(),
+        }
+    }
+}
+
+fn sum<'a>(totals: impl IntoIterator<Item = &'a NamedTotal>) -> TrafficSums {
+    let sums = totals.into_iter().map(|total| total.sums);
+    sums.fold(TrafficSums::default(), TrafficSums::plus)
+}
+
+fn savings_text(total: TrafficSums, period: &str) -> String {
+    let (served, upstream) = (
+        size_text(total.served_bytes),
+        size_text(total.upstream_bytes),
+    );
+    let saved = match u64::try_from(total.saved_bytes) {
+        Ok(saved @ 1..) => {
+            let percent = u128::from(saved) * 100 / u128::from(total.served_bytes);
+            format!("{} ({percent} %)", size_text(saved))
+        }
+        _ => "nothing".to_owned(),
+    };
+    let crossed = size_text(total.cross_zone_bytes);
+    let zones = match (
+        total.cross_zone_bytes,
+        u64::try_from(total.zone_saved_bytes),
+    ) {
+        (0, _) => String::new(),
+        (_, Ok(kept @ 1..)) => format!(
+            "; {crossed} crossed zones, {} did not have to",
+            size_text(kept)
+        ),
+        _ => format!("; {crossed} crossed zones"),
+    };
+    format!("Saved {saved} {period}: clients got {served}, registries sent {upstream}{zones}.")
+}
+
+impl BypassList {
+    /// The bypasses by the totals of a single node.
+    pub fn of_node(period: TotalsPeriod, problems: &[ProblemTotal], limit: usize) -> Self {
+        let totals = problems.iter().filter_map(NamedTotal::of_problem);
+        let totals: Vec<_> = totals.filter(|total| period.includes(total)).collect();
+        Self::new(period, summed(&totals, |_| 0), limit)
+    }
+
+    pub(super) fn new(period: TotalsPeriod, mut by_name: Vec<NamedTotal>, limit: usize) -> Self {
+        let pulls = sum(&by_name).pulls;
+        by_name.sort_by_cached_key(|total| {
+            (Reverse(total.sums.pulls), total.name.clone(), total.kind)
+        });
+        let items = by_name.into_iter().filter_map(RegistryBypass::of);
+        let items: Vec<_> = items.take(limit).collect();
+        let most = items.iter().find_map(|item| {
+            let advice = item.remedy.as_ref().unwrap_or(&item.why);
+            let part = if item.pulls < pulls {
+                format!(" {} of them", item.pulls)
+            } else {
+                String::new()
+            };
+            Some(format!(",{part} to {}: {advice}", item.registry.as_ref()?))
+        });
+        let summary = match pulls {
+            0 => format!(
+                "No pull that reached a mirror bypassed it {}.",
+                period.text()
+            ),
+            _ => format!(
+                "{} bypassed the mirror {}{}.",
+                count_text(pulls, "pull"),
+                period.text(),
+                most.unwrap_or_default()
+            ),
+        };
+        Self {
+            summary,
+            pulls,
+            items,
+        }
+    }
+}
+
+impl RegistryBypass {
+    fn of(total: NamedTotal) -> Option<Self> {
+        let TotalKind::Bypass(problem) = total.kind else {
+            return None;
+        };
+        let registry = Some(total.name).filter(|name| !name.is_empty());
+        Some(Self {
+            remedy: registry.as_ref().and_then(|name| problem.remedy(name)),
+            registry,
+            problem,
+            why: problem_text(problem).to_owned(),
+            pulls: total.sums.pulls,
+        })
+    }
+}

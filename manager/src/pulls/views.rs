@@ -1,0 +1,254 @@
+//! A pull and a disk as the API shows them, each with its explanation in one line, and the words that the console and
+//! the command line share.
+
+use bytesize::ByteSize;
+use chrono::DateTime;
+use darner_proto::pulls::{
+    ByteSource, DiskItem, DiskUsage, PullOutcome, PullProblem, PullRecord, PulledLayer, WaitCause,
+};
+use serde::{Deserialize, Serialize};
+
+/// A pull on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct PullView {
+    /// The node.
+    pub node: String,
+    /// The image or model, as a user would type it.
+    pub name: String,
+    /// Where the time went, or why the mirror did not serve the pull: one line for people.
+    pub summary: String,
+    /// The sum of `bytes`.
+    pub total_bytes: u64,
+    /// The largest of `bytes`; null without bytes.
+    pub main_source: Option<ByteSource>,
+    /// The largest of `waits_ms`; null if the pull took no time or bypassed the mirror.
+    pub waited_for: Option<WaitCause>,
+    #[serde(flatten)]
+    pub record: PullRecord,
+}
+
+/// What fills a node's disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct DiskView {
+    /// The node.
+    pub node: String,
+    /// The answer in one line, for people.
+    pub summary: String,
+    /// When the node last reported a change, as Unix time in ms.
+    pub reported_ms: u64,
+    /// The sum of all kinds of content.
+    pub total_bytes: u64,
+    #[serde(flatten)]
+    pub usage: DiskUsage,
+}
+
+impl PullView {
+    pub fn new(node: String, record: PullRecord) -> Self {
+        Self {
+            node,
+            name: record.name(),
+            summary: explanation(&record),
+            total_bytes: record.bytes.total(),
+            main_source: record.bytes.largest(),
+            waited_for: record
+                .waits_ms
+                .largest()
+                .filter(|_| record.outcome != PullOutcome::Bypassed),
+            record,
+        }
+    }
+
+    /// The pull as lists have it.
+    pub fn without_layers(mut self) -> Self {
+        let layers = std::mem::take(&mut self.record.layers);
+        self.record.layers_left_off += layers.len() as u64;
+        self
+    }
+
+    /// The offset and the length of a layer's bar in a timeline of `width` units. Each bar has at least one.
+    pub fn bar_of(&self, layer: &PulledLayer, width: u64) -> (u64, u64) {
+        let position = |ms: u64| ms.saturating_mul(width) / self.record.duration_ms.max(1);
+        let start = position(layer.start_ms).min(width - 1);
+        let end = position(layer.start_ms.saturating_add(layer.duration_ms));
+        (start, end.clamp(start + 1, width) - start)
+    }
+}
+
+fn explanation(record: &PullRecord) -> String {
+    let took = duration_text(record.duration_ms);
+    let detail = match record.detail.as_str() {
+        "" => String::new(),
+        detail => format!(" ({detail})"),
+    };
+    let start = match record.outcome {
+        PullOutcome::Running => format!("Running for {took}"),
+        PullOutcome::Complete => format!("Took {took}"),
+        PullOutcome::Checked => format!("Needed no layer and took {took}"),
+        PullOutcome::Cancelled => format!("The client left after {took}"),
+        PullOutcome::Failed => format!("Failed after {took}"),
+        PullOutcome::Refused => "Refused".to_owned(),
+        PullOutcome::Bypassed => "Bypassed the mirror".to_owned(),
+    };
+    if let Some(problem) = record.problem {
+        let remedy = problem.remedy(record.repository.registry.as_str());
+        let end = remedy.map_or(detail, |remedy| format!("; {remedy}"));
+        return format!("{start}: {}{end}.", problem_text(problem));
+    }
+    let wait = record.waits_ms.largest().map(|cause| {
+        let waited = duration_text(record.waits_ms[cause]);
+        let limit = if cause == WaitCause::Limit {
+            detail.as_str()
+        } else {
+            ""
+        };
+        format!(", {waited} of it waiting for {}{limit}", cause_text(cause))
+    });
+    let source = record.bytes.largest().map(|source| {
+        let (part, whole) = (
+            size_text(record.bytes[source]),
+            size_text(record.bytes.total()),
+        );
+        let amount = if part == whole {
+            whole
+        } else {
+            format!("{part} of {whole}")
+        };
+        format!("; {amount} came from {}", source_text(source))
+    });
+    format!(
+        "{start}{}{}.",
+        wait.unwrap_or_default(),
+        source.unwrap_or_default()
+    )
+}
+
+impl DiskView {
+    pub fn new(node: String, reported_ms: u64, usage: DiskUsage) -> Self {
+        let kinds = [
+            (usage.image_bytes, "images"),
+            (usage.model_bytes, "models"),
+            (usage.file_bytes, "files"),
+            (usage.layer_bytes, "other layers"),
+        ];
+        let total_bytes = kinds.iter().map(|kind| kind.0).fold(0, u64::saturating_add);
+        let parts = kinds.iter().filter(|(bytes, _)| *bytes > 0);
+        let parts: Vec<_> = parts
+            .map(|(bytes, kind)| format!("{} of {kind}", size_text(*bytes)))
+            .collect();
+        let largest = usage
+            .items
+            .first()
+            .map(|item| format!("; {} takes {}", item_name(item), size_text(item.size_bytes)));
+        let summary = match total_bytes {
+            0 => format!("{node} stores nothing."),
+            _ => format!(
+                "{node} stores {}{}.",
+                parts.join(", "),
+                largest.unwrap_or_default()
+            ),
+        };
+        Self {
+            node,
+            summary,
+            reported_ms,
+            total_bytes,
+            usage,
+        }
+    }
+}
+
+/// The name of an item, else its digest.
+pub fn item_name(item: &DiskItem) -> String {
+    match (item.name.as_str(), item.digest) {
+        ("", Some(digest)) => digest.to_string(),
+        ("", None) => "content without a name".to_owned(),
+        (name, _) => name.to_owned(),
+    }
+}
+
+/// The path of a model's file, else the first digits of the digest.
+pub fn layer_name(layer: &PulledLayer) -> String {
+    match layer.path.as_str() {
+        "" => layer.digest.hex().chars().take(12).collect(),
+        path => path.to_owned(),
+    }
+}
+
+pub(super) fn problem_text(problem: PullProblem) -> &'static str {
+    match problem {
+        PullProblem::NotMirrored => "the registry is not configured",
+        PullProblem::NoCredentials => "the client sent no credentials",
+        PullProblem::Busy => "the mirror was busy",
+        PullProblem::PassedOn => "the response was passed on and not stored",
+        PullProblem::Blocked => "a rule blocks this content",
+        PullProblem::Denied => "the registry refused the client's credentials",
+        PullProblem::NotFound => "the registry has no such content",
+        PullProblem::Unavailable => "no source delivered",
+    }
+}
+
+fn cause_text(cause: WaitCause) -> &'static str {
+    match cause {
+        WaitCause::Registry => "the registry",
+        WaitCause::Limit => "a limit",
+        WaitCause::Peer => "other nodes",
+        WaitCause::Disk => "the disk",
+        WaitCause::Client => "the client",
+    }
+}
+
+fn source_text(source: ByteSource) -> &'static str {
+    match source {
+        ByteSource::Store => "the node's store",
+        ByteSource::SameZone => "peers",
+        ByteSource::OtherZone => "peers in other zones",
+        ByteSource::Seed => "seeds",
+        ByteSource::SeedOtherZone => "seeds in other zones",
+        ByteSource::Registry => "the registry",
+    }
+}
+
+/// A source for the cell of a table.
+pub fn source_label(source: ByteSource) -> &'static str {
+    match source {
+        ByteSource::Store => "store",
+        ByteSource::SameZone => "peer",
+        ByteSource::OtherZone => "peer (other zone)",
+        ByteSource::Seed => "seed",
+        ByteSource::SeedOtherZone => "seed (other zone)",
+        ByteSource::Registry => "registry",
+    }
+}
+
+/// Such as `40 ms`, `2.5 s` or `3 min 20 s`.
+pub fn duration_text(ms: u64) -> String {
+    match ms {
+        0..1000 => format!("{ms} ms"),
+        1000..120_000 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
+        _ => format!("{} min {} s", ms / 60_000, ms % 60_000 / 1000),
+    }
+}
+
+pub fn size_text(bytes: u64) -> String {
+    ByteSize::b(bytes).to_string()
+}
+
+pub fn signed_size_text(bytes: i64) -> String {
+    let sign = if bytes < 0 { "-" } else { "" };
+    format!("{sign}{}", size_text(bytes.unsigned_abs()))
+}
+
+/// `1 pull`, `2 pulls`.
+pub fn count_text(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Such as `2026-07-01 12:00`.
+pub fn utc_text(ms: u64) -> String {
+    let time = ms.try_into().ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or_default()
+        .format("%Y-%m-%d %H:%M")
+        .to_string()
+}

@@ -1,0 +1,47 @@
+//! The gRPC service for reports of pulls (`pulls.proto`): checks and limits them.
+
+use darner_proto::id::Role;
+use darner_proto::pulls::MAX_REPORT;
+use darner_proto::wire;
+use darner_proto::wire::pulls_server::{Pulls, PullsServer};
+use darner_service::identity::{PeerCaller, PeerRole};
+use prost::Message as _;
+use tonic::{Request, Response, Status};
+
+use crate::pulls::writer::PullReportQueue;
+
+#[derive(Debug)]
+pub(super) struct PullsService {
+    pub(super) reports: PullReportQueue,
+}
+
+impl PullsService {
+    pub(super) fn into_server(self) -> PullsServer<Self> {
+        PullsServer::new(self).max_decoding_message_size(MAX_REPORT)
+    }
+}
+
+#[tonic::async_trait]
+impl Pulls for PullsService {
+    /// The node need not be registered: one that stops may report its last pulls after it has left.
+    async fn report(
+        &self,
+        request: Request<wire::PullsReport>,
+    ) -> Result<Response<wire::PullsReply>, Status> {
+        let caller = PeerCaller::of(&request);
+        caller.require(PeerRole::NODES)?;
+        let request = request.into_inner();
+        let key = super::key(&request.id, request.role())?;
+        caller.require_member(key.role, &key.id)?;
+        if key.role == Role::Scheduler {
+            return Err(Status::permission_denied("a scheduler serves no pulls"));
+        }
+        let bytes = request.encoded_len();
+        match self.reports.submit((key, request.into()), bytes).await {
+            Some(needs_disk) => Ok(Response::new(wire::PullsReply { needs_disk })),
+            None => Err(Status::unavailable(
+                "the manager's database is busy or fails: repeat the report",
+            )),
+        }
+    }
+}
