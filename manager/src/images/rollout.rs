@@ -8,6 +8,7 @@ use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
+use darner_proto::pulls::PullRecord;
 use serde::Serialize;
 
 use super::catalog::Catalog;
@@ -140,6 +141,17 @@ impl RolloutTarget {
             model,
             manifests,
         })
+    }
+
+    pub(crate) fn is_pulled_by(&self, pull: &PullRecord) -> bool {
+        let is_named = match &self.name.reference {
+            Reference::Tag(tag) => self.model.is_some() || pull.tag.as_ref() == Some(tag),
+            Reference::Digest(digest) => [pull.digest, pull.index].contains(&Some(*digest)),
+        };
+        (is_named && pull.repository == self.name.repository)
+            || pull
+                .digest
+                .is_some_and(|digest| self.manifests.contains(&digest))
     }
 
     pub(crate) fn rollout(

@@ -10,6 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::{RegistryName, Repository, RepositoryName};
+use darner_proto::pulls::display_name;
 
 use super::catalog::{Catalog, CatalogImage};
 use crate::membership::MemberKey;
@@ -333,8 +334,4 @@ impl std::str::FromStr for ImageCursor {
             key: ImageKey { digest, private },
         })
     }
-}
-
-fn display_name(r: &Repository, t: Option<&darner_proto::name::Tag>, _: Option<()>) -> String {
-    t.map_or(r.to_string(), |t| format!("{r}:{t}"))
 }
