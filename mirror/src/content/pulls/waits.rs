@@ -121,6 +121,10 @@ impl DownloadClock {
     /// Takes a parent's report of what a reader waited for `age` ago.
     pub(super) fn reader_waited(&mut self, now: u64, cause: WaitCause, age: u64) {
         let at = now.saturating_sub(age);
+        // A report from before the present wait does not explain it: the parent may have hung since.
+        if at < self.booked_until {
+            self.book(now);
+        }
         if self.reader.is_none_or(|(_, newest)| newest < at) {
             self.reader = Some((cause, at));
             self.book(now);
@@ -208,6 +212,13 @@ mod tests {
         child.reader_waited(10, WaitCause::Registry, 0);
         assert_eq!(child.report(5_000_010), None);
         assert_eq!(child.waits(5_000_010).times.peer, 5_000_000);
+    }
+
+    #[test]
+    fn a_report_from_before_a_wait_does_not_explain_it() {
+        let mut child = DownloadClock::new(100);
+        child.reader_waited(3100, WaitCause::Registry, 3050);
+        assert_eq!(child.waits(3100).times.peer, 3000);
     }
 
     #[test]
