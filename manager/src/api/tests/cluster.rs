@@ -352,7 +352,9 @@ async fn join_tokens_are_made_listed_and_revoked_and_that_is_audited() {
         assert!(token.contains(id));
         let (_, list) = request(&fixture, "GET", uri, Value::Null).await;
         let mut expected = created.clone();
-        expected.as_object_mut().unwrap().remove("token");
+        for only_once in ["token", "command", "warning"] {
+            expected.as_object_mut().unwrap().remove(only_once);
+        }
         assert_eq!(list["items"], json!([expected]));
         assert!(!list.to_string().contains(token));
         let revoke = format!("{uri}/{id}");

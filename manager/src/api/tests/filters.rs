@@ -126,7 +126,7 @@ async fn members_are_filtered_by_their_descriptions() {
         "id=a%00",
         &long,
         &many,
-        "state=up",
+        "state=asleep",
     ];
     refused(&fixture, "/api/v1/nodes", &nodes).await;
     refused(&fixture, "/api/v1/nodes", &["after=mirror:a&role=seed"]).await;
