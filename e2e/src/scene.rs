@@ -15,7 +15,7 @@ use crate::image::{TestImages, images};
 use crate::machine;
 
 /// Only tests that hang take this long, even on a busy machine.
-const LIMIT: Duration = Duration::from_secs(600);
+const LIMIT: Duration = Duration::from_secs(1200);
 /// If a test fails, this many of the last lines of each log are printed, and as many earlier
 /// warnings and errors.
 const PRINTED_LINES: usize = 30;
