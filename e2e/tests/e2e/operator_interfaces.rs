@@ -368,12 +368,8 @@ mod timed {
             // A debug build on a busy machine gets another second.
             ensure!(took < Duration::from_secs(2), "ready after {took:?}");
             let registry = up.url("registry")?;
-            for hint in [
-                registry.as_str(),
-                "hosts.toml",
-                "registry-mirrors",
-                "[[registry.mirror]]",
-            ] {
+            let setup = format!("darner setup --mirror {registry}");
+            for hint in [setup.as_str(), "Open the console"] {
                 wait::until_true(&format!("hint {hint}"), || up.output().contains(hint)).await?;
             }
             let client = TestClient::new(&up, NAME)?;
