@@ -1,6 +1,7 @@
 # The .deb and the .rpm. ./package sets the variables.
 name: darner
 version: ${VERSION}
+release: ${RELEASE}
 arch: ${ARCHITECTURE}
 section: net
 license: Apache-2.0
