@@ -57,7 +57,8 @@ impl ImageCatalogHandle {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let present = members.keys();
+                    // The images of a node that has moved to another manager would go stale.
+                    let present = &members.keys() - &members.with_state(|it| it.nodes_elsewhere());
                     self.catalog.lock().retain_members(|key| present.contains(key));
                 }
                 () = shutdown.draining() => return,

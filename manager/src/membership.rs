@@ -30,6 +30,7 @@ pub mod roster;
 #[cfg(test)]
 pub(crate) mod tests;
 mod timing;
+pub mod unheard;
 
 pub use events::{MembershipAction, MembershipEvent, MembershipRefusal};
 use roster::{Departure, DepartureCause, NodePresence, Roster};

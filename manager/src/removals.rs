@@ -18,7 +18,8 @@ use parking_lot::Mutex;
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
-use crate::membership::{MemberKey, ROLES};
+use crate::membership::unheard::{NodeContact, summarise};
+use crate::membership::{MemberKey, MembershipState};
 use crate::users::now;
 
 mod rows;
@@ -67,14 +68,15 @@ pub struct RequestedRemoval {
     pub asked_ms: i64,
 }
 
-/// The progress among the nodes that are in the cluster now.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RemovalProgress {
-    pub nodes: usize,
+    pub cluster_nodes: usize,
     /// Nodes that have carried it out.
     pub done: usize,
-    /// The names of the nodes that are not done.
+    /// The names of the nodes that report to this manager and are not done.
     pub waiting: Vec<String>,
+    /// A summary of the remaining nodes.
+    pub unconfirmed: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -122,16 +124,20 @@ impl RemovalBoard {
         selected.max().copied().unwrap_or(0)
     }
 
-    fn progress(&self, number: u64, present: &BTreeSet<MemberKey>) -> RemovalProgress {
-        let has = |key: &&MemberKey| self.done.get(*key).is_some_and(|done| *done >= number);
+    fn progress(&self, number: u64, nodes: &[NodeContact]) -> RemovalProgress {
+        let (mut done, mut waiting, mut unheard) = (0, Vec::new(), Vec::new());
+        for (host, cause) in nodes {
+            match cause {
+                _ if self.done.get(&MemberKey::of(host)) >= Some(&number) => done += 1,
+                None => waiting.push(host.id.to_string()),
+                Some(cause) => unheard.push((cause, host.id.as_str())),
+            }
+        }
         RemovalProgress {
-            nodes: present.len(),
-            done: present.iter().filter(has).count(),
-            waiting: present
-                .iter()
-                .filter(|key| !has(key))
-                .map(|key| key.id.to_string())
-                .collect(),
+            cluster_nodes: nodes.len(),
+            done,
+            waiting,
+            unconfirmed: summarise(unheard),
         }
     }
 }
@@ -189,11 +195,11 @@ impl Removals {
 
     /// All active removals with their progress, latest first.
     pub fn active(&self) -> Vec<(RequestedRemoval, RemovalProgress)> {
-        let present = self.present();
+        let nodes = self.nodes();
         let board = self.shared.board.lock();
         let latest = board.active.iter().rev();
         let with_progress = latest.map(|removal| {
-            let progress = board.progress(removal.number, &present);
+            let progress = board.progress(removal.number, &nodes);
             (removal.clone(), progress)
         });
         with_progress.collect()
@@ -201,13 +207,13 @@ impl Removals {
 
     /// An active removal with its progress.
     pub fn get(&self, number: u64) -> Option<(RequestedRemoval, RemovalProgress)> {
-        let present = self.present();
+        let nodes = self.nodes();
         let board = self.shared.board.lock();
         let removal = board
             .active
             .iter()
             .find(|removal| removal.number == number)?;
-        Some((removal.clone(), board.progress(number, &present)))
+        Some((removal.clone(), board.progress(number, &nodes)))
     }
 
     /// Polls the database until the process drains.
@@ -228,18 +234,18 @@ impl Removals {
         let _reading = self.shared.reading.lock().await;
         let since = now().saturating_sub(rows::retention_ms());
         let active = rows::read(&self.shared.database, since).await?;
-        let present = self.present();
+        let nodes: BTreeSet<_> = self
+            .nodes()
+            .iter()
+            .map(|(host, _)| MemberKey::of(host))
+            .collect();
         let mut board = self.shared.board.lock();
         board.active = active;
-        board.done.retain(|key, _| present.contains(key));
+        board.done.retain(|key, _| nodes.contains(key));
         Ok(())
     }
 
-    fn present(&self) -> BTreeSet<MemberKey> {
-        self.shared.members.with_state(|membership| {
-            let roles = ROLES.iter().filter(|role| **role != Role::Scheduler);
-            let records = roles.flat_map(|role| membership.of_role(*role, None));
-            records.map(|record| MemberKey::of(&record.host)).collect()
-        })
+    fn nodes(&self) -> Vec<NodeContact> {
+        self.shared.members.with_state(MembershipState::contacts)
     }
 }

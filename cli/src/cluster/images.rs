@@ -9,7 +9,7 @@ use darner_proto::oci::ImageName;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::cells::{self, elements, fraction, printable, short_digest, tagged_names, text};
+use super::cells::{self, elements, printable, short_digest, tagged_names, text};
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
 use super::table::ColumnFit::{Below, Omit, Shorten};
@@ -40,11 +40,12 @@ const REMOVALS: ApiCollection = ApiCollection {
         id: "number",
         columns: &[
             column("REMOVAL", "/number"),
-            formatted("DONE", "", |it| fraction(it, "done", "nodes")),
+            formatted("DONE", "", |it| of_all_nodes(it, "done")),
             column("BY", "/by").or(Shorten),
             column("IMAGE", "/name").or(Shorten),
             column("DIGEST", "/digest"),
             formatted("NOT YET", "/waiting", cells::with_commas).or(Below),
+            column("UNCONFIRMED", "/unconfirmed").or(Below),
         ],
     },
 };
@@ -73,10 +74,18 @@ const BLOBS: CliTable = CliTable {
     ],
 };
 
+fn of_all_nodes(item: &Value, part: &str) -> String {
+    // Managers of earlier versions do not count all nodes.
+    let nodes = item.get("cluster_nodes").unwrap_or(&item["nodes"]);
+    format!("{}/{nodes}", item[part])
+}
+
 fn complete_cell(image: &Value) -> String {
-    // Managers of earlier versions count only the holders.
-    let nodes = image.get("cluster_nodes").unwrap_or(&image["nodes"]);
-    format!("{}/{nodes}", image["complete_nodes"])
+    let complete = of_all_nodes(image, "complete_nodes");
+    match image["nodes_elsewhere"].as_u64() {
+        Some(elsewhere @ 1..) => format!("{complete} ({elsewhere} at another manager)"),
+        _ => complete,
+    }
 }
 
 fn name_cell(image: &Value) -> String {
@@ -125,7 +134,7 @@ enum ImagesSubcommand {
     Rm {
         #[command(flatten)]
         image: ImageDigestArg,
-        /// Wait until all nodes of the cluster have removed it
+        /// Wait for the nodes that report to the manager, and name the others
         #[arg(long)]
         wait: bool,
     },

@@ -14,6 +14,7 @@ use super::name_list::NameListArgs;
 use super::table::ColumnFit::{Below, Omit};
 use super::table::{CliTable, column, formatted};
 use super::{cells, live_names};
+use crate::run::say;
 
 const PINS: ApiCollection = ApiCollection {
     path: "/api/v1/pins",
@@ -26,6 +27,7 @@ const PINS: ApiCollection = ApiCollection {
             column("UNPACKED", "/unpacked").or(Omit),
             formatted("IMAGES AND MODELS", "/job", cells::content_cell).or(Below),
             column("WHY", "/why").or(Below),
+            column("UNCONFIRMED", "/unconfirmed").or(Below),
         ],
     },
 };
@@ -85,6 +87,9 @@ impl PinSubcommand {
             Self::Show(pin) => {
                 let pin = api.get(&PINS, &pin.name).await?;
                 print_items(api, &pin, "name", &cells::content_names(&pin["job"]));
+                if let Some(nodes) = pin["unconfirmed"].as_str() {
+                    say(format_args!("unconfirmed: {nodes}"));
+                }
             }
             Self::Create(args) => {
                 let mut body = args.body()?;

@@ -89,7 +89,7 @@ enum TasksSubcommand {
         /// Digest of a layer or key of a file; in full, unless it is being downloaded
         #[arg(add = live_names::tasks())]
         id: String,
-        /// Wait until all nodes of the cluster have removed it
+        /// Wait for the nodes that report to the manager, and name the others
         #[arg(long)]
         wait: bool,
     },

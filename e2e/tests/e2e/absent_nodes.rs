@@ -89,6 +89,10 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
             &["1 of 2 nodes; 1 down (mirror-2)"],
         )
         .await?;
+        let unconfirmed = [" 1/2 ", "1 down (mirror-2)"];
+        prints(scene, &format!("images rm {image} --wait"), 0, &unconfirmed).await?;
+        run_json(scene, &["pin", "create", "base", &image])?;
+        prints(scene, "pin list", 0, &unconfirmed).await?;
 
         prints(scene, "nodes rm mirror-2", 0, &[]).await?;
         prints(scene, "status", 0, &["ok 1/1"]).await?;

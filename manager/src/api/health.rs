@@ -63,6 +63,8 @@ pub(crate) struct HealthProblem {
 pub(crate) struct NodeCount {
     /// Nodes that are members now.
     pub(crate) up: usize,
+    /// Those of them that report to other managers.
+    elsewhere: usize,
     away: Vec<MemberKey>,
     down: Vec<MemberKey>,
 }
@@ -82,7 +84,10 @@ pub(crate) struct HealthFacts<'a> {
 
 impl NodeCount {
     pub(crate) fn new(membership: &MembershipState) -> Self {
-        let mut count = Self::default();
+        let mut count = Self {
+            elsewhere: membership.nodes_elsewhere().len(),
+            ..Self::default()
+        };
         for (record, presence) in membership.nodes() {
             match presence {
                 NodePresence::Up => count.up += 1,
@@ -158,6 +163,15 @@ pub(crate) fn problems(
         let note = problem(Severity::Note, what).next(next);
         note.page(format!("/clusters/{cluster}"))
     }));
+    if facts.nodes.elsewhere > 0 {
+        let what = format!(
+            "this manager shows the traffic and images of {} of {} nodes; the rest report to other managers",
+            facts.nodes.up - facts.nodes.elsewhere,
+            facts.nodes.up
+        );
+        let next = "darner savings, pulls and disk cover all nodes";
+        problems.push(problem(Severity::Note, what).next(next).page("/savings"));
+    }
     if facts.jobs >= MAX_RUNNING {
         let what = format!("{} jobs are running, which is the maximum", facts.jobs);
         problems.push(problem(Severity::Note, what).page("/jobs"));
@@ -171,7 +185,7 @@ pub(crate) fn problems(
 }
 
 fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
-    let NodeCount { up, away, down } = facts.nodes;
+    let NodeCount { up, away, down, .. } = facts.nodes;
     let mut problems = Vec::new();
     if *up == 0 {
         let (what, next) = match facts.nodes.all() == 0 {

@@ -67,6 +67,8 @@ pub(crate) struct ImageSummary {
     pub(crate) complete_nodes: usize,
     /// All mirrors and seeds of the cluster, also those that are away or down.
     pub(crate) cluster_nodes: usize,
+    /// Those that report their images to other managers, and may hold it too.
+    pub(crate) nodes_elsewhere: usize,
 }
 
 /// A list of images.
@@ -165,14 +167,16 @@ pub(crate) async fn list(
     let after =
         after.map_err(|()| Problem::bad_request("after: is not a `next` value of this list"))?;
     let visibility = visibility_of(&caller);
-    let cluster_nodes = api.members.with_state(|it| it.nodes().count());
+    let (cluster_nodes, elsewhere) = api
+        .members
+        .with_state(|it| (it.nodes().count(), it.nodes_elsewhere().len()));
     let list = api.images.with_state(|catalog| {
         let rows = catalog.list(visibility, &filter, after.as_ref(), limit + 1);
         let List { items, next } = List::of(rows, limit, |row| row.at.to_string());
         ImageList {
             items: items
                 .iter()
-                .map(|row| ImageSummary::new(row, cluster_nodes))
+                .map(|row| ImageSummary::new(row, cluster_nodes, elsewhere))
                 .collect(),
             next,
             reporting: catalog.nodes(),
@@ -327,7 +331,7 @@ fn split_digest(name: String) -> (String, Option<Digest>) {
 }
 
 impl ImageSummary {
-    fn new(row: &ImageRow, cluster_nodes: usize) -> Self {
+    fn new(row: &ImageRow, cluster_nodes: usize, nodes_elsewhere: usize) -> Self {
         let facts = row.facts.as_deref();
         let blobs = facts.map(|facts| &facts.blobs);
         let size = blobs.map(|blobs| blobs.iter().map(|blob| blob.size));
@@ -342,6 +346,7 @@ impl ImageSummary {
             nodes: row.nodes,
             complete_nodes: row.complete,
             cluster_nodes,
+            nodes_elsewhere,
         }
     }
 }

@@ -37,12 +37,16 @@ pub(crate) struct ShownRemoval {
     pub(crate) by: String,
     /// Unix time in ms.
     pub(crate) asked_ms: i64,
-    /// Nodes in the cluster that this manager hears.
+    /// All mirrors and seeds of the cluster, also those that are away or down.
+    pub(crate) cluster_nodes: usize,
+    /// Those that report to this manager, or have told it that they are done.
     pub(crate) nodes: usize,
     /// Nodes that have removed what they held at the time of the request.
     pub(crate) done: usize,
-    /// Some of the other nodes, by id.
+    /// Some of the other `nodes`, by id.
     pub(crate) waiting: Vec<String>,
+    /// The rest of `cluster_nodes` in one line: those that are down, away or at another manager.
+    pub(crate) unconfirmed: Option<String>,
 }
 
 /// Remove an image from every node
@@ -154,7 +158,7 @@ pub(crate) async fn show(
     find_removal(&api, &number).map(Json)
 }
 
-/// A removal, sent again whenever it changes, until every node is done
+/// A removal, sent again whenever it changes, until its `nodes` are done
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/removals/{number}/events", tag = "images",
     params(("number" = String, Path, description = "The removal's number")),
     responses((status = 200, content_type = "text/event-stream", body = String,
@@ -189,7 +193,9 @@ fn to_response(removal: &RequestedRemoval, progress: &RemovalProgress) -> ShownR
         name: removal.name.clone(),
         by: removal.actor.clone(),
         asked_ms: removal.asked_ms,
-        nodes: progress.nodes,
+        cluster_nodes: progress.cluster_nodes,
+        nodes: progress.done + progress.waiting.len(),
+        unconfirmed: progress.unconfirmed.clone(),
         done: progress.done,
         waiting: progress.waiting.iter().take(MAX_WAITING).cloned().collect(),
     }

@@ -46,10 +46,13 @@ pub(crate) async fn show(
     let (nodes, _) = members::select(&api, NodeRole::or_both(None), &filter)?;
     let visibility = visibility_of(&caller);
     let running = api.pulls.running(visibility).await?;
+    let elsewhere = api.members.with_state(|it| it.nodes_elsewhere());
     api.images.with_state(|catalog| {
         let target = RolloutTarget::find(catalog, visibility, name).map_err(bad)?;
         let pulls = running.iter().filter(|it| target.is_pulled_by(&it.record));
         let pulling = pulls.map(|it| it.node.as_str()).collect();
-        Ok(Json(target.rollout(catalog, visibility, &nodes, &pulling)))
+        Ok(Json(target.rollout(
+            catalog, visibility, &nodes, &elsewhere, &pulling,
+        )))
     })
 }

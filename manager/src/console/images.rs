@@ -127,7 +127,10 @@ fn image_row(image: &ImageSummary) -> [Markup; 6] {
         html! { (image.platform.as_deref().unwrap_or("–")) },
         html! { (image.size_bytes.map_or("–".to_owned(), text::bytes)) },
         html! { (image.layers.map_or("–".to_owned(), |layers| layers.to_string())) },
-        html! { (image.complete_nodes) " of " (image.cluster_nodes) " nodes" },
+        html! {
+            (image.complete_nodes) " of " (image.cluster_nodes) " nodes"
+            @if image.nodes_elsewhere > 0 { p.reason { (image.nodes_elsewhere) " at another manager" } }
+        },
         html! { code title=(image.digest) { (text::short(&image.digest)) } },
     ]
 }

@@ -434,6 +434,11 @@ pub(super) fn answer(tone: BadgeTone, sentence: &str) -> Markup {
     html! { p class={ "answer health " (tone.class()) } { (sentence) } }
 }
 
+/// The nodes whose progress this manager does not know.
+pub(super) fn unconfirmed(nodes: Option<&str>) -> Markup {
+    html! { @if let Some(nodes) = nodes { p.reason { "Unconfirmed: " (nodes) } } }
+}
+
 /// A meter with its numbers.
 pub(super) fn usage_meter(name: &str, bytes: u64, capacity: u64) -> Markup {
     let percent = super::text::hundredths(bytes, capacity);

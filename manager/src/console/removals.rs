@@ -7,7 +7,9 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::confirm;
-use super::layout::{ConsoleColumn, ConsolePage, PageVisit, next_page_link, see_other, table};
+use super::layout::{
+    ConsoleColumn, ConsolePage, PageVisit, next_page_link, see_other, table, unconfirmed,
+};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -68,7 +70,7 @@ fn removal_table(removals: &List<ShownRemoval>) -> Markup {
         [
             html! { a href={ "/removals/" (removal.number) } { (removal.number) } },
             html! { (removal.name) br; code title=(removal.digest) { (text::short(&removal.digest)) } },
-            html! { (removal.done) " of " (removal.nodes) " nodes" },
+            html! { (removal.done) " of " (removal.cluster_nodes) " nodes" (unconfirmed(removal.unconfirmed.as_deref())) },
             html! { (removal.by) },
             text::time(removal.asked_ms.unsigned_abs()),
         ]
@@ -109,13 +111,14 @@ fn removal_details(removal: &ShownRemoval) -> Markup {
             div {
                 dt { "Done by" }
                 dd {
-                    progress max=(removal.nodes.max(1)) value=(removal.done) aria-label="Nodes that have removed it" {}
-                    " " (removal.done) " of " (removal.nodes) " nodes"
+                    progress max=(removal.cluster_nodes.max(1)) value=(removal.done) aria-label="Nodes that have removed it" {}
+                    " " (removal.done) " of " (removal.cluster_nodes) " nodes"
                 }
             }
         }
         @if !removal.waiting.is_empty() { p { "Waiting for: " (removal.waiting.join(", ")) } }
-        p { "Offline nodes remove the image if they reconnect within a week." }
+        (unconfirmed(removal.unconfirmed.as_deref()))
+        p { "A node that is away or down removes the image if it returns within a week." }
         p { a href="/removals" { "All removals" } }
     }
 }

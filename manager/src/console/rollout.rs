@@ -103,6 +103,7 @@ async fn page(
 pub(super) fn answer(rollout: &ImageRollout, link: &Markup) -> Markup {
     let (tone, word) = match (rollout.done, rollout.pulling) {
         (true, _) => (BadgeTone::Good, "Rolled out"),
+        _ if !rollout.certain => (BadgeTone::Calm, "Not known"),
         (false, 0) => (BadgeTone::Calm, "Not on all nodes"),
         (false, _) => (BadgeTone::Busy, "Rolling out"),
     };
@@ -118,6 +119,6 @@ fn row(node: &RolloutNode) -> [Markup; 2] {
     };
     [
         html! { a href={ "/nodes/" (node.node) } { (node.node) } @if node.seed { " (seed)" } },
-        badge(tone, node.state.as_str()),
+        badge(tone, &node.state.to_string()),
     ]
 }

@@ -11,7 +11,7 @@ use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, target_fields};
 use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, table,
+    ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, table, unconfirmed,
 };
 use super::text;
 use crate::api::Api;
@@ -118,7 +118,7 @@ fn pin_table(pins: &[ImagePin]) -> Markup {
     let rows = pins.iter().map(|pin| {
         [
             html! { (pin.name) },
-            html! { (pin.done) " of " (pin.total) @if let Some(why) = &pin.why { p.reason { (why) } } },
+            html! { (pin.done) " of " (pin.total) (unconfirmed(pin.unconfirmed.as_deref())) @if let Some(why) = &pin.why { p.reason { (why) } } },
             html! { (pin.job.to) @if pin.job.unpack { ", unpacked on " (pin.unpacked) } },
             html! { @for name in pin.job.names() { (name) br; } },
             html! { (pin.by) },

@@ -1,6 +1,7 @@
 //! Whether an image has reached all nodes: from the catalog, the running pulls and the roster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::{self, Revision};
@@ -14,10 +15,8 @@ use serde::Serialize;
 use super::catalog::Catalog;
 use super::{ImageFilter, Visibility};
 use crate::membership::roster::NodePresence;
+use crate::membership::unheard::{UnheardCause, summarise};
 use crate::membership::{MemberKey, MemberRecord};
-
-/// How many nodes in each state the summary names.
-const MAX_NAMED: usize = 3;
 
 /// The state of an image on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -34,7 +33,9 @@ pub(crate) enum RolloutState {
     Down,
     /// The node is away.
     Away,
-    /// The node has not reported its images to this manager.
+    /// The node reports its images to another manager.
+    Elsewhere,
+    /// The node has not reported its images yet.
     Unknown,
     /// The node holds all of it.
     Complete,
@@ -60,6 +61,8 @@ pub(crate) struct ImageRollout {
     pub(crate) image: String,
     /// Every mirror has it, and no node is pulling it. Seeds need it only if there is no mirror.
     pub(crate) done: bool,
+    /// False if the rollout may be done, but this manager or this user cannot see that.
+    pub(crate) certain: bool,
     /// The counts and some names of nodes, in one line.
     pub(crate) summary: String,
     /// All selected nodes, also those that are away or down.
@@ -81,16 +84,17 @@ pub(crate) struct RolloutTarget {
     manifests: BTreeSet<Digest>,
 }
 
-impl RolloutState {
-    pub(crate) fn as_str(self) -> &'static str {
+impl fmt::Display for RolloutState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Pulling => "pulling",
-            Self::Partial => "partial",
-            Self::Missing => "missing",
-            Self::Down => "down",
-            Self::Away => "away",
-            Self::Unknown => "unknown",
-            Self::Complete => "complete",
+            Self::Pulling => f.write_str("pulling"),
+            Self::Partial => f.write_str("partial"),
+            Self::Missing => f.write_str("missing"),
+            Self::Down => UnheardCause::Down.fmt(f),
+            Self::Away => UnheardCause::Away.fmt(f),
+            Self::Elsewhere => UnheardCause::Elsewhere.fmt(f),
+            Self::Unknown => f.write_str("unknown"),
+            Self::Complete => f.write_str("complete"),
         }
     }
 }
@@ -159,6 +163,7 @@ impl RolloutTarget {
         catalog: &Catalog,
         visibility: Visibility,
         nodes: &[(MemberRecord, NodePresence)],
+        elsewhere: &BTreeSet<MemberKey>,
         pulling: &BTreeSet<&str>,
     ) -> ImageRollout {
         // For each node that holds a blob: how many of the manifests it holds whole.
@@ -183,6 +188,7 @@ impl RolloutTarget {
                 (NodePresence::Away, _) => RolloutState::Away,
                 (_, Some(whole)) if *whole >= needed => RolloutState::Complete,
                 _ if pulling.contains(host.id.as_str()) => RolloutState::Pulling,
+                _ if elsewhere.contains(&MemberKey::of(host)) => RolloutState::Elsewhere,
                 (_, Some(_)) => RolloutState::Partial,
                 _ if catalog.has_report_of(&MemberKey::of(host)) => RolloutState::Missing,
                 _ => RolloutState::Unknown,
@@ -197,6 +203,7 @@ impl RolloutTarget {
         ImageRollout::new(
             image.unwrap_or_else(|| self.name.to_string()),
             items.collect(),
+            visibility == Visibility::Public && self.manifests.is_empty(),
         )
     }
 }
@@ -222,7 +229,7 @@ fn only_commit(
 }
 
 impl ImageRollout {
-    fn new(image: String, mut items: Vec<RolloutNode>) -> Self {
+    fn new(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -> Self {
         items.sort_by_key(|it| it.state);
         let count = |state| items.iter().filter(|it| it.state == state).count();
         let (nodes, complete, pulling) = (
@@ -232,25 +239,34 @@ impl ImageRollout {
         );
         let lacking = &items[..nodes - complete];
         let mut summary = format!("{image} is on {complete} of {nodes} nodes");
-        for group in lacking.chunk_by(|one, next| one.state == next.state) {
-            let mut names: Vec<_> = group.iter().take(MAX_NAMED).map(|it| &*it.node).collect();
-            names.extend((group.len() > MAX_NAMED).then_some("…"));
-            summary += &format!(
-                "; {} {} ({})",
-                group.len(),
-                group[0].state.as_str(),
-                names.join(", ")
-            );
+        if let Some(others) = summarise(lacking.iter().map(|it| (it.state, it.node.as_str()))) {
+            summary += &format!("; {others}");
         }
         // Seeds divide an image among them, and get a private one only with credentials of their own.
         let has_mirrors = items.iter().any(|it| !it.seed);
-        let done = complete > 0 && pulling == 0 && lacking.iter().all(|it| it.seed && has_mirrors);
+        let needing: Vec<_> = lacking
+            .iter()
+            .filter(|it| !(it.seed && has_mirrors))
+            .collect();
+        let done = complete > 0 && pulling == 0 && needing.is_empty();
+        let may_have_it = |state: RolloutState| match state {
+            RolloutState::Elsewhere | RolloutState::Unknown => true,
+            RolloutState::Missing => may_be_hidden,
+            _ => false,
+        };
+        let certain =
+            pulling > 0 || needing.is_empty() || !needing.iter().all(|it| may_have_it(it.state));
         if done && !lacking.is_empty() {
             summary += "; all mirrors have it";
+        } else if may_be_hidden {
+            summary += "; viewers see no private images";
+        } else if count(RolloutState::Elsewhere) > 0 {
+            summary += "; a manager sees only its own nodes' images";
         }
         Self {
             image,
             done,
+            certain,
             summary,
             nodes,
             complete,

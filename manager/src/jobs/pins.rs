@@ -1,13 +1,14 @@
 //! Pins: images and models that nodes should always have.
 //!
 //! A pin comes from the manager's settings or is a row in the database. Each manager carries out all pins for the nodes
-//! whose keep-alives it gets (`board`), and shows the state of those nodes.
+//! whose keep-alives it gets (`board`), shows the state of those nodes, and names the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::preheat::MAX_PINS;
 use darner_service::clock::now_ms;
@@ -24,6 +25,8 @@ use super::{Jobs, MAX_IMAGES};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::membership::MembershipState;
+use crate::membership::unheard::{NodeContact, summarise};
 use crate::random;
 use crate::users::accounts::decode;
 use crate::users::{Name, hash_of};
@@ -86,7 +89,7 @@ pub struct ImagePin {
     pub by: String,
     /// The latest digest of each image, or `null` while it is not known.
     pub digests: Vec<Option<String>>,
-    /// Number of items: images times selected nodes.
+    /// Number of items: images times selected nodes, also unconfirmed ones.
     pub total: usize,
     /// Items that are done.
     pub done: usize,
@@ -94,7 +97,9 @@ pub struct ImagePin {
     pub unpacked: usize,
     /// The error of one failed item.
     pub why: Option<String>,
-    /// Each image on each node; not in lists.
+    /// The selected nodes that are down, away or at another manager, in one line.
+    pub unconfirmed: Option<String>,
+    /// Each image on each of the other nodes; not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub items: Option<Vec<JobItem>>,
     /// Counts changes; it is the `ETag`.
@@ -217,14 +222,17 @@ impl Pins {
             .await?
             .into_values()
             .filter(|pin| pin.name.as_str() > after);
-        Ok(pins.map(|pin| self.with_state(pin, false)).collect())
+        let nodes = self.nodes();
+        Ok(pins
+            .map(|pin| self.with_state(pin, &nodes, false))
+            .collect())
     }
 
     /// # Errors
     /// The database cannot be read.
     pub async fn get(&self, name: &Name) -> Result<Option<ImagePin>, DatabaseError> {
         let pin = self.all().await?.remove(name.as_str());
-        Ok(pin.map(|pin| self.with_state(pin, true)))
+        Ok(pin.map(|pin| self.with_state(pin, &self.nodes(), true)))
     }
 
     /// # Errors
@@ -321,17 +329,45 @@ impl Pins {
         Ok(stored.chain(self.configured.0.clone()).collect())
     }
 
-    fn with_state(&self, pin: ImagePin, with_items: bool) -> ImagePin {
+    fn nodes(&self) -> Vec<NodeContact> {
+        self.jobs
+            .shared
+            .members
+            .with_state(MembershipState::contacts)
+    }
+
+    fn with_state(&self, pin: ImagePin, nodes: &[NodeContact], with_items: bool) -> ImagePin {
+        let Ok(request) = pin.job.request() else {
+            return pin;
+        };
+        let (mut heard, mut unheard) = (BTreeSet::new(), Vec::new());
+        let labels = self.jobs.shared.node_labels.lock();
+        for (host, cause) in nodes
+            .iter()
+            .filter(|(host, _)| request.to.includes(host, &labels))
+        {
+            if let Some(cause) = cause {
+                unheard.push((cause, host.id.as_str()));
+            } else {
+                heard.insert((host.id.as_str(), host.role == Role::Seed));
+            }
+        }
         let id = pin.id();
         let board = self.jobs.shared.pins.lock();
-        let count = |is: fn(&JobItem) -> bool| board.items(&id).filter(|item| is(item)).count();
+        // The board keeps a node for a while after its last keep-alive.
+        let items: Vec<_> = board
+            .items(&id)
+            .filter(|item| heard.contains(&(item.node.as_str(), item.seed)))
+            .collect();
+        let count = |is: fn(&JobItem) -> bool| items.iter().filter(|item| is(item)).count();
         ImagePin {
             digests: board.digests(&id),
-            total: count(|_| true),
+            total: (heard.len() + unheard.len()) * request.images.len(),
             done: count(|item| item.state == ItemState::Done),
             unpacked: count(|item| item.unpack == Some(UnpackStage::Unpacked)),
-            why: board.items(&id).find_map(JobItem::failure),
-            items: with_items.then(|| board.items(&id).cloned().collect()),
+            why: items.iter().find_map(|item| item.failure()),
+            unconfirmed: summarise(unheard),
+            items: with_items.then(|| items.iter().copied().cloned().collect()),
             ..pin
         }
     }

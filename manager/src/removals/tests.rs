@@ -57,7 +57,7 @@ async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
         assert!(removals.keep_alive(&node("a"), second.number).is_empty());
 
         let (_, progress) = removals.get(first.number).unwrap();
-        assert_eq!((progress.nodes, progress.done), (2, 1));
+        assert_eq!((progress.cluster_nodes, progress.done), (2, 1));
         assert_eq!(progress.waiting, ["b"]);
         // The node was away or has restarted.
         assert_eq!(removals.keep_alive(&node("b"), 0).len(), 2);
@@ -66,6 +66,12 @@ async fn a_removal_is_repeated_until_each_node_has_carried_it_out() {
         assert_eq!(active[0].0, second, "the latest first");
         assert!(active.iter().all(|(_, progress)| progress.done == 2));
         assert!(removals.get(second.number + 1).is_none());
+
+        removals.shared.members.deregister(node("b"));
+        removals.create(&request("z"), "ann").await.unwrap();
+        let active = removals.active();
+        assert_eq!(active[0].1.unconfirmed.as_deref(), Some("1 away (b)"));
+        assert_eq!(active[1].1.done, 2, "b did this one before it went");
     }
 }
 

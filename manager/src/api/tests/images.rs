@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::images::tests::{digest, facts, full_report, held, node};
+use crate::membership::{MemberRecord, RemoteMembers};
 
 /// Two nodes: one holds all public images and a private one, the other two thirds of the public
 /// ones.
@@ -39,7 +40,7 @@ async fn images_are_shown_with_layers_and_holders() {
     let expected = json!([{
         "repository": "docker.io/a/open", "tags": ["latest"], "digest": open, "private": false,
         "platform": "linux/amd64", "size_bytes": 600, "layers": 2, "nodes": 2, "complete_nodes": 1,
-        "cluster_nodes": 2,
+        "cluster_nodes": 2, "nodes_elsewhere": 0,
     }]);
     assert_eq!(list["items"], expected);
     assert_eq!(
@@ -281,6 +282,7 @@ async fn without_schedulers_no_downloads_are_listed() {
 async fn a_rollout_takes_short_names_and_hides_private_images_from_viewers() {
     let fixture = fixture().await;
     let by_digest = format!("a/open@{}", digest("open"));
+    let hidden = "2 missing (m-1, m-2); viewers see no private images";
     for (role, image, end) in [
         (UserRole::Viewer, "a/open", "1 of 2 nodes; 1 partial (m-2)"),
         (
@@ -288,9 +290,9 @@ async fn a_rollout_takes_short_names_and_hides_private_images_from_viewers() {
             &by_digest,
             "1 of 2 nodes; 1 partial (m-2)",
         ),
-        (UserRole::Viewer, "a/open:late", "2 missing (m-1, m-2)"),
+        (UserRole::Viewer, "a/open:late", hidden),
         (UserRole::Viewer, "a/open&label=zone=b", "0 of 0 nodes"),
-        (UserRole::Viewer, "b/mine", "2 missing (m-1, m-2)"),
+        (UserRole::Viewer, "b/mine", hidden),
         (
             UserRole::Operator,
             "b/mine",
@@ -303,5 +305,73 @@ async fn a_rollout_takes_short_names_and_hides_private_images_from_viewers() {
             "{rollout}"
         );
         assert_eq!(rollout["done"], false);
+        assert_eq!(rollout["certain"], end != hidden, "{rollout}");
     }
+}
+
+#[tokio::test]
+async fn answers_name_the_nodes_that_this_manager_does_not_hear() {
+    let fixture = fixture().await;
+    let (api, role) = (&fixture.api, UserRole::Operator);
+    let pin = json!({ "name": "base", "job": { "images": ["a/open", "b/mine"], "to": "nodes" } });
+    fixture.request_as(role, "POST", "/api/v1/pins", pin).await;
+    api.pins.reload().await.unwrap();
+    for id in ["m-1", "m-2"] {
+        api.jobs.keep_alive(&node(id), Vec::new()).await;
+    }
+    api.members.deregister(node("m-2"));
+    let far = MemberRecord {
+        host: crate::membership::tests::host("far", MemberRole::Mirror).into(),
+        last_seen: 0,
+    };
+    api.members.update_remote(RemoteMembers {
+        version: 0,
+        hosts: std::sync::Arc::new([(node("far"), far)].into()),
+    });
+    let unconfirmed = "1 away (m-2); 1 at another manager (far)";
+
+    let pin = get(&fixture, role, "/api/v1/pins/base").await;
+    assert_eq!(
+        json!([pin["total"], pin["unconfirmed"]]),
+        json!([6, unconfirmed])
+    );
+    assert_eq!(pin["items"].as_array().unwrap().len(), 2);
+
+    let image = format!("/api/v1/images/{}", digest("mine"));
+    let (_, removal) = fixture
+        .request_as(role, "DELETE", &image, Value::Null)
+        .await;
+    // Clients wait until `nodes` are done.
+    assert_eq!(
+        json!([
+            removal["nodes"],
+            removal["cluster_nodes"],
+            removal["unconfirmed"]
+        ]),
+        json!([1, 3, unconfirmed])
+    );
+
+    let images = get(&fixture, role, "/api/v1/images").await;
+    assert_eq!(images["items"][0]["nodes_elsewhere"], 1);
+    let overview = get(&fixture, role, "/api/v1/overview").await;
+    assert!(
+        overview["remarks"]
+            .to_string()
+            .contains("images of 1 of 2 nodes"),
+        "{overview}"
+    );
+
+    let uri = "/api/v1/rollout?image=a/open";
+    let rollout = get(&fixture, role, uri).await;
+    assert!(
+        rollout["summary"].to_string().contains(unconfirmed),
+        "{rollout}"
+    );
+    assert_eq!(rollout["certain"], true);
+    api.members.leave(node("m-2").id, "test");
+    let rollout = get(&fixture, role, uri).await;
+    assert_eq!(
+        json!([rollout["done"], rollout["certain"]]),
+        json!([false, false])
+    );
 }

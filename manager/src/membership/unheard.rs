@@ -1,0 +1,77 @@
+//! The nodes that count but do not report to this manager. It knows neither their images nor their progress with pins and
+//! removals, and each such answer says so.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use darner_proto::id::Host;
+
+use super::roster::NodePresence;
+use super::{MemberKey, MembershipState, NODE_ROLES};
+
+/// How many nodes in each state a summary names.
+const MAX_NAMED: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UnheardCause {
+    Down,
+    Away,
+    /// The node reports to another manager.
+    Elsewhere,
+}
+
+/// A node, and why this manager does not hear it; `None` if it does.
+pub type NodeContact = (Arc<Host>, Option<UnheardCause>);
+
+impl fmt::Display for UnheardCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Down => "down",
+            Self::Away => "away",
+            Self::Elsewhere => "at another manager",
+        })
+    }
+}
+
+impl MembershipState {
+    /// The nodes that report to other managers.
+    pub fn nodes_elsewhere(&self) -> BTreeSet<MemberKey> {
+        let roles = NODE_ROLES.iter().filter_map(|role| self.members.get(role));
+        let remote = roles.flat_map(BTreeMap::values).filter(|it| it.remote);
+        remote.map(|it| MemberKey::of(&it.record.host)).collect()
+    }
+
+    /// All mirrors and seeds that the cluster should have.
+    pub fn contacts(&self) -> Vec<NodeContact> {
+        let elsewhere = self.nodes_elsewhere();
+        let contacts = self.nodes().map(|(record, presence)| {
+            let cause = match presence {
+                NodePresence::Down => Some(UnheardCause::Down),
+                NodePresence::Away => Some(UnheardCause::Away),
+                NodePresence::Up => elsewhere
+                    .contains(&MemberKey::of(&record.host))
+                    .then_some(UnheardCause::Elsewhere),
+            };
+            (record.host.clone(), cause)
+        });
+        contacts.collect()
+    }
+}
+
+/// Counts nodes by state, and names some: `1 down (a); 4 away (b, c, d, …)`. `None` without nodes.
+pub fn summarise<'a, S: Ord + fmt::Display>(
+    nodes: impl IntoIterator<Item = (S, &'a str)>,
+) -> Option<String> {
+    let mut groups = BTreeMap::<S, Vec<&str>>::new();
+    for (state, name) in nodes {
+        groups.entry(state).or_default().push(name);
+    }
+    let groups = groups.into_iter().map(|(state, mut names)| {
+        let count = names.len();
+        names.truncate(MAX_NAMED);
+        names.extend((count > MAX_NAMED).then_some("…"));
+        format!("{count} {state} ({})", names.join(", "))
+    });
+    groups.reduce(|all, next| format!("{all}; {next}"))
+}
