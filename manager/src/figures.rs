@@ -106,8 +106,6 @@ pub struct CounterTotals {
     pub errors: u64,
     /// Bytes of pieces sent to peers.
     pub uploaded_bytes: u64,
-    /// Bytes that mirrors read from registries. Seeds are excluded: they read for other nodes.
-    pub mirrored_bytes: u64,
     pub upstreams: BTreeMap<RegistryPattern, UpstreamTotals>,
 }
 
@@ -182,14 +180,13 @@ impl CounterBoard {
     pub fn report(&mut self, key: MemberKey, figures: Figures) {
         let known = self.nodes.remove(&key);
         let before = known.as_ref().map(|node| &node.figures);
-        self.totals.add(key.role, before, &figures);
+        self.totals.add(before, &figures);
         self.keep_last_errors(&key.id, &figures);
         let mut traffic = [0; 3];
         if let Some(node) = &known {
-            self.totals_since_first_report
-                .add(key.role, before, &figures);
+            self.totals_since_first_report.add(before, &figures);
             let mut own = CounterTotals::default();
-            own.add(key.role, before, &figures);
+            own.add(before, &figures);
             let more = [own.served.total(), own.uploaded_bytes, own.upstream_bytes()];
             traffic = std::array::from_fn(|at| node.traffic[at].saturating_add(more[at]));
         }
@@ -440,14 +437,7 @@ impl CounterTotals {
         upstreams.map(|upstream| upstream.requests).sum()
     }
 
-    /// Bytes that registries would have sent without Darner: what clients got, or what nodes loaded if that is
-    /// more, as after a preheat.
-    pub fn needed_bytes(&self) -> u64 {
-        let loaded = self.uploaded_bytes.saturating_add(self.mirrored_bytes);
-        self.served.total().max(loaded)
-    }
-
-    fn add(&mut self, role: Role, before: Option<&Figures>, now: &Figures) {
+    fn add(&mut self, before: Option<&Figures>, now: &Figures) {
         // Counters restart with each process.
         let before = before.filter(|before| before.run == now.run);
         let increment = |of: fn(&Figures) -> u64| more(before.map(of), of(now));
@@ -470,10 +460,6 @@ impl CounterTotals {
                 upstreams.find(|one| one.registry == reported.registry)
             });
             self.add_upstream(before, reported);
-            if role == Role::Mirror {
-                let read = more(before.map(|one| one.bytes), reported.bytes);
-                grow(&mut self.mirrored_bytes, read);
-            }
         }
     }
 
@@ -694,40 +680,6 @@ mod tests {
         assert_eq!(board.shortcomings(&b).len(), 2);
         board.step(1, |_| false);
         assert!(board.shortcomings_by_kind().is_empty());
-    }
-
-    #[test]
-    fn preheating_counts_as_bytes_saved_before_any_pull() {
-        let image = 1000;
-        let saved = |board: &CounterBoard| {
-            let totals = board.totals();
-            totals.needed_bytes() - totals.upstream_bytes()
-        };
-        // A seed reads it and sends it to five mirrors.
-        let mut board = CounterBoard::default();
-        let seed = MemberKey {
-            role: Role::Seed,
-            ..key("seed")
-        };
-        let read = Figures {
-            uploaded_bytes: 5 * image,
-            ..reported_figures(0, image, None)
-        };
-        board.report(seed, read.clone());
-        assert_eq!(saved(&board), 4 * image);
-        // The pulls that follow save nothing more.
-        for node in ["a", "b", "c", "d", "e"] {
-            board.report(key(node), reported_figures(image, 0, None));
-        }
-        assert_eq!(saved(&board), 4 * image);
-        // Without a seed, one of five mirrors reads it and sends it to four.
-        let mut board = CounterBoard::default();
-        let read = Figures {
-            uploaded_bytes: 4 * image,
-            ..read
-        };
-        board.report(key("a"), read);
-        assert_eq!(saved(&board), 4 * image);
     }
 
     #[test]

@@ -176,9 +176,12 @@ async fn watch_a_pull(
     wait_until_live(browser).await?;
     let up = format!("{} === '{NODES} of {NODES}'", figure("Nodes up"));
     browser.until("all nodes to be up", &up).await?;
-    let saved = format!("parseFloat({}) > 70", figure("Cache hit ratio"));
+    let nothing = format!("{} === '0 B'", figure("Bytes saved"));
+    check(browser, "an unused preheat saves nothing", &nothing).await?;
+    cluster.pull_everywhere(&upstream.images.middle).await?;
+    let saved = format!("parseFloat({}) > 40", figure("Cache hit ratio"));
     browser
-        .until("the preheat to have saved bytes", &saved)
+        .until("the pulls to have saved bytes", &saved)
         .await?;
     let agree = format!(
         "Math.abs(parseFloat({}) + parseFloat(document.querySelector('li:has(rect.of-registry) strong').textContent) - 100) <= 1",
@@ -193,7 +196,6 @@ async fn watch_a_pull(
         "Nodes up",
     ];
     ensure!(figures == expected, "{figures:?}");
-    cluster.pull_everywhere(&upstream.images.middle).await?;
     upstream.throttle(Some(2 * SLOW));
     let still = format!("{} === '0 B/s'", figure("Throughput now"));
     let moving = async {

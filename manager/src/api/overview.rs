@@ -16,6 +16,7 @@ use super::problem::Problem;
 use crate::figures::CounterBoard;
 use crate::figures::history::{ChartSpan, Point};
 use crate::membership::MemberKey;
+use crate::pulls::totals::TrafficSums;
 
 /// Maximum number of former nodes in the overview.
 const MAX_FORMER_MEMBERS: usize = 100;
@@ -36,7 +37,7 @@ pub(crate) struct ServedBytes {
     pub(crate) upstream: u64,
 }
 
-/// An overview of the cluster. Sums are over the nodes that this manager hears, since its start.
+/// An overview of the cluster. Sums are over the nodes that this manager has heard, each since its own start.
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Overview {
@@ -74,9 +75,9 @@ pub(crate) struct Overview {
     pub(crate) upstream_requests: u64,
     /// Bytes received from registries.
     pub(crate) upstream_bytes: u64,
-    /// Bytes that clients got, or that nodes loaded if that is more, without those read from registries.
+    /// Bytes that clients got, less those read from registries; at least 0.
     pub(crate) saved_bytes: u64,
-    /// The part that was saved, 0 to 1; null before anything was served or loaded.
+    /// The part that was saved, 0 to 1; null before anything was served.
     pub(crate) hit_ratio: Option<f64>,
     /// Bytes per second sent to clients now.
     pub(crate) served_per_second: u64,
@@ -355,8 +356,7 @@ fn build_overview(api: &Api) -> Overview {
     let nodes = api.members.with_state(NodeCount::new);
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
-        let (needed, upstream_bytes) = (totals.needed_bytes(), totals.upstream_bytes());
-        let saved_bytes = needed.saturating_sub(upstream_bytes);
+        let traffic = TrafficSums::of_bytes(totals.served.total(), totals.upstream_bytes());
         let [store, peer, seed, upstream, upstream_per_second, _] = board.rates();
         let gone = board.former_members().into_iter().take(MAX_FORMER_MEMBERS);
         let gone = gone.map(|gone| FormerNode {
@@ -398,9 +398,9 @@ fn build_overview(api: &Api) -> Overview {
             errors: totals.errors,
             uploaded_bytes: totals.uploaded_bytes,
             upstream_requests: totals.upstream_requests(),
-            upstream_bytes,
-            saved_bytes,
-            hit_ratio: (needed > 0).then(|| ratio(saved_bytes, needed)),
+            upstream_bytes: traffic.upstream_bytes,
+            saved_bytes: traffic.saved_or_zero(),
+            hit_ratio: traffic.hit_ratio(),
             served_per_second: store + peer + seed + upstream,
             upstream_per_second,
             running: gauges.running,
@@ -446,14 +446,6 @@ fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {
         }
     });
     infos.collect()
-}
-
-#[allow(
-    clippy::cast_precision_loss,
-    reason = "a ratio for people, of numbers far below 2^53"
-)]
-fn ratio(part: u64, whole: u64) -> f64 {
-    part as f64 / whole as f64
 }
 
 impl ServedBytes {

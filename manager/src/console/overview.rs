@@ -98,13 +98,15 @@ fn health(now: &Overview) -> Markup {
 }
 
 fn headline(now: &Overview) -> Markup {
-    let needed = now.saved_bytes + now.upstream_bytes;
     let down = now.nodes - now.nodes_up;
     figures([
         (
             "Bytes saved",
             text::bytes(now.saved_bytes),
-            format!("of {} since the manager started", text::bytes(needed)),
+            format!(
+                "of {} sent to clients",
+                text::bytes(now.served_bytes.total())
+            ),
         ),
         (
             "Cache hit ratio",
@@ -173,7 +175,11 @@ fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
     // The same bytes as in the hit ratio: what a seed reads for a mirror comes from the registry.
     let sources = [
         part("Saved by stores and peers", now.saved_bytes, Traffic::Saved),
-        part("Registries", now.upstream_bytes, Traffic::Registry),
+        part(
+            "Read from registries",
+            now.upstream_bytes,
+            Traffic::Registry,
+        ),
     ];
     html! {
         h2 { "Traffic" }
@@ -184,7 +190,7 @@ fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
             span.into(),
             &points.collect::<Vec<_>>(),
         ))
-        (picture::bar("Sources of the bytes that nodes and clients got", &sources))
+        (picture::bar("Saved and read since the nodes started", &sources))
         (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
     }
 }

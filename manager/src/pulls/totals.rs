@@ -214,6 +214,22 @@ impl TrafficSums {
         }
     }
 
+    /// The saving by the nodes' counters, which know neither pulls nor zones.
+    pub(crate) fn of_bytes(served_bytes: u64, upstream_bytes: u64) -> Self {
+        Self::new([0, served_bytes, upstream_bytes, 0])
+    }
+
+    /// The saving, or 0 if it is negative.
+    pub(crate) fn saved_or_zero(self) -> u64 {
+        self.saved_bytes.try_into().unwrap_or(0)
+    }
+
+    /// The saved part of what clients got, 0 to 1; `None` if they got nothing.
+    #[allow(clippy::cast_precision_loss, reason = "a ratio for people")]
+    pub(crate) fn hit_ratio(self) -> Option<f64> {
+        (self.served_bytes > 0).then(|| self.saved_or_zero() as f64 / self.served_bytes as f64)
+    }
+
     /// What [`Self::new`] takes.
     pub(super) fn counts(self) -> [u64; 4] {
         [
@@ -311,11 +327,8 @@ fn savings_text(total: TrafficSums, period: &str) -> String {
         size_text(total.served_bytes),
         size_text(total.upstream_bytes),
     );
-    let saved = match u64::try_from(total.saved_bytes) {
-        Ok(saved @ 1..) => {
-            let percent = u128::from(saved) * 100 / u128::from(total.served_bytes);
-            format!("{} ({percent} %)", size_text(saved))
-        }
+    let saved = match (total.saved_or_zero(), total.hit_ratio()) {
+        (saved @ 1.., Some(ratio)) => format!("{} ({:.1} %)", size_text(saved), ratio * 100.0),
         _ => "nothing".to_owned(),
     };
     let crossed = size_text(total.cross_zone_bytes);

@@ -45,6 +45,30 @@ async fn get(fixture: &ApiFixture, uri: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_preheat_saves_nothing_until_clients_pull_it() {
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
+    let counters = &fixture.api.counters;
+    let preheat = Figures {
+        served: BytesBySource::default(),
+        uploaded_bytes: 500,
+        ..reported_figures(0, 100)
+    };
+    counters.report(key("seed", MemberRole::Seed), preheat);
+    for (served, expected) in [
+        (0, json!([0, null])),
+        (50, json!([0, 0.0])),
+        (400, json!([300, 0.75])),
+    ] {
+        counters.report(key("m", MemberRole::Mirror), reported_figures(served, 0));
+        let overview = get(&fixture, "/api/v1/overview").await;
+        assert_eq!(
+            json!([overview["saved_bytes"], overview["hit_ratio"]]),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
 async fn the_overview_adds_up_what_nodes_count() {
     let fixture = ApiFixture::with(&[("m", MemberRole::Mirror), ("seed", MemberRole::Seed)]).await;
     let counters = &fixture.api.counters;
