@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use darner_service::config::ProcessCommand;
 use darner_service::directory::leave::leave;
-use darner_service::identity::ProcessIdentity;
 use tokio::time::timeout;
 
 use crate::run::{self, RoleArgs, RoleProcess};
@@ -58,12 +57,7 @@ async fn tell_manager(process: &RoleProcess) -> anyhow::Result<()> {
         .await
         .context("the mirror must be stopped first")?;
     let settings = &process.settings;
-    let identity = ProcessIdentity::open(
-        settings,
-        settings.mirror.role,
-        &process.identity,
-        &process.shutdown,
-    );
+    let identity = process.open_identity(settings.mirror.role);
     let identity = timeout(IDENTITY_TIMEOUT, identity).await;
     let identity = identity.context("this node has no valid certificate")??;
     Ok(leave(settings, &identity).await?)

@@ -19,31 +19,36 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
 }
 
 pub(crate) async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>> {
-    let RoleProcess {
-        settings,
-        metrics,
-        identity,
-        health,
-        shutdown,
-        ..
-    } = process;
-    add_topology_labels(settings).await;
-    let identity =
-        ProcessIdentity::open(settings, settings.mirror.role, identity, shutdown).await?;
+    add_topology_labels(&mut process.settings).await;
+    let identity = process.open_identity(process.settings.mirror.role).await?;
     let mut bound = Vec::new();
-    if settings.gossip.enabled {
-        let own = identity.clone();
-        let scheduler =
-            BoundScheduler::bind_embedded(settings, metrics, health, own, shutdown).await?;
+    if process.settings.gossip.enabled {
+        let scheduler = BoundScheduler::bind_embedded(
+            &process.settings,
+            &process.metrics,
+            &process.health,
+            identity.clone(),
+            &process.shutdown,
+        )
+        .await?;
         bound.extend(scheduler.addresses());
         scheduler.serve();
         // Gossip advertises the port that was actually bound.
         if let Some((_, address)) = bound.last() {
-            settings.scheduler.listen.set_port(address.port());
+            process.settings.scheduler.listen.set_port(address.port());
         }
     }
-    let mirror = MirrorServer::bind(settings, metrics, health, identity, shutdown).await?;
-    bound.extend(mirror.addresses());
+    bound.extend(serve(process, identity).await?);
+    Ok(bound)
+}
+
+pub(crate) async fn serve(
+    process: &RoleProcess,
+    identity: ProcessIdentity,
+) -> anyhow::Result<Vec<NamedListenAddress>> {
+    let (settings, health, shutdown) = (&process.settings, &process.health, &process.shutdown);
+    let mirror = MirrorServer::bind(settings, &process.metrics, health, identity, shutdown).await?;
+    let bound = mirror.addresses();
     if let Some(registry) = address_of("registry", &bound) {
         watch::start(settings, registry, health, shutdown);
     }

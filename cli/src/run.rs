@@ -11,10 +11,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use darner_proto::id::Role;
 use darner_service::admin::AdminListener;
 use darner_service::config::{self, CheckedSettings, Flag, Sources, StartFault};
 use darner_service::health::ProcessHealth;
-use darner_service::identity::{IdentityMetrics, warn_insecure};
+use darner_service::identity::{IdentityMetrics, ProcessIdentity, warn_insecure};
 use darner_service::kubernetes::{self, NodeEvents};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::printable::{printable, printable_lines};
@@ -256,6 +257,11 @@ impl RoleProcess {
         let _ = file.set_len(0);
         let _ = writeln!(file, "{}", std::process::id());
         Ok(Some(file))
+    }
+
+    /// Loads or obtains the certificate for `role`.
+    pub(crate) async fn open_identity(&self, role: Role) -> anyhow::Result<ProcessIdentity> {
+        Ok(ProcessIdentity::open(&self.settings, role, &self.identity, &self.shutdown).await?)
     }
 
     async fn start(

@@ -15,16 +15,21 @@ pub(crate) async fn run(args: RoleArgs) -> ExitCode {
 }
 
 pub(crate) async fn start(process: &mut RoleProcess) -> anyhow::Result<Vec<NamedListenAddress>> {
-    let RoleProcess {
-        settings,
-        metrics,
+    serve(process, process.open_identity(Role::Scheduler).await?).await
+}
+
+pub(crate) async fn serve(
+    process: &RoleProcess,
+    identity: ProcessIdentity,
+) -> anyhow::Result<Vec<NamedListenAddress>> {
+    let scheduler = BoundScheduler::bind(
+        &process.settings,
+        &process.metrics,
+        &process.health,
         identity,
-        health,
-        shutdown,
-        ..
-    } = process;
-    let identity = ProcessIdentity::open(settings, Role::Scheduler, identity, shutdown).await?;
-    let scheduler = BoundScheduler::bind(settings, metrics, health, identity, shutdown).await?;
+        &process.shutdown,
+    )
+    .await?;
     let bound = scheduler.addresses();
     scheduler.serve();
     Ok(bound)

@@ -9,15 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 
 use darner_manager::server::ManagerInstance;
-use darner_mirror::server::MirrorServer;
 use darner_proto::id::Role;
-use darner_scheduler::server::BoundScheduler;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
 use darner_service::secret::Secret;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
-use crate::setup::watch;
+use crate::{mirror, scheduler};
 
 mod live;
 mod served;
@@ -107,16 +105,8 @@ async fn start(
     };
     let (scheduler_identity, mirror_identity) =
         (of(Role::Scheduler).await?, of(settings.mirror.role).await?);
-    let scheduler =
-        BoundScheduler::bind(settings, metrics, health, scheduler_identity, shutdown).await?;
-    bound.extend(scheduler.addresses());
-    scheduler.serve();
-    let mirror = MirrorServer::bind(settings, metrics, health, mirror_identity, shutdown).await?;
-    bound.extend(mirror.addresses());
-    if let Some(registry) = address_of("registry", &bound) {
-        watch::start(settings, registry, health, shutdown);
-    }
-    mirror.serve();
+    bound.extend(scheduler::serve(process, scheduler_identity).await?);
+    bound.extend(mirror::serve(process, mirror_identity).await?);
     Ok(bound)
 }
 

@@ -190,10 +190,8 @@ impl Manager for ManagerService {
         request: Request<wire::KeepAliveRequest>,
     ) -> Result<Response<wire::KeepAliveReply>, Status> {
         let caller = PeerCaller::of(&request);
-        caller.require(MEMBERS)?;
         let request = request.into_inner();
-        let key = key(&request.id, request.role())?;
-        caller.require_member(key.role, &key.id)?;
+        let key = member_key(&caller, &request.id, request.role())?;
         let reports = request.reports.into_iter().take(MAX_ORDERS);
         let reports: Result<Vec<_>, _> = reports.map(OrderReport::try_from).collect();
         let reports = reports?;
@@ -229,10 +227,8 @@ impl Manager for ManagerService {
         request: Request<wire::DeregisterRequest>,
     ) -> Result<Response<wire::DeregisterReply>, Status> {
         let caller = PeerCaller::of(&request);
-        caller.require(MEMBERS)?;
         let request = request.into_inner();
-        let key = key(&request.id, request.role())?;
-        caller.require_member(key.role, &key.id)?;
+        let key = member_key(&caller, &request.id, request.role())?;
         tracing::info!(host = %key.id, role = %key.role, "deregistered");
         self.counters.mark_stopped(&key);
         self.members.deregister(key.clone());
@@ -364,11 +360,28 @@ fn check_protocol(theirs: u32) -> Result<(), Status> {
     )))
 }
 
-fn key(id: &str, role: wire::Role) -> Result<MemberKey, Status> {
-    Ok(MemberKey {
+/// The member that a request names, if that is the caller.
+fn member_key(caller: &PeerCaller, id: &str, role: wire::Role) -> Result<MemberKey, Status> {
+    caller.require(MEMBERS)?;
+    let key = MemberKey {
         role: role.try_into()?,
         id: id.parse()?,
-    })
+    };
+    caller.require_member(key.role, &key.id)?;
+    Ok(key)
+}
+
+/// As [`member_key`], for a mirror or seed.
+fn node_key(caller: &PeerCaller, id: &str, role: wire::Role) -> Result<MemberKey, Status> {
+    caller.require(PeerRole::NODES)?;
+    let key = member_key(caller, id, role)?;
+    // Plain-text clusters have no certificate that gives the role.
+    match key.role {
+        Role::Scheduler => Err(Status::permission_denied(
+            "a scheduler has no images or pulls",
+        )),
+        Role::Mirror | Role::Seed => Ok(key),
+    }
 }
 
 fn refused(refusal: MembershipRefusal) -> Status {

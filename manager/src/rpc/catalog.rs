@@ -2,10 +2,9 @@
 //! them.
 
 use darner_proto::holdings::{HoldingsReport, MAX_REPORT};
-use darner_proto::id::Role;
 use darner_proto::wire;
 use darner_proto::wire::catalog_server::{Catalog, CatalogServer};
-use darner_service::identity::{PeerCaller, PeerRole};
+use darner_service::identity::PeerCaller;
 use tonic::{Request, Response, Status};
 
 use crate::images::ImageCatalogHandle;
@@ -30,13 +29,8 @@ impl Catalog for CatalogService {
         request: Request<wire::HoldingsReport>,
     ) -> Result<Response<wire::HoldingsReply>, Status> {
         let caller = PeerCaller::of(&request);
-        caller.require(PeerRole::NODES)?;
         let request = request.into_inner();
-        let key = super::key(&request.id, request.role())?;
-        caller.require_member(key.role, &key.id)?;
-        if key.role == Role::Scheduler {
-            return Err(Status::permission_denied("a scheduler holds no images"));
-        }
+        let key = super::node_key(&caller, &request.id, request.role())?;
         if !self.members.with_state(|members| members.has(&key)) {
             return Err(Status::failed_precondition(
                 "the host is not a member: it has to register first",

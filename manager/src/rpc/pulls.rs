@@ -1,10 +1,9 @@
 //! The gRPC service for reports of pulls (`pulls.proto`): checks and limits them.
 
-use darner_proto::id::Role;
 use darner_proto::pulls::MAX_REPORT;
 use darner_proto::wire;
 use darner_proto::wire::pulls_server::{Pulls, PullsServer};
-use darner_service::identity::{PeerCaller, PeerRole};
+use darner_service::identity::PeerCaller;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
@@ -29,13 +28,8 @@ impl Pulls for PullsService {
         request: Request<wire::PullsReport>,
     ) -> Result<Response<wire::PullsReply>, Status> {
         let caller = PeerCaller::of(&request);
-        caller.require(PeerRole::NODES)?;
         let request = request.into_inner();
-        let key = super::key(&request.id, request.role())?;
-        caller.require_member(key.role, &key.id)?;
-        if key.role == Role::Scheduler {
-            return Err(Status::permission_denied("a scheduler serves no pulls"));
-        }
+        let key = super::node_key(&caller, &request.id, request.role())?;
         let bytes = request.encoded_len();
         match self.reports.submit((key, request.into()), bytes).await {
             Some(needs_disk) => Ok(Response::new(wire::PullsReply { needs_disk })),
