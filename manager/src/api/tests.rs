@@ -121,7 +121,7 @@ impl ApiFixture {
     }
 
     /// Sends a request with the token of `role`.
-    async fn request_as(
+    pub(crate) async fn request_as(
         &self,
         role: UserRole,
         method: &str,

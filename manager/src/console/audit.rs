@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 
 use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, table};
-use super::search::{Filter, FilterKind, ListQuery};
+use super::search::{Filter, ListQuery};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -17,20 +17,12 @@ use crate::api::problem::Problem;
 use crate::users::audit::AuditLine;
 use crate::users::credentials::ApiCaller;
 
-const fn text_filter(name: &'static str, label: &'static str, example: &'static str) -> Filter {
-    Filter {
-        name,
-        label,
-        kind: FilterKind::Text(example),
-    }
-}
-
 const FILTERS: &[Filter] = &[
-    text_filter("actor", "By", ""),
-    text_filter("action", "Action", "user.create"),
-    text_filter("object", "Object", ""),
-    text_filter("since", "Since (UTC)", "2026-07-01T12:00"),
-    text_filter("until", "Until (UTC)", ""),
+    Filter::text("actor", "By", ""),
+    Filter::text("action", "Action", "user.create"),
+    Filter::text("object", "Object", ""),
+    Filter::text("since", "Since (UTC)", "2026-07-01T12:00"),
+    Filter::text("until", "Until (UTC)", ""),
 ];
 
 pub(super) async fn show(
@@ -49,10 +41,7 @@ pub(super) async fn show(
             ..ConsolePage::default()
         })
     };
-    match listed.await {
-        Ok(page) => visit.page(&page),
-        Err(problem) => visit.problem(&problem),
-    }
+    visit.result(listed.await)
 }
 
 fn main(lines: &List<AuditLine>, path: &str) -> Markup {

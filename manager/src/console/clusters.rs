@@ -15,10 +15,12 @@ use super::confirm::confirm_button_with;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, table};
+use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::clusters::{self as api_clusters, edit};
 use crate::api::named::{ResourceChange, name_in_path};
+use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
 use crate::clusters::StoredCluster;
 use crate::clusters::assignment::DEFAULT;
@@ -29,12 +31,18 @@ use crate::users::{Name, UserRole};
 
 const AT: &str = "/clusters";
 
+const SORTS: SortKeys<StoredCluster> = &[
+    ("Name", |it| it.name.as_str().into()),
+    ("Position", |it| u64::from(it.settings.position).into()),
+    ("Blocked", |it| it.settings.rules.blocked.len().into()),
+];
+
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, AT, &HeaderMap::new());
-    let found = api.clusters.all().await;
     let columns = [
         ConsoleColumn::Text("Name"),
         ConsoleColumn::Number("Position"),
@@ -42,18 +50,20 @@ pub(super) async fn list(
         ConsoleColumn::Text("Registries"),
         ConsoleColumn::Number("Blocked"),
     ];
-    match found {
-        Ok(found) => visit.page(&ConsolePage {
+    let listed = async {
+        let (listing, mut found) = (listing?, api.clusters.all().await?);
+        listing.sort(SORTS, &mut found);
+        Ok(ConsolePage {
             title: "Clusters".to_owned(),
             actions: html! { @if visit.has_role(UserRole::Admin) { (action("/new/cluster", "Create a cluster")) } },
             main: html! {
-                p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster that it matches, or to " code { (DEFAULT) } "." }
-                (table("Clusters", columns, found.iter().map(|cluster| row(&cluster.name, &cluster.settings)), &html! {}))
+                p { "A cluster's hosts use only its own schedulers and seeds. A host belongs to the first cluster by position that it matches, or to " code { (DEFAULT) } "." }
+                (listing.table("Clusters", columns, SORTS, found.iter().map(|cluster| row(&cluster.name, &cluster.settings)), &html! {}))
             },
             ..ConsolePage::default()
-        }),
-        Err(error) => visit.problem(&error.into()),
-    }
+        })
+    };
+    visit.result(listed.await)
 }
 
 fn row(name: &str, cluster: &ClusterSettings) -> [Markup; 5] {

@@ -10,7 +10,7 @@ use super::layout::{
     ConsoleColumn, ConsolePage, PageVisit, action, next_page_link, secondary_action, table,
 };
 use super::picture::heat::{HeatRow, heat};
-use super::search::{Filter, FilterKind, ListQuery, SortKeys, link};
+use super::search::{Filter, ListQuery, SortKeys, link};
 use super::{jobs, rollout, text};
 use crate::api::Api;
 use crate::api::body::Query;
@@ -24,21 +24,9 @@ use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[
-    Filter {
-        name: "name",
-        label: "Name contains",
-        kind: FilterKind::Text("library/debian:12"),
-    },
-    Filter {
-        name: "digest",
-        label: "Digest of the image or a layer",
-        kind: FilterKind::Text("sha256:…"),
-    },
-    Filter {
-        name: "node",
-        label: "On node",
-        kind: FilterKind::Text(""),
-    },
+    Filter::text("name", "Name contains", "library/debian:12"),
+    Filter::text("digest", "Digest of the image or a layer", "sha256:…"),
+    Filter::text("node", "On node", ""),
 ];
 
 const SORTS: SortKeys<ImageSummary> = &[
@@ -56,12 +44,8 @@ pub(super) async fn list(
     listing: Result<ListQuery<ImageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
-    let listing = match listing {
-        Ok(listing) => listing,
-        Err(problem) => return visit.problem(&problem),
-    };
     visit
-        .live(&api, listing, move |api, visit, listing| async move {
+        .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async {
                 let list = api_images::list(State(api.clone()), visit.extension(), query)
                     .await?
@@ -148,10 +132,10 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(digest): Path<String>,
     headers: HeaderMap,
-    query: Result<Query<PageQuery>, Problem>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
-    let make = move |api: Api, visit: PageVisit, query| {
+    let make = move |api: Api, visit: PageVisit, listing: ListQuery<PageQuery>| {
         let digest = digest.clone();
         async move {
             let at = Path(digest.clone());
@@ -165,7 +149,12 @@ pub(super) async fn show(
             let state = api_rollout::show(State(api.clone()), visit.extension(), wanted)
                 .await?
                 .0;
-            let holders = api_images::nodes(State(api), visit.extension(), Path(digest), query);
+            let holders = api_images::nodes(
+                State(api),
+                visit.extension(),
+                Path(digest),
+                Query(listing.query),
+            );
             let holders = holders.await?.0;
             Ok(ConsolePage {
                 title: title(&image),
@@ -182,7 +171,7 @@ pub(super) async fn show(
             })
         }
     };
-    visit.list(&api, query, make).await
+    visit.search(&api, listing, make).await
 }
 
 /// The name by which nodes pull the image: a tag if it has one, which stands for all platforms.

@@ -15,7 +15,7 @@ use super::layout::{
     table,
 };
 use super::picture::{self, Square};
-use super::search::{Filter, FilterKind, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -34,16 +34,12 @@ const ITEMS: usize = 500;
 const SQUARES: usize = 2048;
 
 const FILTERS: &[Filter] = &[
-    Filter {
-        name: "phase",
-        label: "State",
-        kind: FilterKind::OneOf(&["running", "done", "failed", "cancelled"]),
-    },
-    Filter {
-        name: "by",
-        label: "By",
-        kind: FilterKind::Text(""),
-    },
+    Filter::one_of(
+        "phase",
+        "State",
+        &["running", "done", "failed", "cancelled"],
+    ),
+    Filter::text("by", "By", ""),
 ];
 
 const SORTS: SortKeys<JobSummary> = &[
@@ -63,12 +59,8 @@ pub(super) async fn list(
     listing: Result<ListQuery<JobQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/jobs", &headers);
-    let listing = match listing {
-        Ok(listing) => listing,
-        Err(problem) => return visit.problem(&problem),
-    };
     visit
-        .live(&api, listing, move |api, visit, listing| async move {
+        .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async { Ok(api_jobs::list(State(api.clone()), query).await?.0) };
             let jobs = listing.load(SORTS, read).await?;
             let empty = match listing.is_filtered() {

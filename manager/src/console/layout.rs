@@ -6,22 +6,15 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use maud::{DOCTYPE, Markup, html};
 
+use super::search::ListQuery;
 use crate::api::Api;
-use crate::api::body::Query;
 use crate::api::live::LiveState;
-use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
 use crate::users::UserRole;
 use crate::users::credentials::{ApiCaller, ApiCredential};
 
 /// Number of items on one page of a list.
 pub(super) const ROWS: usize = 100;
-
-/// The query for one page of a list.
-pub(super) fn rows(query: Result<Query<PageQuery>, Problem>) -> Result<Query<PageQuery>, Problem> {
-    let limit = Some(ROWS);
-    query.map(|Query(query)| Query(PageQuery { limit, ..query }))
-}
 
 /// Path and name of a page, and the role that it needs.
 type MenuEntry = (&'static str, &'static str, UserRole);
@@ -179,21 +172,19 @@ impl PageVisit {
         }
     }
 
-    /// Serves a live page of a list.
-    pub(super) async fn list<F>(
+    /// Serves a live page of a list, or why its query is invalid.
+    pub(super) async fn search<Q, F>(
         self,
         api: &Api,
-        query: Result<Query<PageQuery>, Problem>,
-        mut render: impl FnMut(Api, PageVisit, Query<PageQuery>) -> F + Send + 'static,
+        listing: Result<ListQuery<Q>, Problem>,
+        render: impl FnMut(Api, PageVisit, ListQuery<Q>) -> F + Send + 'static,
     ) -> Response
     where
+        Q: Clone + Send + 'static,
         F: Future<Output = Result<ConsolePage, Problem>> + Send,
     {
-        match rows(query) {
-            Ok(Query(query)) => {
-                let render = move |api, visit, query| render(api, visit, Query(query));
-                self.live(api, query, render).await
-            }
+        match listing {
+            Ok(listing) => self.live(api, listing, render).await,
             Err(problem) => self.problem(&problem),
         }
     }

@@ -13,7 +13,7 @@ use super::gate::SubmittedForm;
 use super::layout::{
     self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link,
 };
-use super::search::{Filter, FilterKind, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery, SortKeys};
 use super::{overview, text};
 use crate::api::Api;
 use crate::api::body::Query;
@@ -29,31 +29,11 @@ use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[
-    Filter {
-        name: "id",
-        label: "Id starts with",
-        kind: FilterKind::Text(""),
-    },
-    Filter {
-        name: "role",
-        label: "Role",
-        kind: FilterKind::OneOf(&["mirror", "seed"]),
-    },
-    Filter {
-        name: "state",
-        label: "State",
-        kind: FilterKind::OneOf(&["up", "away", "down"]),
-    },
-    Filter {
-        name: "cluster",
-        label: "Cluster",
-        kind: FilterKind::Text(""),
-    },
-    Filter {
-        name: "label",
-        label: "Labels",
-        kind: FilterKind::Text("zone=a,disk=fast"),
-    },
+    Filter::text("id", "Id starts with", ""),
+    Filter::one_of("role", "Role", &["mirror", "seed"]),
+    Filter::one_of("state", "State", &["up", "away", "down"]),
+    Filter::CLUSTER,
+    Filter::LABELS,
 ];
 
 pub(super) async fn list(
@@ -63,12 +43,8 @@ pub(super) async fn list(
     listing: Result<ListQuery<NodeQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/nodes", &headers);
-    let listing = match listing {
-        Ok(listing) => listing,
-        Err(problem) => return visit.problem(&problem),
-    };
     visit
-        .live(&api, listing, move |api, visit, listing| async move {
+        .search(&api, listing, move |api, visit, listing| async move {
             let nodes = listing.page(SORTS, all_rows(&api, &listing).await?)?;
             let empty = match listing.is_filtered() {
                 true => html! { "No node matches these filters. " a href="/nodes" { "Show all" } },

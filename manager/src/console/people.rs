@@ -10,7 +10,7 @@ use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other};
-use super::search::{Filter, FilterKind, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Json;
@@ -22,11 +22,11 @@ use crate::users::UserRole;
 use crate::users::accounts::Account;
 use crate::users::credentials::ApiCaller;
 
-const FILTERS: &[Filter] = &[Filter {
-    name: "role",
-    label: "Role",
-    kind: FilterKind::OneOf(&["viewer", "operator", "admin"]),
-}];
+const FILTERS: &[Filter] = &[Filter::one_of(
+    "role",
+    "Role",
+    &["viewer", "operator", "admin"],
+)];
 
 const SORTS: SortKeys<Account> = &[
     ("Name", |it| it.name.as_str().into()),
@@ -52,10 +52,7 @@ pub(super) async fn list(
             ..ConsolePage::default()
         })
     };
-    match listed.await {
-        Ok(page) => visit.page(&page),
-        Err(problem) => visit.problem(&problem),
-    }
+    visit.result(listed.await)
 }
 
 fn account_table(users: &List<Account>, listing: &ListQuery<UserQuery>) -> Markup {

@@ -12,7 +12,7 @@ use super::layout::{
     self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, SortLink, badge, secondary_action,
 };
 use super::picture::{self, BarPart, Traffic};
-use super::search::{Filter, FilterKind, ListQuery, link};
+use super::search::{Filter, ListQuery, link};
 use super::{savings, text};
 use crate::api::body::Query;
 use crate::api::problem::Problem;
@@ -25,20 +25,12 @@ use crate::users::credentials::ApiCaller;
 const TIMELINE_WIDTH: u64 = 200;
 
 const FILTERS: &[Filter] = &[
-    Filter {
-        name: "name",
-        label: "Image or model",
-        kind: FilterKind::Text("redis:7"),
-    },
-    Filter {
-        name: "node",
-        label: "Node",
-        kind: FilterKind::Text(""),
-    },
-    Filter {
-        name: "outcome",
-        label: "Outcome",
-        kind: FilterKind::OneOf(&[
+    Filter::text("name", "Image or model", "redis:7"),
+    Filter::text("node", "Node", ""),
+    Filter::one_of(
+        "outcome",
+        "Outcome",
+        &[
             "running",
             "complete",
             "checked",
@@ -46,13 +38,9 @@ const FILTERS: &[Filter] = &[
             "failed",
             "refused",
             "bypassed",
-        ]),
-    },
-    Filter {
-        name: "since",
-        label: "Since (UTC)",
-        kind: FilterKind::Text("2h or 2026-07-01"),
-    },
+        ],
+    ),
+    Filter::text("since", "Since (UTC)", "2h or 2026-07-01"),
 ];
 
 pub(super) async fn list(
@@ -67,8 +55,7 @@ pub(super) async fn list(
         Ok(listing) if listing.is_filtered() => {
             visit.result(list_page(api, visit.clone(), listing).await)
         }
-        Ok(listing) => visit.live(&api, listing, list_page).await,
-        Err(problem) => visit.problem(&problem),
+        listing => visit.search(&api, listing, list_page).await,
     }
 }
 

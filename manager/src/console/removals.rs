@@ -8,16 +8,24 @@ use maud::{Markup, html};
 
 use super::confirm;
 use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, next_page_link, see_other, table, unconfirmed,
+    ConsoleColumn, ConsolePage, PageVisit, next_page_link, see_other, unconfirmed,
 };
+use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
-use crate::api::body::Query;
 use crate::api::page::{List, Page as PageQuery};
 use crate::api::problem::Problem;
 use crate::api::removals::{self as api_removals, ShownRemoval};
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
+
+const SORTS: SortKeys<ShownRemoval> = &[
+    ("Removal", |it| it.number.into()),
+    ("Image", |it| it.name.as_str().into()),
+    ("Done by", |it| it.done.into()),
+    ("By", |it| it.by.as_str().into()),
+    ("Created", |it| it.asked_ms.unsigned_abs().into()),
+];
 
 /// The button on an image's page that removes the image.
 pub(super) fn remove_button(visit: &PageVisit, digest: &str, name: &str) -> Markup {
@@ -43,22 +51,23 @@ pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    query: Result<Query<PageQuery>, Problem>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
     visit
-        .list(&api, query, move |api, _, query| async move {
-            let removals = api_removals::list(State(api), query).await?.0;
+        .search(&api, listing, move |api, _, listing| async move {
+            let read = |query| async { Ok(api_removals::list(State(api.clone()), query).await?.0) };
+            let removals = listing.load(SORTS, read).await?;
             Ok(ConsolePage {
                 title: "Removals".to_owned(),
-                main: removal_table(&removals),
+                main: removal_table(&removals, &listing),
                 ..ConsolePage::default()
             })
         })
         .await
 }
 
-fn removal_table(removals: &List<ShownRemoval>) -> Markup {
+fn removal_table(removals: &List<ShownRemoval>, listing: &ListQuery<PageQuery>) -> Markup {
     let columns = [
         ConsoleColumn::Text("Removal"),
         ConsoleColumn::Text("Image"),
@@ -77,8 +86,8 @@ fn removal_table(removals: &List<ShownRemoval>) -> Markup {
     });
     let empty = html! { "None. To remove an image from every node, open it in the " a href="/images" { "list of images" } "." };
     html! {
-        (table("Removals of the last week, latest first", columns, rows, &empty))
-        (next_page_link("/removals", removals.next.as_deref()))
+        (listing.table("Removals of the last week", columns, SORTS, rows, &empty))
+        (next_page_link(&listing.path(), removals.next.as_deref()))
     }
 }
 

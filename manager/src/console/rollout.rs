@@ -11,7 +11,7 @@ use super::jobs;
 use super::layout::{
     BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, banner, next_page_link,
 };
-use super::search::{Filter, FilterKind, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery, SortKeys};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
@@ -20,21 +20,9 @@ use crate::images::rollout::{ImageRollout, RolloutNode, RolloutState};
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[
-    Filter {
-        name: "image",
-        label: "Image or model",
-        kind: FilterKind::Text("redis:7"),
-    },
-    Filter {
-        name: "cluster",
-        label: "Cluster",
-        kind: FilterKind::Text(""),
-    },
-    Filter {
-        name: "label",
-        label: "Labels",
-        kind: FilterKind::Text("zone=a,disk=fast"),
-    },
+    Filter::text("image", "Image or model", "redis:7"),
+    Filter::CLUSTER,
+    Filter::LABELS,
 ];
 
 const SORTS: SortKeys<RolloutNode> = &[
@@ -56,10 +44,7 @@ pub(super) async fn show(
     listing: Result<ListQuery<RolloutSearch>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
-    match listing {
-        Ok(listing) => visit.live(&api, listing, page).await,
-        Err(problem) => visit.problem(&problem),
-    }
+    visit.search(&api, listing, page).await
 }
 
 async fn page(

@@ -27,17 +27,40 @@ pub(super) struct ListQuery<T> {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Filter {
-    pub(super) name: &'static str,
-    pub(super) label: &'static str,
-    pub(super) kind: FilterKind,
+    name: &'static str,
+    label: &'static str,
+    kind: FilterKind,
 }
 
 /// The kind of value in a filter.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum FilterKind {
+enum FilterKind {
     /// A text, with an example.
     Text(&'static str),
     OneOf(&'static [&'static str]),
+}
+
+impl Filter {
+    pub(super) const CLUSTER: Self = Self::text("cluster", "Cluster", "");
+    pub(super) const LABELS: Self = Self::text("label", "Labels", "zone=a,disk=fast");
+
+    pub(super) const fn text(
+        name: &'static str,
+        label: &'static str,
+        example: &'static str,
+    ) -> Self {
+        let kind = FilterKind::Text(example);
+        Self { name, label, kind }
+    }
+
+    pub(super) const fn one_of(
+        name: &'static str,
+        label: &'static str,
+        choices: &'static [&'static str],
+    ) -> Self {
+        let kind = FilterKind::OneOf(choices);
+        Self { name, label, kind }
+    }
 }
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for ListQuery<T> {

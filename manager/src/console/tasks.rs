@@ -12,7 +12,7 @@ use super::layout::{
 };
 use super::picture::pieces::{Bar, piece_map};
 use super::picture::topology::{self, TopologyLink, topology};
-use super::search::{Filter, FilterKind, ListQuery, SortKeys};
+use super::search::{Filter, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
@@ -28,21 +28,9 @@ const BARS: usize = 64;
 const LINKS: usize = 500;
 
 const FILTERS: &[Filter] = &[
-    Filter {
-        name: "kind",
-        label: "Kind",
-        kind: FilterKind::OneOf(&["layer", "file"]),
-    },
-    Filter {
-        name: "registry",
-        label: "Registry",
-        kind: FilterKind::Text("docker.io"),
-    },
-    Filter {
-        name: "repository",
-        label: "Repository",
-        kind: FilterKind::Text("library/debian"),
-    },
+    Filter::one_of("kind", "Kind", &["layer", "file"]),
+    Filter::text("registry", "Registry", "docker.io"),
+    Filter::text("repository", "Repository", "library/debian"),
 ];
 
 const SORTS: SortKeys<TaskSummary> = &[
@@ -60,12 +48,8 @@ pub(super) async fn list(
     listing: Result<ListQuery<TaskQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/tasks", &headers);
-    let listing = match listing {
-        Ok(listing) => listing,
-        Err(problem) => return visit.problem(&problem),
-    };
     visit
-        .live(&api, listing, move |api, _, listing| async move {
+        .search(&api, listing, move |api, _, listing| async move {
             // One page of the API has the thousand downloads with the most nodes.
             let all = TaskQuery { limit: None, after: None, ..listing.query.clone() };
             let mut tasks = api_tasks::list(State(api), Query(all)).await?.0;

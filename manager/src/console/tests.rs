@@ -2,10 +2,12 @@
 
 use axum::http::{Method, StatusCode, header};
 use darner_proto::id::Role as MemberRole;
+use serde_json::json;
 use url::form_urlencoded;
 
 use crate::api::access::AccessRequirement;
 use crate::api::tests::{ApiFixture, PASSWORD};
+use crate::removals::RemovalRequest;
 use crate::users::{Name, UserRole};
 
 /// A page: its status, where it redirects to, and its text.
@@ -691,6 +693,57 @@ async fn a_list_is_sorted_across_its_own_pages_and_those_of_the_api() {
             browser.get(&format!("/{list}?order=luck")).await.status,
             400
         );
+    }
+}
+
+#[tokio::test]
+async fn lists_of_tokens_schedules_clusters_and_removals_sort_both_ways() {
+    let mut fixture = ApiFixture::with(&[]).await;
+    let authority = crate::authority::tests::open_authority(fixture.api.database.clone()).await;
+    fixture.api.authority = Some(authority);
+    let browser = Browser::of(&fixture, "admin").await;
+    for (name, role) in [("x-9", "mirror"), ("x-10", "seed")] {
+        let token = [("label", name), ("role", "viewer"), ("life", "86400")];
+        browser.fill("/new/token", "/tokens", &token).await;
+        let job = json!({ "images": ["a"], "to": "nodes" });
+        for (list, body) in [
+            (
+                "join-tokens",
+                json!({ "role": role, "uses": 1, "expires_in_seconds": 3600 }),
+            ),
+            (
+                "schedules",
+                json!({ "name": name, "cron": "0 3 * * *", "job": job }),
+            ),
+            ("pins", json!({ "name": format!("pin-{name}"), "job": job })),
+            ("clusters", json!({ "name": name })),
+        ] {
+            let uri = format!("/api/v1/{list}");
+            let (head, body) = fixture
+                .request_as(UserRole::Admin, "POST", &uri, body)
+                .await;
+            assert!(head.status().is_success(), "{list}: {body}");
+        }
+        let removal = RemovalRequest {
+            key: crate::images::tests::digest(name),
+            name: name.to_owned(),
+        };
+        fixture.api.removals.create(&removal, "ann").await.unwrap();
+    }
+    for (list, column, cells) in [
+        ("/tokens", "Token", ["x-9", "x-10"]),
+        ("/join-tokens", "Role", ["mirror", "seed"]),
+        ("/schedules", "Name", ["x-9", "x-10"]),
+        ("/schedules", "Name", ["pin-x-9", "pin-x-10"]),
+        ("/clusters", "Name", ["x-9", "x-10"]),
+        ("/removals", "Image", ["x-9", "x-10"]),
+    ] {
+        let mut page = browser.page(list).await;
+        for ascends in [true, false] {
+            page = browser.page(&link(&page, column)).await;
+            let positions = cells.map(|cell| page.find(&format!(">{cell}<")).expect(list));
+            assert_eq!(positions.is_sorted(), ascends, "{page}");
+        }
     }
 }
 

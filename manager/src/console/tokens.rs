@@ -9,10 +9,11 @@ use maud::{Markup, html};
 use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
-use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, rows, see_other, table};
+use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, action, see_other};
+use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
-use crate::api::body::{Json, Query};
+use crate::api::body::Json;
 use crate::api::join::{self, JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use crate::api::page::{List, Page as PageQuery};
 use crate::api::problem::Problem;
@@ -32,25 +33,52 @@ const LIFETIMES: &[(u64, &str)] = &[
 /// The lifetimes offered for join tokens.
 const JOIN_LIFETIMES: &[(u64, &str)] = &[(HOUR, "an hour"), (DAY, "a day"), (30 * DAY, "30 days")];
 
+const SORTS: SortKeys<TokenInfo> = &[
+    ("Token", |it| it.label.as_str().into()),
+    ("Account", |it| it.user.as_str().into()),
+    ("Role", |it| it.role.as_str().into()),
+    ("Created", |it| it.created_ms.unsigned_abs().into()),
+    ("Expires", |it| it.expires_ms.unsigned_abs().into()),
+];
+
+const JOIN_SORTS: SortKeys<JoinTokenInfo> = &[
+    ("Token", |it| it.id.as_str().into()),
+    ("Role", |it| it.role.as_str().into()),
+    ("Used", |it| it.used.into()),
+    ("Expires", |it| it.expires_ms.into()),
+];
+
 pub(super) async fn list(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    query: Result<Query<PageQuery>, Problem>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/tokens", &HeaderMap::new());
-    let listed = async { api_tokens::list(State(api), visit.extension(), rows(query)?).await };
-    match listed.await {
-        Ok(tokens) => visit.page(&ConsolePage {
+    let listed = async {
+        let listing = listing?;
+        let read = |query| async {
+            Ok(
+                api_tokens::list(State(api.clone()), visit.extension(), query)
+                    .await?
+                    .0,
+            )
+        };
+        let tokens = listing.load(SORTS, read).await?;
+        Ok(ConsolePage {
             title: "Tokens".to_owned(),
             actions: action("/new/token", "Create a token"),
-            main: token_table(&visit, &tokens.0),
+            main: token_table(&visit, &tokens, &listing),
             ..ConsolePage::default()
-        }),
-        Err(problem) => visit.problem(&problem),
-    }
+        })
+    };
+    visit.result(listed.await)
 }
 
-fn token_table(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
+fn token_table(
+    visit: &PageVisit,
+    tokens: &List<TokenInfo>,
+    listing: &ListQuery<PageQuery>,
+) -> Markup {
     let columns = [
         ConsoleColumn::Text("Token"),
         ConsoleColumn::Text("Account"),
@@ -72,8 +100,8 @@ fn token_table(visit: &PageVisit, tokens: &List<TokenInfo>) -> Markup {
     });
     let empty = html! { "With a token, programs such as CI jobs use the API and the command line as you. " a href="/new/token" { "Create one" } "." };
     html! {
-        (table("Tokens for programs", columns, rows, &empty))
-        (layout::next_page_link("/tokens", tokens.next.as_deref()))
+        (listing.table("Tokens for programs", columns, SORTS, rows, &empty))
+        (layout::next_page_link(&listing.path(), tokens.next.as_deref()))
     }
 }
 
@@ -158,22 +186,28 @@ pub(super) async fn revoke(
 pub(super) async fn list_join(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
-    query: Result<Query<PageQuery>, Problem>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/join-tokens", &HeaderMap::new());
-    let listed = async { join::list(State(api), rows(query)?).await };
-    match listed.await {
-        Ok(tokens) => visit.page(&ConsolePage {
+    let listed = async {
+        let listing = listing?;
+        let read = |query| async { Ok(join::list(State(api.clone()), query).await?.0) };
+        let tokens = listing.load(JOIN_SORTS, read).await?;
+        Ok(ConsolePage {
             title: "Join tokens".to_owned(),
             actions: action("/new/join-token", "Create a join token"),
-            main: join_token_table(&visit, &tokens.0),
+            main: join_token_table(&visit, &tokens, &listing),
             ..ConsolePage::default()
-        }),
-        Err(problem) => visit.problem(&problem),
-    }
+        })
+    };
+    visit.result(listed.await)
 }
 
-fn join_token_table(visit: &PageVisit, tokens: &List<JoinTokenInfo>) -> Markup {
+fn join_token_table(
+    visit: &PageVisit,
+    tokens: &List<JoinTokenInfo>,
+    listing: &ListQuery<PageQuery>,
+) -> Markup {
     let columns = [
         ConsoleColumn::Text("Token"),
         ConsoleColumn::Text("Role"),
@@ -194,8 +228,8 @@ fn join_token_table(visit: &PageVisit, tokens: &List<JoinTokenInfo>) -> Markup {
     });
     let empty = html! { "Mirrors, seeds and schedulers join the cluster with a join token. " a href="/new/join-token" { "Create one" } "." };
     html! {
-        (table("Join tokens", columns, rows, &empty))
-        (layout::next_page_link("/join-tokens", tokens.next.as_deref()))
+        (listing.table("Join tokens", columns, JOIN_SORTS, rows, &empty))
+        (layout::next_page_link(&listing.path(), tokens.next.as_deref()))
     }
 }
 

@@ -11,8 +11,9 @@ use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, target_fields};
 use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, table, unconfirmed,
+    ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, unconfirmed,
 };
+use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::{Json, Query};
@@ -33,32 +34,64 @@ const KINDS: &[(&str, &str)] = &[
     ("github", "GitHub packages"),
 ];
 
+const SCHEDULE_SORTS: SortKeys<Schedule> = &[
+    ("Name", |it| it.name.as_str().into()),
+    ("Next", |it| it.next_ms.unsigned_abs().into()),
+    ("Last job", |it| it.last_ms.map(i64::unsigned_abs).into()),
+    ("To", |it| it.job.to.as_str().into()),
+    ("By", |it| it.by.as_str().into()),
+];
+
+const WEBHOOK_SORTS: SortKeys<Hook> = &[
+    ("Name", |it| it.name.as_str().into()),
+    ("Kind", |it| it.settings.kind.as_str().into()),
+    ("Registry", |it| it.settings.registry.as_str().into()),
+    ("To", |it| it.settings.to.as_str().into()),
+    ("By", |it| it.by.as_str().into()),
+];
+
+const PIN_SORTS: SortKeys<ImagePin> = &[
+    ("Name", |it| it.name.as_str().into()),
+    ("Done", |it| it.done.into()),
+    ("To", |it| it.job.to.as_str().into()),
+    ("By", |it| it.by.as_str().into()),
+];
+
 pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/schedules", &HeaderMap::new());
     let listed = async {
+        let listing = listing?;
         let all = || Query(PageQuery::default());
         let schedules = api_schedules::list(State(api.clone()), all()).await?.0;
         let hooks = api_webhooks::list(State(api.clone()), all()).await?.0;
-        Ok::<_, Problem>((schedules.items, hooks.items, api.pins.list("").await?))
-    };
-    match listed.await {
-        Ok((schedules, hooks, pins)) => visit.page(&ConsolePage {
+        let pins = api.pins.list("").await?;
+        Ok(ConsolePage {
             title: "Schedules and webhooks".to_owned(),
             actions: html! {
                 @if visit.has_role(UserRole::Admin) { (secondary_action("/new/webhook", "Create a webhook")) }
                 @if visit.has_role(UserRole::Operator) { (action("/new/schedule", "Create a schedule")) }
             },
-            main: html! { (schedule_table(&visit, &schedules)) (webhook_table(&visit, &hooks)) (pin_table(&pins)) },
+            main: html! {
+                (schedule_table(&visit, schedules.items, &listing))
+                (webhook_table(&visit, hooks.items, &listing))
+                (pin_table(pins, &listing))
+            },
             ..ConsolePage::default()
-        }),
-        Err(problem) => visit.problem(&problem),
-    }
+        })
+    };
+    visit.result(listed.await)
 }
 
-fn schedule_table(visit: &PageVisit, schedules: &[Schedule]) -> Markup {
+fn schedule_table(
+    visit: &PageVisit,
+    mut schedules: Vec<Schedule>,
+    listing: &ListQuery<PageQuery>,
+) -> Markup {
+    listing.sort(SCHEDULE_SORTS, &mut schedules);
     let columns = [
         ConsoleColumn::Text("Name"),
         ConsoleColumn::Text("When (UTC)"),
@@ -85,10 +118,15 @@ fn schedule_table(visit: &PageVisit, schedules: &[Schedule]) -> Markup {
         ]
     });
     let empty = html! { "A schedule loads images onto nodes at times of the day, such as each night before work begins. " a href="/new/schedule" { "Create one" } "." };
-    table("Schedules", columns, rows, &empty)
+    listing.table("Schedules", columns, SCHEDULE_SORTS, rows, &empty)
 }
 
-fn webhook_table(visit: &PageVisit, hooks: &[Hook]) -> Markup {
+fn webhook_table(
+    visit: &PageVisit,
+    mut hooks: Vec<Hook>,
+    listing: &ListQuery<PageQuery>,
+) -> Markup {
+    listing.sort(WEBHOOK_SORTS, &mut hooks);
     let columns = [
         ConsoleColumn::Text("Name"),
         ConsoleColumn::Text("Kind"),
@@ -110,10 +148,11 @@ fn webhook_table(visit: &PageVisit, hooks: &[Hook]) -> Markup {
         ]
     });
     let empty = html! { "With a webhook, a registry reports each push, and nodes load the new image at once. " a href="/new/webhook" { "Create one" } "." };
-    table("Webhooks", columns, rows, &empty)
+    listing.table("Webhooks", columns, WEBHOOK_SORTS, rows, &empty)
 }
 
-fn pin_table(pins: &[ImagePin]) -> Markup {
+fn pin_table(mut pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Markup {
+    listing.sort(PIN_SORTS, &mut pins);
     let columns = ["Name", "Done", "To", "Images and models", "By"].map(ConsoleColumn::Text);
     let rows = pins.iter().map(|pin| {
         [
@@ -125,7 +164,7 @@ fn pin_table(pins: &[ImagePin]) -> Markup {
         ]
     });
     let empty = html! { "A pin keeps images on nodes, also on those that join later: " code { "darner pin create" } "." };
-    table("Pins", columns, rows, &empty)
+    listing.table("Pins", columns, PIN_SORTS, rows, &empty)
 }
 
 fn remove_button(visit: &PageVisit, needs: UserRole, path: &str, name: &str) -> Markup {

@@ -40,12 +40,8 @@ pub(super) async fn show(
     listing: Result<ListQuery<RegistriesQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/upstreams", &headers);
-    let listing = match listing {
-        Ok(listing) => listing,
-        Err(problem) => return visit.problem(&problem),
-    };
     visit
-        .live(&api, listing, move |api, visit, listing| async move {
+        .search(&api, listing, move |api, visit, listing| async move {
             let upstreams = overview::upstreams(State(api.clone())).await.0.items;
             let page = listing.page(SORTS, upstreams.clone())?;
             Ok(ConsolePage {

@@ -87,24 +87,29 @@ impl<Q> ListQuery<Q> {
         )
     }
 
-    /// Sorts all items, and returns the requested page.
-    pub(in crate::console) fn page<T>(
-        &self,
-        keys: SortKeys<T>,
-        mut all: Vec<T>,
-    ) -> Result<List<T>, Problem> {
+    /// Sorts a list if it has the requested column, and returns whether it has. A page may have several lists.
+    pub(in crate::console) fn sort<T>(&self, keys: SortKeys<T>, all: &mut [T]) -> bool {
         match keys
             .iter()
             .find_map(|(column, key)| Some((key, self.is_descending_by(column)?)))
         {
             Some((key, true)) => all.sort_by_cached_key(|it| std::cmp::Reverse(key(it))),
             Some((key, false)) => all.sort_by_cached_key(key),
-            None if self.is_sorted() => {
-                return Err(Problem::bad_request(
-                    "order: is not a column that this list sorts by",
-                ));
-            }
-            None => {}
+            None => return false,
+        }
+        true
+    }
+
+    /// Sorts all items, and returns the requested page.
+    pub(in crate::console) fn page<T>(
+        &self,
+        keys: SortKeys<T>,
+        mut all: Vec<T>,
+    ) -> Result<List<T>, Problem> {
+        if !self.sort(keys, &mut all) && self.is_sorted() {
+            return Err(Problem::bad_request(
+                "order: is not a column that this list sorts by",
+            ));
         }
         let skipped: usize = match self.parameters("after") {
             "" => 0,
