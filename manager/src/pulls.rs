@@ -119,6 +119,16 @@ impl PullHistory {
         Ok(BypassList::new(period, by_name, limit))
     }
 
+    /// Those of `nodes` that have sent no report, as earlier versions do not. The first report has the node's disk.
+    pub async fn silent(&self, mut nodes: Vec<MemberKey>) -> Result<Vec<MemberKey>, DatabaseError> {
+        let mut connection = self.database.read().await?;
+        let members: Vec<_> = nodes.iter().map(disk_rows::member_text).collect();
+        let known = disk_rows::known(&mut connection, &members).await;
+        let known = known.map_err(|error| self.database.failed(error))?;
+        nodes.retain(|key| !known.contains(&disk_rows::member_text(key)));
+        Ok(nodes)
+    }
+
     /// The disk of the mirror with this id, else that of the seed.
     pub async fn disk(
         &self,

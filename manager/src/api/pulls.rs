@@ -12,6 +12,9 @@ use super::body::Query;
 use super::images::visibility_of;
 use super::page::{List, Page};
 use super::problem::Problem;
+use crate::membership::MemberKey;
+use crate::membership::roster::NodePresence;
+use crate::membership::unheard::summarise;
 use crate::pulls::query::{PeriodQuery, PullQuery};
 use crate::pulls::totals::{BypassList, Savings};
 use crate::pulls::views::{DiskView, PullView};
@@ -60,7 +63,9 @@ pub(crate) async fn bypasses(
 ) -> Result<Json<BypassList>, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
-    Ok(Json(api.pulls.bypasses(period, limit).await?))
+    let mut bypasses = api.pulls.bypasses(period, limit).await?;
+    bypasses.summary += &uncounted_nodes(&api).await?;
+    Ok(Json(bypasses))
 }
 
 /// The traffic that was saved in a period, and the images that saved most
@@ -73,11 +78,29 @@ pub(crate) async fn savings(
 ) -> Result<Json<Savings>, Problem> {
     let limit = checked_limit(query.limit)?;
     let period = query.period(now_ms()).map_err(Problem::bad_request)?;
-    Ok(Json(
-        api.pulls
-            .savings(visibility_of(&caller), period, limit)
-            .await?,
-    ))
+    let mut savings = api
+        .pulls
+        .savings(visibility_of(&caller), period, limit)
+        .await?;
+    savings.summary += &uncounted_nodes(&api).await?;
+    Ok(Json(savings))
+}
+
+/// A sentence on the nodes that sums leave out, if any. Without a seed's reads, everything would look saved.
+async fn uncounted_nodes(api: &Api) -> Result<String, Problem> {
+    let up: Vec<_> = api.members.with_state(|members| {
+        let up = members
+            .nodes()
+            .filter(|(_, presence)| *presence == NodePresence::Up);
+        up.map(|(record, _)| MemberKey::of(&record.host)).collect()
+    });
+    let silent = api.pulls.silent(up).await?;
+    let silent = silent
+        .iter()
+        .map(|key| ("starting or of an earlier version", key.id.as_str()));
+    Ok(summarise(silent).map_or(String::new(), |nodes| {
+        format!(" Nodes not counted: {nodes}.")
+    }))
 }
 
 /// The largest images, models and files on a node's disk

@@ -369,6 +369,26 @@ async fn viewers_get_the_sums_but_no_private_name() {
 }
 
 #[tokio::test]
+async fn sums_name_the_nodes_that_send_no_reports() {
+    let fixture = ApiFixture::with(&[("a", Role::Mirror), ("old", Role::Seed)]).await;
+    let (mut writer, _) = manager(&fixture.api.database);
+    let reports = [report("a", 1, vec![record(1, "r.test/app")])];
+    writer.store(&reports, now_ms()).await.unwrap();
+    for uri in ["/api/v1/savings", "/api/v1/bypasses"] {
+        let (_, sums) = fixture
+            .request_as(UserRole::Viewer, "GET", uri, Value::Null)
+            .await;
+        assert!(
+            sums["summary"]
+                .as_str()
+                .unwrap()
+                .ends_with("earlier version (old)."),
+            "{sums}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_database_from_before_pulls_keeps_its_rows_and_takes_reports() {
     for test_db in TestDatabase::each() {
         let database = test_db.open().await;
