@@ -77,6 +77,7 @@ async fn the_database_stops_growing_with_five_thousand_nodes() {
     assert_eq!(savings.others.pulls, 2 * NODES - 10);
 }
 
+/// PostgreSQL's files stop growing only after autovacuum has run, which is once a minute.
 #[tokio::test]
 #[ignore = "prints the sizes at the real limits, which takes minutes"]
 async fn size_of_a_full_database() {
