@@ -7,7 +7,7 @@
 //! gives it the clock and the members.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::members::Members;
 use crate::membership::{MAX_MIRRORS, MemberKey};
+use crate::pulls::totals::TrafficSums;
 use crate::users::now;
 
 pub mod history;
@@ -58,6 +59,10 @@ pub struct CounterBoard {
     /// The totals without the first report of each node, as we do not know when that part was
     /// counted.
     totals_since_first_report: CounterTotals,
+    /// Members from before this manager's start that have not reported yet.
+    restored: BTreeSet<MemberKey>,
+    /// The part of `totals` from the first reports of such members.
+    totals_before_start: CounterTotals,
     series: History<6>,
     registries: BTreeMap<RegistryPattern, RegistryReadHistory>,
     /// The latest error of each registry with the node that reported it. It outlasts that node's process.
@@ -168,6 +173,8 @@ impl Default for CounterBoard {
             nodes: BTreeMap::new(),
             totals: CounterTotals::default(),
             totals_since_first_report: CounterTotals::default(),
+            restored: BTreeSet::new(),
+            totals_before_start: CounterTotals::default(),
             series: History::new(CLUSTER_STEPS),
             registries: BTreeMap::new(),
             last_errors: BTreeMap::new(),
@@ -181,6 +188,9 @@ impl CounterBoard {
         let known = self.nodes.remove(&key);
         let before = known.as_ref().map(|node| &node.figures);
         self.totals.add(before, &figures);
+        if self.restored.remove(&key) {
+            self.totals_before_start.add(before, &figures);
+        }
         self.keep_last_errors(&key.id, &figures);
         let mut traffic = [0; 3];
         if let Some(node) = &known {
@@ -198,6 +208,16 @@ impl CounterBoard {
             gone: None,
         };
         self.nodes.insert(key, node);
+    }
+
+    /// The saving since this manager started. Earlier counts lack the reads of seeds that have restarted or left.
+    pub fn saving(&self) -> TrafficSums {
+        let (all, earlier) = (&self.totals, &self.totals_before_start);
+        TrafficSums::of_bytes(
+            all.served.total().saturating_sub(earlier.served.total()),
+            all.upstream_bytes()
+                .saturating_sub(earlier.upstream_bytes()),
+        )
     }
 
     fn keep_last_errors(&mut self, node: &HostId, figures: &Figures) {
@@ -481,6 +501,13 @@ impl CounterTotals {
 }
 
 impl NodeCounterTracker {
+    /// `restored` are the members in the database at the start.
+    pub fn new(restored: BTreeSet<MemberKey>) -> Self {
+        let tracker = Self::default();
+        tracker.board.lock().restored = restored;
+        tracker
+    }
+
     pub fn report(&self, key: MemberKey, figures: Figures) {
         self.board.lock().report(key, figures);
     }
@@ -680,6 +707,18 @@ mod tests {
         assert_eq!(board.shortcomings(&b).len(), 2);
         board.step(1, |_| false);
         assert!(board.shortcomings_by_kind().is_empty());
+    }
+
+    #[test]
+    fn the_saving_leaves_out_what_nodes_served_before_the_start() {
+        let counters = NodeCounterTracker::new([key("old")].into());
+        counters.report(key("old"), reported_figures(900, 0, None));
+        counters.report(key("new"), reported_figures(100, 100, None));
+        counters.report(key("old"), reported_figures(1000, 0, None));
+        assert_eq!(
+            counters.with_state(CounterBoard::saving),
+            TrafficSums::of_bytes(200, 100)
+        );
     }
 
     #[test]

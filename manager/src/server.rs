@@ -170,7 +170,10 @@ impl ManagerInstance {
         let jobs = Jobs::new(database.clone(), members.clone());
         let oidc = settings.oidc.clone();
         let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
-        let (counters, images) = (NodeCounterTracker::default(), ImageCatalogHandle::default());
+        let (counters, images) = (
+            NodeCounterTracker::new(members.keys()),
+            ImageCatalogHandle::default(),
+        );
         let removals = Removals::new(database.clone(), members.clone());
         let configured = ConfiguredPins::new(&settings.pins).map_err(ManagerStartError::Pins)?;
         let pins = Pins::new(database.clone(), jobs.clone(), configured);

@@ -75,7 +75,10 @@ pub(crate) struct Overview {
     pub(crate) upstream_requests: u64,
     /// Bytes received from registries.
     pub(crate) upstream_bytes: u64,
-    /// Bytes that clients got, less those read from registries; at least 0.
+    /// The traffic behind `saved_bytes`.
+    #[serde(skip)]
+    pub(crate) saving: TrafficSums,
+    /// Bytes that clients got since this manager started, less those read from registries; at least 0.
     pub(crate) saved_bytes: u64,
     /// The part that was saved, 0 to 1; null before anything was served.
     pub(crate) hit_ratio: Option<f64>,
@@ -356,7 +359,7 @@ fn build_overview(api: &Api) -> Overview {
     let nodes = api.members.with_state(NodeCount::new);
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
-        let traffic = TrafficSums::of_bytes(totals.served.total(), totals.upstream_bytes());
+        let saving = board.saving();
         let [store, peer, seed, upstream, upstream_per_second, _] = board.rates();
         let gone = board.former_members().into_iter().take(MAX_FORMER_MEMBERS);
         let gone = gone.map(|gone| FormerNode {
@@ -398,9 +401,10 @@ fn build_overview(api: &Api) -> Overview {
             errors: totals.errors,
             uploaded_bytes: totals.uploaded_bytes,
             upstream_requests: totals.upstream_requests(),
-            upstream_bytes: traffic.upstream_bytes,
-            saved_bytes: traffic.saved_or_zero(),
-            hit_ratio: traffic.hit_ratio(),
+            upstream_bytes: totals.upstream_bytes(),
+            saving,
+            saved_bytes: saving.saved_or_zero(),
+            hit_ratio: saving.hit_ratio(),
             served_per_second: store + peer + seed + upstream,
             upstream_per_second,
             running: gauges.running,

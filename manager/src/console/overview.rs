@@ -104,14 +104,14 @@ fn headline(now: &Overview) -> Markup {
             "Bytes saved",
             text::bytes(now.saved_bytes),
             format!(
-                "of {} sent to clients",
-                text::bytes(now.served_bytes.total())
+                "of {} since the manager started",
+                text::bytes(now.saving.served_bytes)
             ),
         ),
         (
             "Cache hit ratio",
             now.hit_ratio.map_or("–".to_owned(), text::percent),
-            format!("registries sent {}", text::bytes(now.upstream_bytes)),
+            format!("registries sent {}", text::bytes(now.saving.upstream_bytes)),
         ),
         (
             "Throughput now",
@@ -177,7 +177,7 @@ fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
         part("Saved by stores and peers", now.saved_bytes, Traffic::Saved),
         part(
             "Read from registries",
-            now.upstream_bytes,
+            now.saving.upstream_bytes,
             Traffic::Registry,
         ),
     ];
@@ -190,7 +190,7 @@ fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
             span.into(),
             &points.collect::<Vec<_>>(),
         ))
-        (picture::bar("Saved and read since the nodes started", &sources))
+        (picture::bar("Saved and read since the manager started", &sources))
         (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
     }
 }
