@@ -254,6 +254,8 @@ impl BlobDownload {
         while let Some(chunk) = response.chunk().await.map_err(BodyCutError)? {
             self.hash.update(&chunk);
             self.length += chunk.len() as u64;
+            // On a busy machine the next chunk is always ready, and the rest of the test shares this task.
+            tokio::task::yield_now().await;
         }
         ensure!(
             self.length == size,
