@@ -596,8 +596,8 @@ def main(wanted):
             scene(cluster)
         except Exception:  # noqa: BLE001 - print the cluster's state after any failure
             # Later scenes depend on the state that this one leaves.
-            traceback.print_exc()
             print(run("kubectl", "get", "pods,pvc,events", "--all-namespaces", check=False)[-8000:])
+            traceback.print_exc(file=sys.stdout)
             print(f"FAILED  {scene.__name__}: {scene.__doc__}\nLogs of nodes and servers: {PLACE}")
             return 1
         print(f"ok      {scene.__name__}: {time.monotonic() - started:.0f} s", flush=True)
