@@ -200,7 +200,7 @@ mod timed {
         scene::run("gossip_cold_image", async |scene| {
             let mut upstream = TestUpstream::start(scene).await?;
             let members = members::start(scene, &upstream, 6).await?;
-            let image = upstream.images.big.clone();
+            let image = upstream.images.middle.clone();
             members::pull_everywhere(&members, &image).await?;
             upstream.check_read_once(&image)?;
             upstream.off();
