@@ -44,12 +44,12 @@ os.environ["PATH"] = f"{TOOLS}/kubernetes/bin:{os.environ['PATH']}"
 os.environ["KUBECONFIG"] = str(PLACE / "settings/kubeconfig")
 
 
-def run(*command, check=True, **options):
+def run(*command, check=True, stderr=subprocess.STDOUT, **options):
     """Runs a command and returns its standard output and error."""
     done = subprocess.run(
         [str(part) for part in command],
         stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        stderr=stderr,
         text=True,
         check=False,
         **options,

@@ -39,8 +39,8 @@ def apply(*documents: dict) -> None:
 
 def darner(*command: str, **options) -> str:
     """Runs a command in the manager's pod."""
-    options.setdefault("input", "")
-    return kubectl("exec", "--stdin", "deployment/darner-manager", "--", "/darner", *command, **options)
+    stdin = f"--stdin={'input' in options}"
+    return kubectl("exec", stdin, "deployment/darner-manager", "--", "/darner", *command, **options)
 
 
 @functools.cache
@@ -121,10 +121,14 @@ def image_ids(node: Node) -> dict[str, str]:
     }
 
 
+def members() -> list[dict]:
+    """What `darner nodes` lists, without the warnings that kubectl may add."""
+    return json.loads(darner("nodes", "-o", "json", stderr=None))
+
+
 def node_states() -> dict[str, str]:
     """The mirrors and seeds that the manager counts."""
-    members = json.loads(darner("nodes", "-o", "json"))
-    return {member["id"]: member["state"] for member in members if member["role"] != "scheduler"}
+    return {member["id"]: member["state"] for member in members() if member["role"] != "scheduler"}
 
 
 def zones(cluster: Cluster) -> None:
@@ -135,7 +139,7 @@ def zones(cluster: Cluster) -> None:
     expected["darner-seed-0"] = kubectl("get", "pod", "darner-seed-0", "--output=jsonpath=zone-{.spec.nodeName}")
 
     def found() -> dict[str, str]:
-        return {node["id"]: node["labels"].get("zone") for node in json.loads(darner("nodes", "-o", "json"))}
+        return {node["id"]: node["labels"].get("zone") for node in members()}
 
     wait_for(f"the zones {expected}", 30, lambda: expected.items() <= found().items())
 
