@@ -716,7 +716,10 @@ async fn lists_of_tokens_schedules_clusters_and_removals_sort_both_ways() {
                 json!({ "name": name, "cron": "0 3 * * *", "job": job }),
             ),
             ("pins", json!({ "name": format!("pin-{name}"), "job": job })),
-            ("clusters", json!({ "name": name })),
+            (
+                "clusters",
+                json!({ "name": name, "members": { "hosts": [name] } }),
+            ),
         ] {
             let uri = format!("/api/v1/{list}");
             let (head, body) = fixture
