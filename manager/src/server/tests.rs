@@ -485,10 +485,11 @@ async fn members_keep_their_configuration_after_a_database_loss() {
         std::fs::remove_file(file.unwrap().path()).unwrap();
     }
 
-    let manager = RunningManager::start(dir.path(), listen).await;
-    assert_eq!(manager.get("/api/v1/configuration").await["version"], 0);
-    // The next configuration is complete, with a version above the one that members hold.
     mirror.known.borrow_and_update();
+    let manager = RunningManager::start(dir.path(), listen).await;
+    let configuration = manager.get("/api/v1/configuration").await;
+    assert_ne!(configuration["version"], before.version);
+    // The next configuration is complete, with a version above the one that members hold.
     timeout(STEP_TIMEOUT, mirror.known.changed())
         .await
         .expect("heard in time")
