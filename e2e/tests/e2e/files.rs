@@ -104,16 +104,21 @@ async fn read_in_three_ways(
 ) -> Result<()> {
     let url = |reader: &str| web.signed("signed/model.bin", &format!("{}-{reader}", node.name()));
     let path = |reader: &str| scene.path(format!("{}-{reader}", node.name()));
+    // Hashing in this task would stall the other readers, until their mirrors cut them off.
+    let check = async |reader: &str| -> Result<()> {
+        let file = path(reader);
+        let found = tokio::task::spawn_blocking(move || digest_of(&file)).await??;
+        ensure!(found == digest, "{}", node.name());
+        Ok(std::fs::remove_file(path(reader))?)
+    };
     let got = async {
         let got = run(get(node, &url("get"), &path("get"))?).await?;
         ensure!(printed(&got) == digest.to_string(), "{got:?}");
-        ensure!(digest_of(&path("get"))? == digest, "{}", node.name());
-        Ok(std::fs::remove_file(path("get"))?)
+        check("get").await
     };
     let curled = async {
         run(curl(node, &url("curl"), &path("curl"))?).await?;
-        ensure!(digest_of(&path("curl"))? == digest, "{}", node.name());
-        Ok(std::fs::remove_file(path("curl"))?)
+        check("curl").await
     };
     let ranged = async {
         let ranged = in_ranges(node, &url("ranges"), size).await?;
