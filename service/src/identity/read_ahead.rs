@@ -13,40 +13,12 @@ use tokio_util::io::poll_read_buf;
 
 /// Eight full TLS records, which are still in the processor cache when they are decrypted.
 const READ: usize = 128 << 10;
-/// A record's type, version and length (RFC 8446, section 5.1).
-const RECORD_HEADER: usize = 5;
-
-/// How far the TLS library has come in the current record.
-#[derive(Debug, Default)]
-struct RecordPosition {
-    header: [u8; RECORD_HEADER],
-    taken: usize,
-}
-
-impl RecordPosition {
-    fn advance(&mut self, mut bytes: &[u8]) {
-        while let Some((first, rest)) = bytes.split_first() {
-            if self.taken < RECORD_HEADER {
-                self.header[self.taken] = *first;
-                self.taken += 1;
-                bytes = rest;
-                continue;
-            }
-            let [.., high, low] = self.header;
-            let length = RECORD_HEADER + usize::from(u16::from_be_bytes([high, low]));
-            let step = bytes.len().min(length - self.taken);
-            self.taken = (self.taken + step) % length;
-            bytes = &bytes[step..];
-        }
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     tcp: TcpStream,
     /// Bytes that were read from the socket and not yet taken.
     waiting: BytesMut,
-    position: RecordPosition,
 }
 
 impl ReadAhead {
@@ -54,17 +26,11 @@ impl ReadAhead {
         Self {
             tcp,
             waiting: BytesMut::new(),
-            position: RecordPosition::default(),
         }
     }
 
     pub(super) fn socket(&self) -> &TcpStream {
         &self.tcp
-    }
-
-    /// Bytes that have left the socket and are not decrypted yet.
-    pub(super) fn undecrypted(&self) -> usize {
-        self.position.taken + self.waiting.len()
     }
 
     /// Whether bytes can be read without a system call.
@@ -94,7 +60,6 @@ impl AsyncRead for ReadAhead {
         }
         let taken = this.waiting.len().min(out.remaining());
         out.put_slice(&this.waiting[..taken]);
-        this.position.advance(&this.waiting[..taken]);
         this.waiting.advance(taken);
         Poll::Ready(Ok(()))
     }
@@ -166,24 +131,6 @@ mod tests {
         };
         let ((), got) = tokio::join!(sending, taking);
         assert!(got == expected);
-    }
-
-    #[test]
-    fn the_position_in_a_record_does_not_depend_on_the_size_of_reads() {
-        let (mut bytes, mut positions) = (Vec::new(), Vec::new());
-        for length in [17_u16, 16_401, 1, 300] {
-            bytes.extend([23, 3, 3]);
-            bytes.extend(length.to_be_bytes());
-            bytes.extend(vec![0xff; length.into()]);
-            positions.extend((1..RECORD_HEADER + usize::from(length)).chain([0]));
-        }
-        for size in [1, 2, 5, 23, 4096, 20_000] {
-            let mut position = RecordPosition::default();
-            for (read, expected) in bytes.chunks(size).zip(positions.chunks(size)) {
-                position.advance(read);
-                assert_eq!(Some(&position.taken), expected.last());
-            }
-        }
     }
 
     #[tokio::test]

@@ -94,27 +94,26 @@ impl PeerStream {
         }))
     }
 
-    /// Reads at least one byte, when the peer is known to send enough to fill `room`. The process sleeps until
+    /// Reads at least one byte, when the peer is known to send enough to fill `room`. The process sleeps until most of
     /// that has arrived: on a link of 100 Mbit/s, waking for every packet costs more than decrypting and hashing.
     /// A connection whose read was cancelled must not be used again.
     ///
     /// # Errors
     /// The connection breaks.
     pub async fn read_bulk(&mut self, room: &mut impl BufMut) -> io::Result<usize> {
-        if let Some(read) = self.read_buf(room).now_or_never() {
-            return read;
-        }
-        let received = match self {
-            Self::Plain(_) => 0,
-            Self::Secured(secured) => secured.tls.get_ref().0.undecrypted(),
-        };
-        let expected = room.remaining_mut().saturating_sub(received).min(BULK);
-        // Sandboxes that lack the option only wake more often.
-        if expected > RECORD && setsockopt(self.socket(), ReceiveLowWater, &expected).is_ok() {
-            let read = tokio::time::timeout(BULK_TIMEOUT, self.read_buf(room)).await;
-            setsockopt(self.socket(), ReceiveLowWater, &1)?;
-            if let Ok(read) = read {
+        // TLS may hold an incomplete record, whose bytes do not pass the socket again.
+        let expected = room.remaining_mut().saturating_sub(RECORD + 256).min(BULK);
+        if expected > RECORD {
+            if let Some(read) = self.read_buf(room).now_or_never() {
                 return read;
+            }
+            // Sandboxes that lack the option only wake more often.
+            if setsockopt(self.socket(), ReceiveLowWater, &expected).is_ok() {
+                let read = tokio::time::timeout(BULK_TIMEOUT, self.read_buf(room)).await;
+                setsockopt(self.socket(), ReceiveLowWater, &1)?;
+                if let Ok(read) = read {
+                    return read;
+                }
             }
         }
         self.read_buf(room).await

@@ -2,7 +2,7 @@
 //! resulting actions. It makes no decisions.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_proto::file::ContentOrigin;
@@ -17,7 +17,6 @@ use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
-use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::Buffers;
@@ -110,9 +109,10 @@ impl DownloadContext {
     }
 
     fn count_received(&self, bytes: u64) {
-        // No wake-up: children learn of it with the next frame.
-        self.shared.view().received_bytes += bytes;
-        self.moves();
+        self.shared.change(|view| {
+            view.received_bytes += bytes;
+            view.is_progressing = true;
+        });
     }
 
     /// Reports that this node's read is waiting for the registry and has not stalled.
@@ -154,7 +154,7 @@ impl DownloadContext {
         self.meter.during(Bottleneck::JOB_LIMIT, of_job).await;
     }
 
-    /// Records that this node or a parent is making progress.
+    /// Records that a parent is making progress.
     pub(super) fn moves(&self) {
         if !self.shared.view().is_progressing {
             self.shared.change(|view| view.is_progressing = true);
@@ -335,8 +335,7 @@ async fn download(
         let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
         context.swarm.send_input(leased).await;
     }
-    let mut tick = ticks();
-    let mut cancelled = std::pin::pin!(context.shutdown.cancelled());
+    let mut tick = tokio::time::interval(TICK);
     let mut actions = driver.update_priority(Duration::ZERO);
     actions.extend(driver.state.start(Duration::ZERO, reads_alone));
     let ended = loop {
@@ -376,21 +375,13 @@ async fn download(
                 DownloadEvent::Tick
             }
             () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
-            () = &mut cancelled => break Err(DownloadFailure::Stopping),
+            () = context.shutdown.cancelled() => break Err(DownloadFailure::Stopping),
         };
         driver.forget_ended(&event);
         actions = driver.state.apply(started.elapsed(), event);
     };
     driver.cancel_all();
     (ended, driver.state.origins().to_vec())
-}
-
-/// Ticks now, and then at the same moments as all other downloads, so that the process wakes once for them.
-fn ticks() -> Interval {
-    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let mut ticks = tokio::time::interval_at((*EPOCH).into(), TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    ticks
 }
 
 impl DownloadDriver {
@@ -614,8 +605,6 @@ impl DownloadDriver {
     }
 
     fn spawn(&self, stop: CancellationToken, transfer: impl Future<Output = ()> + Send + 'static) {
-        // Boxed, because every wrapper around it would hold and move a copy of its kilobytes.
-        let transfer = Box::pin(transfer);
         self.context.shutdown.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -1,7 +1,6 @@
 //! The parent's side of an availability stream: tells a child which pieces this node has as they
 //! arrive.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,6 @@ use darner_proto::peer::{Availability, ENDS_IN, ResolveTarget, WAITING_REPORT_LI
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::upload_queue::ContentFollower;
 use super::uploads::{Holding, UploadChildId};
@@ -284,11 +282,8 @@ impl AvailabilityStream {
         if self.is_awaited {
             self.serving.downloads.wanted(&self.shared.digest);
         }
-        let heartbeat_at = Instant::now() + HEARTBEAT;
-        let shutdown = self.serving.shutdown.clone();
-        // Every new piece wakes every stream, so a pass through the loop sets up nothing.
-        let mut draining = pin!(shutdown.draining());
-        let mut timer = pin!(tokio::time::sleep_until(heartbeat_at));
+        let heartbeat = tokio::time::sleep(HEARTBEAT);
+        tokio::pin!(heartbeat);
         loop {
             self.changes.mark_unchanged();
             let withheld = match self.update() {
@@ -296,16 +291,14 @@ impl AvailabilityStream {
                 StreamUpdate::End => return None,
                 StreamUpdate::Nothing { withheld } => withheld.unwrap_or(HEARTBEAT),
             };
-            let now = Instant::now();
-            if now >= heartbeat_at {
-                let nothing = PieceSet::empty(self.announced.pieces());
-                return Some(self.frame(&nothing, Vec::new()));
-            }
-            timer.as_mut().reset(heartbeat_at.min(now + withheld));
             tokio::select! {
                 _ = self.changes.changed() => {}
-                () = &mut timer => {}
-                () = &mut draining => return None,
+                () = tokio::time::sleep(withheld) => {}
+                () = self.serving.shutdown.draining() => return None,
+                () = &mut heartbeat => {
+                    let nothing = PieceSet::empty(self.announced.pieces());
+                    return Some(self.frame(&nothing, Vec::new()));
+                }
             }
         }
     }

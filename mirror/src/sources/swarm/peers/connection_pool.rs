@@ -79,8 +79,7 @@ impl PieceConnectionPool {
             }
         }
         let connector = self.0.connector.clone();
-        // Boxed, so that requests on open connections need no memory for a handshake's state.
-        let mut stream = Box::pin(connector.open(&host.address)).await?;
+        let mut stream = connector.open(&host.address).await?;
         check_peer(&stream, host)?;
         let request = request_on(&stream);
         let exchanged = exchange(&mut stream, &request).await;
