@@ -362,7 +362,13 @@ impl World {
     fn followed(&mut self, host: u32, content: ContentId) {
         let task = self.contents[usize::from(content)].task;
         let children = self.nodes[host as usize].uploader.uploads.children(&task);
-        self.task_event(host, content, TaskEvent::Followed { children });
+        self.task_event(
+            host,
+            content,
+            TaskEvent::Followed {
+                has_children: children > 0,
+            },
+        );
     }
 
     /// A stream that was open has ended.

@@ -5,6 +5,7 @@
 //! is the only module that connects the swarm, the upstream registries and the store.
 
 pub mod buffers;
+mod child_hints;
 mod driver;
 mod fetch;
 pub mod follower;
@@ -26,6 +27,7 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
@@ -49,6 +51,7 @@ use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 use buffers::Buffers;
+use child_hints::ChildHints;
 use driver::{DownloadContext, DownloadStart};
 pub use follower::DownloadFollower;
 use integrity::IntegrityState;
@@ -198,6 +201,7 @@ struct DownloadsInner {
 struct RunningDownload {
     shared: Arc<SharedDownload>,
     events: mpsc::Sender<DownloadEvent>,
+    hints: Arc<Mutex<ChildHints>>,
     /// The download's span.
     trace: TraceParent,
 }
@@ -346,9 +350,9 @@ impl Downloads {
         self.send_hint(digest, DownloadEvent::Awaited(pieces));
     }
 
-    /// Records how many children follow this download.
-    pub fn followed(&self, digest: &Digest, children: u32) {
-        self.send_hint(digest, DownloadEvent::Followed { children });
+    /// Records whether children follow this download.
+    pub fn followed(&self, digest: &Digest, has_children: bool) {
+        self.send_hint(digest, DownloadEvent::Followed { has_children });
     }
 
     /// Adds a source to a running download.
@@ -364,7 +368,12 @@ impl Downloads {
     fn send_hint(&self, digest: &Digest, event: DownloadEvent) {
         let cell = self.inner.live.lock().get(digest).cloned();
         if let Some(live) = cell.as_ref().and_then(|cell| cell.get()) {
-            let _ = live.events.try_send(event);
+            let mut hints = live.hints.lock();
+            if let Ok(room) = live.events.try_reserve()
+                && hints.admit(Instant::now(), &event)
+            {
+                room.send(event);
+            }
         }
     }
 
@@ -560,6 +569,7 @@ impl Downloads {
         let live = RunningDownload {
             shared: shared.clone(),
             events: events.clone(),
+            hints: Arc::default(),
             trace,
         };
         let urgency = Urgency::default();

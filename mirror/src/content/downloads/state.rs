@@ -286,7 +286,7 @@ impl DownloadState {
             }
             DownloadEvent::Supplied(origin) => self.upstream.add_origin(core, origin),
             DownloadEvent::Copied { pieces } => self.upstream.lead.copied(now, pieces),
-            DownloadEvent::Followed { children } => self.upstream.lead.followed(children),
+            DownloadEvent::Followed { has_children } => self.upstream.lead.followed(has_children),
             DownloadEvent::Wanted => core.demand.child_wants_all(&core.held, now),
             DownloadEvent::Awaited(pieces) => core.demand.child_awaits(&core.held, now, &pieces),
             DownloadEvent::Ranges { reader, pieces } => {

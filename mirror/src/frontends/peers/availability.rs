@@ -271,7 +271,7 @@ impl AvailabilityStream {
         let children = self.watch.children().saturating_sub(leaving);
         self.serving
             .downloads
-            .followed(&self.shared.digest, children);
+            .followed(&self.shared.digest, children > 0);
     }
 
     /// Waits for new pieces, for one second at most.

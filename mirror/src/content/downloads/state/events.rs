@@ -111,9 +111,9 @@ pub enum DownloadEvent {
     Copied {
         pieces: Range<u32>,
     },
-    /// The number of children that follow this download has changed.
+    /// The first child has begun to follow this download, or the last has left.
     Followed {
-        children: u32,
+        has_children: bool,
     },
     /// A client of a child still waits for all of the content.
     Wanted,

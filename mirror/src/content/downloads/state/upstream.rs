@@ -45,7 +45,7 @@ const LEAD_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct UnreplicatedPieces {
     /// Read here, and not yet sent to any child.
     unsent: PieceSet,
-    children: u32,
+    has_children: bool,
     copied_at: Duration,
 }
 
@@ -53,7 +53,7 @@ impl UnreplicatedPieces {
     fn new(pieces: u32) -> Self {
         Self {
             unsent: PieceSet::empty(pieces),
-            children: 0,
+            has_children: false,
             copied_at: Duration::ZERO,
         }
     }
@@ -69,13 +69,13 @@ impl UnreplicatedPieces {
         self.copied_at = now;
     }
 
-    pub(super) fn followed(&mut self, children: u32) {
-        self.children = children;
+    pub(super) fn followed(&mut self, has_children: bool) {
+        self.has_children = has_children;
     }
 
     /// Whether reading pauses until children catch up.
     fn is_long(&self, now: Duration) -> bool {
-        self.children > 0
+        self.has_children
             && self.unsent.len() >= MAX_LEAD
             && now.saturating_sub(self.copied_at) < LEAD_TIMEOUT
     }

@@ -60,7 +60,7 @@ fn clients_here_or_at_a_child_make_a_download_awaited() {
     let piece = None;
     download.apply(at(1), DownloadEvent::Cursor { reader, piece });
     // The child's download may be a preheat too.
-    download.apply(at(2), DownloadEvent::Followed { children: 1 });
+    download.apply(at(2), DownloadEvent::Followed { has_children: true });
     assert_eq!(download.need(), ClientNeed::Nothing);
     download.apply(at(3), DownloadEvent::Wanted);
     download.apply(at(1000), DownloadEvent::Tick);

@@ -6,7 +6,7 @@ use super::*;
 fn a_reader_waits_for_its_children_but_not_for_ever() {
     let mut download = download(200);
     download.apply(at(0), lease(1, vec![0..200]));
-    download.apply(at(0), DownloadEvent::Followed { children: 1 });
+    download.apply(at(0), DownloadEvent::Followed { has_children: true });
     let ranged = true;
     download.apply(at(0), DownloadEvent::ReadAnswered { read: 1, ranged });
     for index in 0..128 {
