@@ -292,8 +292,8 @@ pub(crate) fn operation(path: &str) -> &'static str {
 /// Whether requests for this path may use HTTP/2. A proof needs a session that lasts.
 pub(crate) fn is_multiplexed(path: &str) -> bool {
     path.ends_with("/availability")
-        || (path.starts_with(PRIVATE_PREFIX)
-            && (path.ends_with("/doubt") || path.ends_with("/awaited")))
+        || path.ends_with("/awaited")
+        || (path.starts_with(PRIVATE_PREFIX) && path.ends_with("/doubt"))
 }
 
 /// Checks that the answering peer is the host we dialled, since addresses get reused. Seeds are trusted more, so a
