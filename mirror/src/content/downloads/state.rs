@@ -31,7 +31,7 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::peer::AwaitedPieces;
 use darner_proto::piece_set::PieceSet;
-use darner_proto::scheduler::{FailureKind, ReturnReason};
+use darner_proto::scheduler::{FailureKind, Parent, ReturnReason};
 
 use crate::content::pulls::DownloadActivity;
 use crate::sources::swarm::ClusterCondition;
@@ -49,6 +49,8 @@ use upstream::{LeaseKind, UpstreamReader};
 pub struct DownloadState {
     core: DownloadCore,
     exchange: PeerExchange,
+    /// The scheduler's newest list, until the download has a use for parents.
+    new_parents: Option<Vec<Parent>>,
     upstream: UpstreamReader,
     stalls: StallTimers,
     /// `None` while the task has a scheduler.
@@ -107,6 +109,7 @@ impl DownloadState {
         };
         Self {
             exchange: PeerExchange::new(&core),
+            new_parents: None,
             upstream: UpstreamReader::new(&core, origins),
             stalls: StallTimers::new(now),
             fallback: None,
@@ -314,10 +317,9 @@ impl DownloadState {
                 self.fall_back_without_scheduler();
             }
             TaskEvent::Parents { parents, signers } => {
-                if self.exchange.set_parents(core, parents) {
-                    self.stalls.source_added(core.now);
-                }
-                self.exchange.set_signers(core, signers);
+                self.new_parents = Some(parents);
+                self.follow_new_parents();
+                self.exchange.set_signers(&mut self.core, signers);
             }
             TaskEvent::Lease(lease) => {
                 if self.upstream.leased(core, lease) {
@@ -335,6 +337,16 @@ impl DownloadState {
                 }
             }
             TaskEvent::NoSource(_) => {}
+        }
+    }
+
+    /// A node that reads all pieces upstream opens no availability stream, which would only announce its own pieces back.
+    fn follow_new_parents(&mut self) {
+        let is_needed = |_: &mut _| !self.upstream.has_whole_lease(&self.core);
+        if let Some(parents) = self.new_parents.take_if(is_needed)
+            && self.exchange.set_parents(&mut self.core, parents)
+        {
+            self.stalls.source_added(self.core.now);
         }
     }
 
@@ -467,8 +479,9 @@ impl DownloadState {
 
     /// Starts all reads and requests that are possible now, and returns the actions of the current event.
     fn advance(&mut self) -> Vec<DownloadAction> {
-        let core = &mut self.core;
         if !self.ended {
+            self.follow_new_parents();
+            let core = &mut self.core;
             self.upstream.start_reads(core);
             if !core.demand.urgent().is_empty() {
                 self.exchange
@@ -486,7 +499,7 @@ impl DownloadState {
                 self.reporter.send(core, self.upstream.ranged());
             }
         }
-        std::mem::take(&mut core.out)
+        std::mem::take(&mut self.core.out)
     }
 }
 

@@ -186,6 +186,18 @@ impl UpstreamReader {
         self.ranged
     }
 
+    /// Whether a scheduler has leased all missing pieces to this node, so that no parent is asked for any.
+    pub(super) fn has_whole_lease(&self, core: &DownloadCore) -> bool {
+        let is_granted = |lease: &&HeldLease| matches!(lease.kind, LeaseKind::Granted(_));
+        self.lease.as_ref().filter(is_granted).is_some_and(|lease| {
+            let mut covered = core.held.clone();
+            for range in &lease.ranges {
+                covered.insert_range(range.clone());
+            }
+            covered.is_full()
+        })
+    }
+
     /// The pieces that parents are not asked for.
     pub(super) fn reserved(&self, core: &DownloadCore) -> Vec<Range<u32>> {
         match &self.lease {

@@ -338,3 +338,28 @@ fn a_lease_that_shrinks_stops_what_is_outside_it() {
         "{actions:?}"
     );
 }
+
+#[test]
+fn a_reader_of_all_pieces_follows_parents_only_when_its_lease_ends_or_shrinks() {
+    let subscribed = |actions: Vec<DownloadAction>| -> Vec<String> {
+        let parents = actions.into_iter().filter_map(|action| match action {
+            DownloadAction::Subscribe(parent) => Some(parent.id.to_string()),
+            _ => None,
+        });
+        parents.collect()
+    };
+    let failed = DownloadEvent::ReadEnded {
+        read: 1,
+        result: Err(ReturnReason::Unavailable),
+    };
+    let revoked = DownloadEvent::Scheduler(TaskEvent::LeaseRevoked(1));
+    for change in [failed, revoked, lease(2, vec![0..4])] {
+        let mut download = download(8);
+        download.apply(at(0), lease(1, vec![0..8]));
+        for name in ["earlier", "newest"] {
+            let actions = download.apply(at(1), parents(&[(name, Role::Mirror)]));
+            assert!(subscribed(actions).is_empty());
+        }
+        assert_eq!(subscribed(download.apply(at(2), change)), ["newest"]);
+    }
+}
