@@ -605,6 +605,8 @@ impl DownloadDriver {
     }
 
     fn spawn(&self, stop: CancellationToken, transfer: impl Future<Output = ()> + Send + 'static) {
+        // Boxed, or the task would have room for it twice.
+        let transfer = Box::pin(transfer);
         self.context.shutdown.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -102,7 +102,8 @@ async fn public(
     let blob = serving
         .resolver
         .look_up(&repository, ResolveTarget::Blob(*digest));
-    let LookupAnswer::Found(found) = blob.await else {
+    // Boxed, since few streams need its state.
+    let LookupAnswer::Found(found) = Box::pin(blob).await else {
         return Err(PieceRefusal::NotHeld);
     };
     if found.size != size {

@@ -93,9 +93,10 @@ impl PrivatePieces {
         let (_, repository) = availability::parse_query(query).ok()?;
         let _permit = serving.holds.acquire().await.ok()?;
         let is_wanted = |key: &SwarmKey| key.task() == *task && is_proved(key);
-        let content = &serving.content;
-        content
-            .start_as_operator(&repository, digest, is_wanted)
-            .await
+        let starting = serving
+            .content
+            .start_as_operator(&repository, digest, is_wanted);
+        // Boxed, or every request of a peer would allocate and copy its 15 KB of state.
+        Box::pin(starting).await
     }
 }
