@@ -62,7 +62,7 @@ use tokio::sync::broadcast;
 
 pub(crate) use catalog::BlobOnDisk;
 pub use catalog::RepositoryRecords;
-pub use content::StoredContent;
+pub use content::{ChangeTime, StoredContent};
 pub(crate) use disk::is_same_file_system;
 pub use error::StoreError;
 pub(crate) use hash_cache::MAX_HOT;

@@ -57,7 +57,8 @@ impl StoredReader {
     pub(crate) fn new(downloads: &Downloads, content: StoredContent, client: ClientKind) -> Self {
         let pieces = Geometry::of(content.size()).pieces();
         let unchecked = &downloads.inner.integrity.unchecked;
-        (unchecked.lock()).response_began(Instant::now(), content.digest(), pieces);
+        let changed = content.change_time();
+        (unchecked.lock()).response_began(Instant::now(), content.digest(), pieces, changed);
         Self {
             downloads: downloads.clone(),
             content,

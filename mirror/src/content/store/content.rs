@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -14,6 +15,9 @@ use super::disk;
 use super::error::StoreError;
 use super::span::{self, FileSpan};
 use super::{StoreInner, blocking};
+
+/// When a file was last written (`ctime`), in seconds and nanoseconds.
+pub type ChangeTime = (i64, i64);
 
 /// Clones share one open file.
 #[derive(Clone)]
@@ -40,6 +44,12 @@ impl StoredContent {
 
     pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// `None` if the file system does not say.
+    pub fn change_time(&self) -> Option<ChangeTime> {
+        let metadata = self.file.metadata().ok()?;
+        Some((metadata.ctime(), metadata.ctime_nsec()))
     }
 
     pub(super) fn file(&self) -> &File {
