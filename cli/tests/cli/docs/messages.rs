@@ -1,7 +1,8 @@
 //! Checks that the messages which pages quote exist in the program's source.
 //!
 //! A quote is a code span, or a line of a code block without a language. Only its runs of plain words are compared, since
-//! numbers, names, `…` and CAPITALS stand for values. `foreign.txt` lists what is not Darner's.
+//! numbers, names, `…` and CAPITALS stand for values. `foreign.txt` lists what is not Darner's. A `console` block is real
+//! output with its values filled in, so its phrases may be joined from several strings.
 
 use std::fs;
 use std::path::Path;
@@ -53,6 +54,29 @@ fn quotes(page: &str) -> Vec<(String, usize)> {
         .collect()
 }
 
+/// The lines of `console` blocks that are not commands.
+fn console_output(page: &str) -> Vec<(String, usize)> {
+    let blocks = page.split("```").skip(1).step_by(2);
+    let blocks = blocks.filter_map(|block| block.strip_prefix("console\n"));
+    let output = blocks
+        .flat_map(str::lines)
+        .filter(|line| !line.starts_with("$ "));
+    output.map(|line| (line.trim().to_owned(), 3)).collect()
+}
+
+/// Whether `source` has `phrase` after one of `starts`: whole, or cut where a string ends or has a placeholder.
+fn is_joined_from(source: &str, starts: &[&str], phrase: &str) -> bool {
+    let has = |part: &str, end: &str| {
+        let mut starts = starts.iter();
+        starts.any(|start| source.contains(&format!("{start}{part}{end}")))
+    };
+    has(phrase, "")
+        || phrase.match_indices(' ').any(|(at, _)| {
+            (has(&phrase[..at], " {") || has(&phrase[..at], "\""))
+                && is_joined_from(source, &["} ", "\""], &phrase[at + 1..])
+        })
+}
+
 fn is_plain(word: &str) -> bool {
     word.contains(char::is_lowercase)
         && word
@@ -61,9 +85,9 @@ fn is_plain(word: &str) -> bool {
 }
 
 /// The runs of plain words in the quotes that do not begin like one of `foreign`.
-fn phrases(page: &str, foreign: &[&str]) -> Vec<String> {
+fn phrases(quotes: Vec<(String, usize)>, foreign: &[&str]) -> Vec<String> {
     let mut phrases = Vec::new();
-    for (quote, fewest) in quotes(page) {
+    for (quote, fewest) in quotes {
         let quote = format!("{quote} ");
         if foreign
             .iter()
@@ -96,9 +120,13 @@ fn quoted_messages_exist_in_the_source() {
     let mut pages = pages();
     pages.retain(|page| page.extension().is_some_and(|end| end == "md"));
     for page in pages {
-        let phrases = phrases(&fs::read_to_string(&page).unwrap(), &foreign);
-        checked += phrases.len();
-        let absent = phrases.iter().filter(|phrase| !source.contains(*phrase));
+        let text = fs::read_to_string(&page).unwrap();
+        let mut quoted = phrases(quotes(&text), &foreign);
+        let mut printed = phrases(console_output(&text), &foreign);
+        checked += quoted.len() + printed.len();
+        quoted.retain(|phrase| !source.contains(phrase));
+        printed.retain(|phrase| !is_joined_from(&source, &[""], phrase));
+        let absent = quoted.iter().chain(&printed);
         missing.extend(absent.map(|phrase| format!("{}: {phrase}", page.display())));
     }
     assert!(
@@ -118,7 +146,18 @@ fn phrases_leave_out_values_and_commands() {
         "at port",
         "all digests match",
     ];
-    assert_eq!(phrases(page, &["helm"]), expected);
+    assert_eq!(phrases(quotes(page), &["helm"]), expected);
+}
+
+#[test]
+fn console_output_is_joined_only_at_placeholders() {
+    let source = r#"say("{size} came from {whom}", "MiB", "seeds", "all peers");"#;
+    let page = "```console\n$ darner pulls show\n2 MiB came from seeds\n2 MiB came from peers\n2 MiB were from seeds\n```";
+    let printed = phrases(console_output(page), &[]);
+    let found = printed
+        .iter()
+        .map(|phrase| is_joined_from(source, &[""], phrase));
+    assert_eq!(found.collect::<Vec<_>>(), [true, false, false]);
 }
 
 #[test]
