@@ -153,7 +153,8 @@ impl Overlay {
         neighbours
     }
 
-    /// Whether there are so few nodes that each is the neighbour of every other.
+    /// Whether there are so few nodes that each is the neighbour of every other. With rings alone, eight nodes save a
+    /// twelfth of their processor time for small layers, but take an eighth longer if the links are the limit.
     pub(super) fn is_small(&self) -> bool {
         self.len() <= NEIGHBOURS + 1
     }

@@ -1,5 +1,5 @@
 //! Selects the hints from children that are news to a download. Each availability stream gives one when it opens, sends a
-//! frame or closes; passed on unfiltered, they are a third of a download's events.
+//! frame or closes; passed on unfiltered, they are up to a third of a download's events.
 
 use std::time::{Duration, Instant};
 
