@@ -1,11 +1,17 @@
 //! What `darner up` and `darner join` say once they serve: where, and what to do next.
 
+use std::io::{self, IsTerminal as _};
+
 use darner_proto::id::Role;
 use darner_service::secret::Secret;
 use darner_service::settings::Settings;
 
 use super::{address_of, reachable};
 use crate::run::NamedListenAddress;
+
+/// Scripts wait for these two lines.
+const READY: &str = "Darner is ready.";
+const HOW_TO_END: &str = "Ctrl-C ends it; what it holds is kept.";
 
 /// `setup_link` is `None` once there is an account.
 pub(super) fn text(
@@ -34,10 +40,22 @@ pub(super) fn text(
     let lines = [
         node(settings, bound),
         line("log in", &login),
-        line("add a host", add),
+        line("add hosts", add),
     ]
     .concat();
-    format!("Darner is ready. Ctrl-C ends it, and keeps its data.\n\n{lines}\n{console}\n\n")
+    let summary = match io::stdout().is_terminal() {
+        true => format!("{READY} {HOW_TO_END}\n\n{lines}"),
+        false => format!("{READY}\n\n{}{lines}\n{HOW_TO_END}\n", listeners(bound)),
+    };
+    format!("{summary}\n{console}\n\n")
+}
+
+/// Scripts that let the system choose the ports read them from these lines.
+fn listeners(bound: &[NamedListenAddress]) -> String {
+    let lines = bound.iter();
+    lines
+        .map(|(name, address)| line(name, &address.to_string()))
+        .collect()
 }
 
 pub(crate) fn joined(settings: &Settings, role: Role, bound: &[NamedListenAddress]) -> String {
@@ -57,7 +75,7 @@ fn node(settings: &Settings, bound: &[NamedListenAddress]) -> String {
 }
 
 fn line(name: &str, value: &str) -> String {
-    format!("  {name:<12}{value}\n")
+    format!("  {name:<10} {value}\n")
 }
 
 fn url(listener: &str, has_tls: bool, bound: &[NamedListenAddress]) -> Option<String> {

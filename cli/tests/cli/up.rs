@@ -140,8 +140,10 @@ fn up_serves_logs_its_addresses_and_stops_on_request() {
         for signal in [Signal::INT, Signal::TERM] {
             let mut up = Up::start_on_free_ports(data_dir.path(), &[]);
             let log = up.log_until("ready");
+            let mut for_scripts = vec!["Darner is ready.".to_owned()];
             for listener in ["registry", "pieces", "scheduler", "manager", "api", "admin"] {
                 let address = address(&log, listener);
+                for_scripts.push(format!("  {listener:<10} {address}"));
                 assert!(address.ip().is_loopback() && address.port() != 0);
                 drop(TcpStream::connect(address).unwrap());
             }
@@ -159,6 +161,9 @@ fn up_serves_logs_its_addresses_and_stops_on_request() {
             );
             let console = format!("http://{}/setup#", address(&log, "api"));
             assert!(text.contains(&console), "{text}");
+            for line in for_scripts {
+                assert!(text.lines().any(|one| one == line), "no {line} in {text}");
+            }
         }
     });
 }
