@@ -156,8 +156,10 @@ impl Darner {
         name: &str,
         subcommand: &str,
         settings: &TestSettings,
-        command: Command,
+        mut command: Command,
     ) -> Result<Self> {
+        // Darner would refuse it as an unknown setting.
+        command.env_remove("DARNER_BIN");
         let directory = scene.path("");
         std::fs::write(directory.join(format!("{name}.toml")), settings.text())?;
         let process = spawn(command, &directory, name, subcommand, 1)?;
