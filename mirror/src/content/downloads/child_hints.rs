@@ -1,4 +1,4 @@
-//! Selects the hints from children that are news to a download. Each availability stream gives one when it opens, sends a
+//! Deduplicates the hints that a download gets from children. Each availability stream gives one when it opens, sends a
 //! frame or closes; passed on unfiltered, they are up to a third of a download's events.
 
 use std::time::{Duration, Instant};
