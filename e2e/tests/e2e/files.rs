@@ -1,11 +1,13 @@
 //! Plain files: each version is read from its server once, and no client gets a mix of versions.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::file_commands::{digest_of, get, printed};
@@ -40,31 +42,33 @@ fn file_request(node: &Darner, url: &str) -> Result<reqwest::RequestBuilder> {
     Ok(client.get(path).header("darner-url", url))
 }
 
-/// Reads a file in ranges, out of order, and puts them together.
-async fn in_ranges(node: &Darner, url: &str, size: u64) -> Result<Digest> {
-    let parts = 7;
-    let bounds: Vec<_> = (0..=parts).map(|part| part * size / parts).collect();
-    let mut ranges: Vec<_> = bounds.windows(2).map(|pair| (pair[0], pair[1])).collect();
-    ranges.reverse();
-    let parts = ranges.into_iter().map(async |(start, end)| {
-        let range = format!("bytes={start}-{}", end - 1);
-        let response = file_request(node, url)?
-            .header("range", range)
-            .send()
-            .await?;
+/// Reads a file in ranges, out of order, and compares each chunk with `original` as it arrives. All readers share one
+/// task: collecting or hashing a gigabyte in it would stall the others until their mirrors cut them off.
+async fn check_ranges(node: &Darner, url: &str, original: &Path) -> Result<()> {
+    const PARTS: u64 = 7;
+    let original = File::open(original)?;
+    let size = original.metadata()?.len();
+    let parts = (0..PARTS).rev().map(async |part| {
+        let (mut offset, end) = (part * size / PARTS, (part + 1) * size / PARTS);
+        let range = format!("bytes={offset}-{}", end - 1);
+        let request = file_request(node, url)?.header("range", &range);
+        let mut response = request.send().await?;
         ensure!(
             response.status() == StatusCode::PARTIAL_CONTENT,
             "{response:?}"
         );
-        Ok((start, response.bytes().await?))
+        while let Some(chunk) = response.chunk().await? {
+            let mut expected = vec![0; chunk.len()];
+            original.read_exact_at(&mut expected, offset)?;
+            if chunk != expected {
+                bail!("{range} differs after {offset}");
+            }
+            offset += chunk.len() as u64;
+        }
+        ensure!(offset == end, "{range} ended at {offset}");
+        Ok(())
     });
-    let mut parts = try_join_all(parts).await?;
-    parts.sort_by_key(|(start, _)| *start);
-    let mut hasher = Digest::Sha256([0; 32]).hasher();
-    for (_, bytes) in parts {
-        hasher.update(&bytes);
-    }
-    Ok(hasher.finish())
+    try_join_all(parts).await.map(drop)
 }
 
 /// Checks that the server sent the file exactly once.
@@ -95,21 +99,15 @@ fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
 
 /// Reads one file through a node in three ways, each with its own signature: `darner get`, curl through the proxy, and
 /// range requests.
-async fn read_in_three_ways(
-    scene: &Scene,
-    node: &Darner,
-    web: &Web,
-    size: u64,
-    digest: Digest,
-) -> Result<()> {
+async fn read_in_three_ways(scene: &Scene, node: &Darner, web: &Web, digest: Digest) -> Result<()> {
     let url = |reader: &str| web.signed("signed/model.bin", &format!("{}-{reader}", node.name()));
     let path = |reader: &str| scene.path(format!("{}-{reader}", node.name()));
-    // Hashing in this task would stall the other readers, until their mirrors cut them off.
+    let original = web.file("signed/model.bin");
     let check = async |reader: &str| -> Result<()> {
-        let file = path(reader);
-        let found = tokio::task::spawn_blocking(move || digest_of(&file)).await??;
-        ensure!(found == digest, "{}", node.name());
-        Ok(std::fs::remove_file(path(reader))?)
+        let mut compare = Command::new("cmp");
+        compare.arg(&original).arg(path(reader));
+        run(compare).await?;
+        Ok(tokio::fs::remove_file(path(reader)).await?)
     };
     let got = async {
         let got = run(get(node, &url("get"), &path("get"))?).await?;
@@ -120,11 +118,7 @@ async fn read_in_three_ways(
         run(curl(node, &url("curl"), &path("curl"))?).await?;
         check("curl").await
     };
-    let ranged = async {
-        let ranged = in_ranges(node, &url("ranges"), size).await?;
-        ensure!(ranged == digest, "the ranges do not add up to the file");
-        Ok(())
-    };
+    let ranged = async { check_ranges(node, &url("ranges"), &original).await };
     tokio::try_join!(got, curled, ranged).map(drop)
 }
 
@@ -147,7 +141,7 @@ fn a_signed_file_is_read_from_its_server_once() {
         let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
         let started = Instant::now();
         let all = cluster.mirrors.iter();
-        let all = all.map(|node| read_in_three_ways(scene, node, &web, size, digest));
+        let all = all.map(|node| read_in_three_ways(scene, node, &web, digest));
         try_join_all(all).await?;
         let (took, sent) = (started.elapsed(), web.bytes_of("signed/model.bin")?);
         println!(
