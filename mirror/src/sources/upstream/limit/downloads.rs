@@ -67,17 +67,20 @@ impl DownloadRequest {
 }
 
 impl DownloadSlotState {
-    fn has_room(&self, now: Instant, is_background: bool) -> bool {
-        let limit = match self.shown {
+    fn limit(&self, now: Instant, is_background: bool) -> usize {
+        match self.shown {
             Some(shown) if now < shown.until && is_background => 0,
             Some(shown) if now < shown.until => shown.downloads,
             Some(shown) if now < shown.at + REMEMBERED_FOR && is_background => {
                 shown.downloads.div_ceil(2)
             }
             _ => self.max,
-        };
+        }
+    }
+
+    fn has_room(&self, now: Instant, is_background: bool) -> bool {
         let background = self.running.values().filter(|one| one.is_background());
-        self.running.len() < limit
+        self.running.len() < self.limit(now, is_background)
             && (!is_background || background.count() < self.window.min(self.max.div_ceil(2)))
     }
 
@@ -107,9 +110,12 @@ impl DownloadSlots {
         Self(Arc::new((Mutex::new(state), Notify::new())))
     }
 
-    /// Whether a download that a client waits for could start without queueing.
+    /// Whether a download that a client waits for could start without queueing. A slot that was just freed belongs to the
+    /// next queued download, although its task has not woken yet.
     pub(super) fn has_room(&self) -> bool {
-        self.0.0.lock().has_room(Instant::now(), false)
+        let state = self.0.0.lock();
+        let ahead = state.queued.values().filter(|one| !one.is_background());
+        state.running.len() + ahead.take(state.max).count() < state.limit(Instant::now(), false)
     }
 
     pub(super) async fn take(&self, request: DownloadRequest) -> DownloadSlot {
@@ -235,6 +241,18 @@ mod tests {
         drop(running);
         assert!(poll!(&mut first).is_pending());
         assert!(poll!(&mut second).is_ready());
+    }
+
+    #[tokio::test]
+    async fn a_freed_slot_is_no_room_while_a_client_queues_for_it() {
+        for (is_awaited, freed, has_room) in [(true, 1, false), (true, 2, true), (false, 1, true)] {
+            let slots = DownloadSlots::new(2);
+            let mut running = fill(&slots, true);
+            let mut queued = pin!(slots.take(request(is_awaited)));
+            assert!(poll!(&mut queued).is_pending());
+            running.truncate(2 - freed);
+            assert_eq!(slots.has_room(), has_room, "{is_awaited}, {freed}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
