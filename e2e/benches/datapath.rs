@@ -121,7 +121,6 @@ fn main() -> Result<()> {
     let json = arguments.next().filter(|path| !path.starts_with("--"));
     let json = PathBuf::from(json.with_context(usage)?);
     let chosen: Vec<_> = arguments.collect();
-    let wanted = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
     let known = |name: &String| {
         let parts = PARTS.iter().map(|(part, _)| part);
         let standalone = STANDALONE.iter().chain(&SLOW).map(|(part, _)| part);
@@ -136,29 +135,51 @@ fn main() -> Result<()> {
         std::fs::remove_dir_all(&directory)?;
     }
     std::fs::create_dir_all(&directory)?;
+    if is_wanted(&chosen, "memory") {
+        held::check_free_space(&directory)?;
+    }
     evict_from_page_cache(&machine::darner()?)?;
     let mut report = Report::default();
+    let outcome = run_parts(&directory, &chosen, &mut report);
+    // A part that fails does not discard the results of the earlier ones.
+    report.write(&json)?;
+    outcome?;
+    Ok(std::fs::remove_dir_all(&directory)?)
+}
+
+/// Whether a part that runs by default is to run.
+fn is_wanted(chosen: &[String], name: &str) -> bool {
+    chosen.is_empty() || chosen.iter().any(|one| one == name)
+}
+
+fn run_parts(directory: &Path, chosen: &[String], report: &mut Report) -> Result<()> {
+    let wanted = |name: &str| is_wanted(chosen, name);
     if PARTS.iter().any(|(name, _)| wanted(name)) {
-        let runtime = tokio::runtime::Runtime::new()?;
-        let mut servers = runtime.block_on(Servers::start(&directory))?;
-        for (name, part) in PARTS.iter().filter(|(name, _)| wanted(name)) {
-            part(&servers, &mut report).with_context(|| format!("the part {name}"))?;
-        }
-        servers.stop();
+        in_new_directory(&directory.join("shared"), |directory| {
+            let runtime = tokio::runtime::Runtime::new()?;
+            let servers = runtime.block_on(Servers::start(directory))?;
+            for (name, part) in PARTS.iter().filter(|(name, _)| wanted(name)) {
+                part(&servers, report).with_context(|| format!("the part {name}"))?;
+            }
+            Ok(())
+        })?;
     }
     let named = |name: &str| chosen.iter().any(|one| one == name);
     let standalone = STANDALONE.iter().filter(|(name, _)| wanted(name));
     for (name, part) in standalone.chain(SLOW.iter().filter(|(name, _)| named(name))) {
-        // A separate directory, so that waiting for a log line cannot match another run's.
-        let directory = directory.join(name);
-        std::fs::create_dir(&directory)?;
-        part(&directory, &mut report).with_context(|| format!("the part {name}"))?;
-        // The parts together would fill 50 GB.
-        std::fs::remove_dir_all(&directory)?;
+        in_new_directory(&directory.join(name), |directory| part(directory, report))
+            .with_context(|| format!("the part {name}"))?;
     }
-    report.write(&json)?;
-    std::fs::remove_dir_all(&directory)?;
     Ok(())
+}
+
+/// Runs `work` in a directory of its own, so that waiting for a log line cannot match another part's. Only a failed
+/// part's files are kept, since the parts together would fill more than 50 GB.
+fn in_new_directory(directory: &Path, work: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    std::fs::create_dir(directory)?;
+    work(directory)
+        .with_context(|| format!("logs and data are kept in {}", directory.display()))?;
+    Ok(std::fs::remove_dir_all(directory)?)
 }
 
 /// Makes the kernel read a program from disk again, as after a boot. A freshly linked file is cached in folios of up to

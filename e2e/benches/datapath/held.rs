@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use darner_proto::digest::Digest;
 
 use crate::content::Blob;
@@ -116,11 +116,35 @@ fn fill(store: &Path, count: u32) -> Result<()> {
     Ok(())
 }
 
+/// A store size with room for all blobs of [`memory`]. The default capacity depends on the machine's free space.
+fn memory_capacity() -> u64 {
+    (CONCURRENT_PULLS + 2) * LARGE_BLOB_SIZE / scale()
+}
+
+/// Fails unless the disk has room for the registry's and the mirror's blobs in [`memory`], the largest part.
+pub(crate) fn check_free_space(directory: &Path) -> Result<()> {
+    let disk = rustix::fs::statvfs(directory)?;
+    let (free, needed) = (disk.f_bavail * disk.f_frsize, 2 * memory_capacity());
+    ensure!(
+        free >= needed,
+        "the part memory needs {:.1} GiB in {}, which has {:.1} GiB free; raise BENCH_SCALE, or name other parts",
+        needed as f64 / GIB,
+        directory.display(),
+        free as f64 / GIB
+    );
+    Ok(())
+}
+
 /// Measures memory while sixteen clients each pull a different cold blob.
 pub(crate) fn memory(directory: &Path, report: &mut Report) -> Result<()> {
     let size = LARGE_BLOB_SIZE / scale();
     let sizes = vec![size; CONCURRENT_PULLS as usize];
-    let standalone = StandaloneNode::start(directory, "memory", Node::Mirror, &sizes)?;
+    let standalone =
+        StandaloneNode::start_with(directory, "memory", Node::Mirror, &sizes, |settings| {
+            settings
+                .set("store.capacity", format!("{} MiB", memory_capacity() / MIB))
+                .set("store.keep_free", 0)
+        })?;
     let idle = standalone.mirror.memory("RssAnon")?;
     let finished = AtomicBool::new(false);
     let peak = std::thread::scope(|scope| {

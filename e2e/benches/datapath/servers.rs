@@ -170,15 +170,11 @@ impl Servers {
     pub(crate) fn warm_memory(&self, bytes: u64) -> Result<()> {
         warm_memory(&self.directory, 2 * bytes.max(COLD_SIZE))
     }
-
-    pub(crate) fn stop(&mut self) {
-        end(&mut self.children);
-    }
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        self.stop();
+        end(&mut self.children);
     }
 }
 
