@@ -277,7 +277,9 @@ def start_network():
     """Sets up this namespace for the control plane, with a bridge for the nodes and no route to the outside."""
     run("mount", "-t", "tmpfs", "run", "/run")
     run("ip", "link", "set", "lo", "up")
-    run("ip", "link", "add", "nodes", "type", "bridge")
+    # Without a MAC address of its own, a bridge takes the lowest of its ports. A node that joins or leaves would then
+    # cut the others off until their ARP entries expire.
+    run("ip", "link", "add", "nodes", "address", "02:00:0a:4d:00:01", "type", "bridge")
     run("ip", "link", "set", "nodes", "up")
     for address in {f"{CONTROL_PLANE}/24", f"{REGISTRIES}/32", *(f"{address}/24" for address in COMPANY.values())}:
         run("ip", "address", "add", address, "dev", "nodes")
