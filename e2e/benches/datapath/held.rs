@@ -117,14 +117,14 @@ fn fill(store: &Path, count: u32) -> Result<()> {
 }
 
 /// A store size with room for all blobs of [`memory`]. The default capacity depends on the machine's free space.
-fn memory_capacity() -> u64 {
+fn store_capacity() -> u64 {
     (CONCURRENT_PULLS + 2) * LARGE_BLOB_SIZE / scale()
 }
 
 /// Fails unless the disk has room for the registry's and the mirror's blobs in [`memory`], the largest part.
 pub(crate) fn check_free_space(directory: &Path) -> Result<()> {
     let disk = rustix::fs::statvfs(directory)?;
-    let (free, needed) = (disk.f_bavail * disk.f_frsize, 2 * memory_capacity());
+    let (free, needed) = (disk.f_bavail * disk.f_frsize, 2 * store_capacity());
     ensure!(
         free >= needed,
         "the part memory needs {:.1} GiB in {}, which has {:.1} GiB free; raise BENCH_SCALE, or name other parts",
@@ -142,7 +142,7 @@ pub(crate) fn memory(directory: &Path, report: &mut Report) -> Result<()> {
     let standalone =
         StandaloneNode::start_with(directory, "memory", Node::Mirror, &sizes, |settings| {
             settings
-                .set("store.capacity", format!("{} MiB", memory_capacity() / MIB))
+                .set("store.capacity", format!("{} MiB", store_capacity() / MIB))
                 .set("store.keep_free", 0)
         })?;
     let idle = standalone.mirror.memory("RssAnon")?;
