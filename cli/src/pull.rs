@@ -8,7 +8,7 @@
 //! run --> pull --> client   one request to the mirror
 //!          |--> manifests   what an image consists of, on which platform
 //!          |--> blob        one blob, by `crate::transfer`
-//!          |--> layout      the directory
+//!          |--> layout      the directory, changed through `locked_directory`
 //!          '--> progress    what the user sees
 //! ```
 
@@ -25,6 +25,7 @@ mod blob;
 pub(crate) mod client;
 mod error;
 mod layout;
+mod locked_directory;
 mod manifests;
 pub(crate) mod progress;
 #[cfg(test)]
@@ -111,8 +112,7 @@ pub(crate) async fn check(
     request: &ImagePullRequest<'_>,
     observer: &impl PullObserver,
 ) -> Result<Pulled, PullError> {
-    let (_, _, pulled) = fetch_image(request, PullBlobMode::Checked, observer).await?;
-    Ok(pulled)
+    fetch_image(request, PullBlobMode::Checked, observer).await
 }
 
 /// Pulls the image and returns the exit status.
@@ -145,13 +145,12 @@ pub(crate) async fn run(args: PullArgs) -> ExitCode {
     }
 }
 
-/// Pulls the image and reports progress to `watch`. The layout names the image only once it is complete.
+/// Pulls the image and reports progress to `observer`. The layout names the image only once it is complete.
 pub(crate) async fn pull(
     request: &ImagePullRequest<'_>,
     observer: &impl PullObserver,
 ) -> Result<Pulled, PullError> {
-    let (layout, content, pulled) = fetch_image(request, PullBlobMode::Kept, observer).await?;
-    layout.name(&content.top, request.image).await?;
+    let pulled = fetch_image(request, PullBlobMode::Kept, observer).await?;
     observer.on_event(PullEvent::Done { pulled: &pulled });
     Ok(pulled)
 }
@@ -175,21 +174,32 @@ async fn fetch_image(
     request: &ImagePullRequest<'_>,
     mode: PullBlobMode,
     observer: &impl PullObserver,
-) -> Result<(Layout, PullImageContent, Pulled), PullError> {
+) -> Result<Pulled, PullError> {
+    let layout = Layout::open(request.output).await?;
+    let pulled = fill_layout(&layout, request, mode, observer).await;
+    layout.close().await;
+    pulled
+}
+
+async fn fill_layout(
+    layout: &Layout,
+    request: &ImagePullRequest<'_>,
+    mode: PullBlobMode,
+    observer: &impl PullObserver,
+) -> Result<Pulled, PullError> {
     let commit = latest_commit(request).await?;
-    let request = &ImagePullRequest {
+    let pinned = &ImagePullRequest {
         image: commit.as_ref().unwrap_or(request.image),
         choice: request.choice.clone(),
         ..*request
     };
-    let client = PullClient::new(request.via, request.ca, &request.image.repository)?;
-    let layout = Layout::open(request.output).await?;
-    let content = manifests::fetch(&client, &layout, request, observer).await?;
+    let client = PullClient::new(request.via, request.ca, &pinned.image.repository)?;
+    let content = manifests::fetch(&client, layout, pinned, observer).await?;
     layout.keep();
     let PullImageContent { top, blobs } = &content;
     observer.on_event(PullEvent::Planned { blobs });
     let one = async |blob| match mode {
-        PullBlobMode::Kept => blob::fetch(&client, &layout, blob, observer).await,
+        PullBlobMode::Kept => blob::fetch(&client, layout, blob, observer).await,
         PullBlobMode::Checked => blob::check(&client, blob, observer).await,
     };
     let fetched = stream::iter(blobs)
@@ -197,10 +207,12 @@ async fn fetch_image(
         .buffer_unordered(MAX_CONCURRENT_BLOBS)
         .try_fold(0, async |sum, bytes| Ok(sum + bytes))
         .await?;
-    let pulled = Pulled {
+    if let PullBlobMode::Kept = mode {
+        layout.name(top, request.image).await?;
+    }
+    Ok(Pulled {
         digest: top.digest,
         bytes: blobs.iter().map(|blob: &PullBlob| blob.size).sum(),
         fetched,
-    };
-    Ok((layout, content, pulled))
+    })
 }

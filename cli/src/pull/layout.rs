@@ -4,7 +4,7 @@
 //! before reuse, in case of a crash. Interrupted blobs are kept in `.partial` until they are complete.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::oci::ImageName;
 use serde_json::{Value, json};
-use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::PullError;
+use super::locked_directory::LockedDirectory;
 use super::manifests::RootDescriptor;
 use crate::created::CreatedPaths;
 use crate::file_lock::FileLock;
@@ -34,15 +34,15 @@ const FULL_NAME: &str = "io.containerd.image.name";
 #[derive(Debug)]
 pub(super) struct Layout {
     root: PathBuf,
-    _version: FileLock,
-    /// Cleans up after a pull of an image that does not exist.
-    created: Arc<CreatedPaths>,
+    /// Runs every change, and cleans up after a pull of an image that does not exist.
+    directory: LockedDirectory,
 }
 
 /// A blob on its way into the layout.
 #[derive(Debug)]
-pub(super) struct PartialLayoutBlob {
-    file: tokio::fs::File,
+pub(super) struct PartialLayoutBlob<'a> {
+    directory: &'a LockedDirectory,
+    file: Arc<File>,
     path: PathBuf,
     target: PathBuf,
     received: Received,
@@ -57,7 +57,12 @@ impl Layout {
 
     /// Keeps the files for a later pull. Called once the image's manifests are known.
     pub(super) fn keep(&self) {
-        self.created.keep_files();
+        self.directory.keep_files();
+    }
+
+    /// Returns when the next pull can open the layout.
+    pub(super) async fn close(self) {
+        self.directory.close().await;
     }
 
     /// Whether the layout has the blob. Reads it to verify the digest.
@@ -93,16 +98,16 @@ impl Layout {
     /// Takes a small blob whose bytes have been checked.
     pub(super) async fn put(&self, digest: &Digest, bytes: &[u8]) -> Result<(), PullError> {
         let (path, bytes) = (self.blob(digest), bytes.to_owned());
-        let (partial, created) = (self.partial(digest), self.created.clone());
-        blocking(move || {
-            make_dir_of(&partial, &created)?;
-            make_dir_of(&path, &created)?;
+        let partial = self.partial(digest);
+        let written = self.directory.spawn(move |created| {
+            make_dir_of(&partial, created)?;
+            make_dir_of(&path, created)?;
             if !path.exists() {
                 created.file(&path);
             }
             replace(&path, &partial, &bytes)
-        })
-        .await
+        });
+        written.await
     }
 
     /// Starts a blob, or resumes what an earlier pull has left of it.
@@ -110,12 +115,11 @@ impl Layout {
         &self,
         digest: &Digest,
         size: u64,
-    ) -> Result<PartialLayoutBlob, PullError> {
-        let (path, target, digest) = (self.partial(digest), self.blob(digest), *digest);
-        let created = self.created.clone();
-        blocking(move || {
-            make_dir_of(&path, &created)?;
-            make_dir_of(&target, &created)?;
+    ) -> Result<PartialLayoutBlob<'_>, PullError> {
+        let (path, target) = (self.partial(digest), self.blob(digest));
+        let opened = self.directory.spawn(move |created| {
+            make_dir_of(&path, created)?;
+            make_dir_of(&target, created)?;
             for file in [&path, &target] {
                 if !file.exists() {
                     created.file(file);
@@ -133,17 +137,19 @@ impl Layout {
             if file.metadata().map_err(failed)?.len() > size {
                 file.set_len(0).map_err(failed)?;
             }
-            // Where reading ends, writing goes on.
-            let received = Received::read(&file, ExpectedContent::exactly(digest, size));
-            let received = received.map_err(failed)?;
-            Ok(PartialLayoutBlob {
-                file: file.into(),
-                path,
-                target,
-                received,
-            })
+            Ok::<_, PullError>((Arc::new(file), path, target))
+        });
+        let (file, path, target) = opened.await?;
+        // Where reading ends, writing goes on.
+        let (reader, expected) = (file.clone(), ExpectedContent::exactly(*digest, size));
+        let received = blocking(move || Received::read(reader, expected)).await;
+        Ok(PartialLayoutBlob {
+            directory: &self.directory,
+            received: received.map_err(PullError::file(&path, "read"))?,
+            file,
+            path,
+            target,
         })
-        .await
     }
 
     /// Adds the image to `index.json`, replacing any entry of the same name.
@@ -155,8 +161,7 @@ impl Layout {
         let path = self.root.join(INDEX_FILE);
         let partial = self.root.join(PARTIAL_DIR).join(INDEX_FILE);
         let entry = entry(top, image);
-        let created = self.created.clone();
-        blocking(move || {
+        let named = self.directory.spawn(move |created| {
             let mut index = read_index(&path)?;
             let Some(manifests) = manifests(&mut index) else {
                 let why = "it has no list of manifests".to_owned();
@@ -164,15 +169,15 @@ impl Layout {
             };
             manifests.retain(|other| !same_name(other, &entry));
             manifests.push(entry);
-            make_dir_of(&partial, &created)?;
+            make_dir_of(&partial, created)?;
             replace(&path, &partial, index.to_string().as_bytes())?;
             // Fails, as intended, while it holds other partial blobs.
             if let Some(dir) = partial.parent() {
                 let _ = fs::remove_dir(dir);
             }
             Ok(())
-        })
-        .await
+        });
+        named.await
     }
 
     fn blob(&self, digest: &Digest) -> PathBuf {
@@ -186,23 +191,22 @@ impl Layout {
     }
 }
 
-impl PartialLayoutBlob {
+impl PartialLayoutBlob<'_> {
     /// Moves the blob into the layout. The caller has checked its digest.
-    pub(super) async fn finish(mut self) -> Result<(), PullError> {
-        // What tokio still has in its buffer.
-        let flushed = self.file.flush().await;
-        flushed.map_err(PullError::file(&self.path, "written"))?;
-        let renamed = tokio::fs::rename(&self.path, &self.target).await;
+    pub(super) async fn finish(self) -> Result<(), PullError> {
+        let (path, target) = (self.path, self.target.clone());
+        let renamed = self.directory.spawn(|_| fs::rename(path, target)).await;
         renamed.map_err(PullError::file(&self.target, "written"))
     }
 
     pub(super) async fn discard(self) -> Result<(), PullError> {
-        let removed = tokio::fs::remove_file(&self.path).await;
+        let path = self.path.clone();
+        let removed = self.directory.spawn(|_| fs::remove_file(path)).await;
         removed.map_err(PullError::file(&self.path, "removed"))
     }
 }
 
-impl TransferSink for PartialLayoutBlob {
+impl TransferSink for PartialLayoutBlob<'_> {
     type Error = PullError;
 
     fn received(&self) -> &Received {
@@ -211,16 +215,19 @@ impl TransferSink for PartialLayoutBlob {
 
     async fn restart(&mut self, version: ContentVersion) -> Result<(), PullError> {
         self.received.clear(version);
-        let failed = || PullError::file(&self.path, "emptied");
-        self.file.set_len(0).await.map_err(failed())?;
-        self.file.rewind().await.map(drop).map_err(failed())
+        let mut file = self.file.clone();
+        let empty = move |_: &_| file.set_len(0).and_then(|()| file.rewind());
+        let emptied = self.directory.spawn(empty).await;
+        emptied.map_err(PullError::file(&self.path, "emptied"))
     }
 
     async fn write(&mut self, bytes: &Bytes) -> Result<(), PullError> {
-        let written = self.file.write_all(bytes).await;
-        written.map_err(PullError::file(&self.path, "written"))?;
+        let (mut file, chunk) = (self.file.clone(), bytes.clone());
+        let writing = self.directory.spawn(move |_| file.write_all(&chunk));
+        // Hashes during the write. After a failed write the pull ends, so the hash is not used.
         self.received.add(bytes);
-        Ok(())
+        let written = writing.await;
+        written.map_err(PullError::file(&self.path, "written"))
     }
 }
 
@@ -259,8 +266,7 @@ fn open(root: PathBuf) -> Result<Layout, PullError> {
     }
     Ok(Layout {
         root,
-        _version: FileLock(file),
-        created: Arc::new(created),
+        directory: LockedDirectory::new(created, FileLock(file)),
     })
 }
 
