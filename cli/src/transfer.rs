@@ -123,6 +123,8 @@ pub(crate) enum TransferEvent<'a> {
         source: Option<&'a str>,
     },
     Received(u64),
+    /// An earlier run has left all of these bytes and their digest matches. No other event occurs.
+    Reused(u64),
     /// The transfer was interrupted and is retried.
     Cut {
         at: u64,
@@ -223,6 +225,10 @@ pub(crate) async fn complete<S: TransferSource>(
         fetched: 0,
         restarts: 0,
     };
+    if transfer.has_all_bytes() && transfer.mismatch().is_none() {
+        (transfer.observer)(TransferEvent::Reused(transfer.len()));
+        return Ok(0);
+    }
     transfer.fill().await?;
     if transfer.mismatch().is_some() && transfer.is_joined && transfer.sink.can_rewind() {
         transfer.restart(expected.into()).await?;
@@ -254,7 +260,7 @@ where
     /// Makes attempts until the sink has as many bytes as the content.
     async fn fill(&mut self) -> Result<(), S::Error> {
         let (mut failures, mut before) = (0, self.len());
-        while self.expected.digest.is_none() || self.expected.size != Some(self.len()) {
+        while !self.has_all_bytes() {
             let Err(error) = self.attempt().await else {
                 break;
             };
@@ -345,6 +351,11 @@ where
 
     fn len(&self) -> u64 {
         self.sink.received().len
+    }
+
+    /// False without an expected digest: only the server can then confirm that the bytes are complete.
+    fn has_all_bytes(&self) -> bool {
+        self.expected.digest.is_some() && self.expected.size == Some(self.len())
     }
 
     async fn restart(&mut self, version: ContentVersion) -> Result<(), S::Error> {

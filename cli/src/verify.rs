@@ -118,7 +118,7 @@ impl VerifyTransfer {
                     self.sources.push(source);
                 }
             }
-            TransferEvent::Received(_) => {}
+            TransferEvent::Received(_) | TransferEvent::Reused(_) => {}
             TransferEvent::Cut { .. } => self.cuts += 1,
         }
     }

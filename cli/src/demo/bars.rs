@@ -73,7 +73,7 @@ impl PullObserver for NodeBar {
         match event {
             PullEvent::Transfer { blob, event } => match event {
                 TransferEvent::Opened { .. } => {}
-                TransferEvent::Received(bytes) => self.0.inc(bytes),
+                TransferEvent::Received(bytes) | TransferEvent::Reused(bytes) => self.0.inc(bytes),
                 TransferEvent::Cut { at, error } => {
                     tracing::warn!(digest = %blob.digest, at, %error, "a client was cut off");
                 }

@@ -20,7 +20,7 @@ use super::{GetArgs, GetError, GetTarget};
 use crate::created::CreatedPaths;
 use crate::run::{say, show};
 use crate::transfer::progress::Progress;
-use crate::transfer::{ExpectedContent, blocking};
+use crate::transfer::{ExpectedContent, TransferEvent, blocking};
 
 /// Concurrent downloads, as many as a browser would fetch from one host.
 const MAX_CONCURRENT_FILES: usize = 6;
@@ -351,7 +351,8 @@ async fn download_file(
     }
     let digest = match existing_digest(output, expected).await {
         Some(digest) => {
-            progress.skip(expected.size.unwrap_or_default());
+            let size = expected.size.unwrap_or_default();
+            progress.on_event(name, TransferEvent::Reused(size));
             digest
         }
         None => {

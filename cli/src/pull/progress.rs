@@ -93,7 +93,7 @@ impl PullObserver for PullProgress {
             }
             PullEvent::Kept { blob } => {
                 let (name, size) = (short(&blob.digest), BinaryBytes(blob.size));
-                progress.skip(blob.size);
+                progress.on_event(&name, TransferEvent::Reused(blob.size));
                 progress.finish(&name);
                 progress.log(format_args!("{name}  {size} already there"));
             }

@@ -296,6 +296,34 @@ async fn the_next_pull_resumes_a_failed_one() {
     assert_eq!(held(dir.path(), &layer).unwrap(), bytes(300_000, 1));
 }
 
+/// Makes the layout of a pull that has received `content` of a blob.
+fn write_leftover(output: &Path, descriptor: &Value, content: &[u8]) {
+    fs::create_dir_all(output.join(".partial")).unwrap();
+    fs::write(
+        output.join("oci-layout"),
+        r#"{"imageLayoutVersion":"1.0.0"}"#,
+    )
+    .unwrap();
+    let name = digest(descriptor).to_string().replace(':', "-");
+    fs::write(output.join(".partial").join(name), content).unwrap();
+}
+
+/// The fixture checks that the progress adds up to the image's size.
+#[tokio::test]
+async fn a_leftover_of_any_length_counts_as_progress_and_is_not_fetched_again() {
+    let registry = PullFixture::start();
+    let layer = registry.blob(bytes(3000, 1));
+    registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
+    for length in [0, 1, 2999, 3000] {
+        let dir = output();
+        write_leftover(dir.path(), &layer, &bytes(length, 1));
+        let pulled = registry.pull(":1", dir.path(), PlatformChoice::Host);
+        let pulled = pulled.await.unwrap();
+        assert_eq!(pulled.bytes - pulled.fetched, length as u64);
+        assert_eq!(held(dir.path(), &layer).unwrap(), bytes(3000, 1));
+    }
+}
+
 #[tokio::test]
 async fn a_damaged_leftover_is_thrown_away() {
     let (registry, dir) = (PullFixture::start(), output());
@@ -303,10 +331,7 @@ async fn a_damaged_leftover_is_thrown_away() {
     registry.image(Some("1"), "amd64", std::slice::from_ref(&layer));
     for length in [1000, 300_000, 300_001] {
         let dir = dir.path().join(length.to_string());
-        fs::create_dir_all(dir.join(".partial")).unwrap();
-        fs::write(dir.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#).unwrap();
-        let name = digest(&layer).to_string().replace(':', "-");
-        fs::write(dir.join(".partial").join(name), bytes(length, 9)).unwrap();
+        write_leftover(&dir, &layer, &bytes(length, 9));
         registry
             .pull(":1", &dir, PlatformChoice::Host)
             .await

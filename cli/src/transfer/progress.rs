@@ -106,6 +106,11 @@ impl Progress {
                 }
             }
             (TransferEvent::Received(_), None) => {}
+            (TransferEvent::Reused(bytes), _) => {
+                if let Some(total) = total {
+                    total.row.bar.inc(bytes);
+                }
+            }
             (TransferEvent::Cut { at, error }, row) => {
                 let at = BinaryBytes(at);
                 if let Some(row) = row {
@@ -115,13 +120,6 @@ impl Progress {
                     "{name}  interrupted at {at}, retrying ({error})"
                 ));
             }
-        }
-    }
-
-    /// Counts `size` bytes that need no transfer.
-    pub(crate) fn skip(&self, size: u64) {
-        if let Some(total) = &self.state.lock().total {
-            total.row.bar.inc(size);
         }
     }
 
@@ -362,7 +360,7 @@ mod tests {
     fn the_sum_counts_no_byte_twice() {
         let progress = Progress::on(Some(ProgressDrawTarget::hidden()));
         progress.plan("blobs", 2, Some(2 << 20));
-        progress.skip(1 << 20);
+        progress.on_event("kept", TransferEvent::Reused(1 << 20));
         progress.finish("kept");
         // Resumed, then started again.
         for (at, bytes) in [(1000, 5000), (0, 1 << 20)] {

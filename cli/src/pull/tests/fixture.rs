@@ -146,6 +146,7 @@ impl PullObserver for ByteCounter {
                     blobs.insert(blob.digest, at);
                 }
                 TransferEvent::Received(bytes) => *blobs.get_mut(&blob.digest).unwrap() += bytes,
+                TransferEvent::Reused(bytes) => drop(blobs.insert(blob.digest, bytes)),
                 TransferEvent::Cut { .. } => {}
             },
             _ => {}
