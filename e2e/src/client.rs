@@ -131,7 +131,7 @@ impl TestClient {
     /// Pulls an image by its tag.
     pub async fn pull(&self, image: &TestImage) -> Result<PullStats> {
         let path = format!("{}/manifests/{}", image.repository, image.tag);
-        let head = self.head(&path).await?;
+        let (client, head) = self.resolve(&image.repository, &image.tag).await?;
         ensure!(head.status == 200, "HEAD {path}: {}", head.describe());
         let digest = head.header("docker-content-digest")?;
         ensure!(
@@ -139,7 +139,48 @@ impl TestClient {
             "{path} is {digest}, not {}",
             image.digest
         );
-        self.pull_by_digest(image).await
+        client.pull_by_digest(image).await
+    }
+
+    /// Sends `HEAD` for a manifest as a runtime does. Also returns the client with the token that it then has.
+    pub async fn resolve(&self, repository: &str, reference: &str) -> Result<(Self, HttpAnswer)> {
+        let path = format!("{repository}/manifests/{reference}");
+        let head = self.head(&path).await?;
+        let Some(token) = self.anonymous_token(&head, repository).await else {
+            return Ok((self.clone(), head));
+        };
+        let client = self.with_token(&token);
+        let head = client.head(&path).await?;
+        Ok((client, head))
+    }
+
+    /// Follows the challenge in `response` as a runtime without an account does. `None` if there is none, or no token.
+    async fn anonymous_token(&self, response: &HttpAnswer, repository: &str) -> Option<String> {
+        let challenge = response
+            .headers
+            .get("www-authenticate")
+            .filter(|_| self.credentials.is_none())?;
+        let challenge = String::from_utf8_lossy(challenge.as_bytes());
+        let parameter = |name: &str| {
+            let (_, rest) = challenge
+                .strip_prefix("Bearer")?
+                .split_once(&format!("{name}="))?;
+            rest.trim_start_matches('"').split(['"', ',']).next()
+        };
+        let service = parameter("service").unwrap_or_default();
+        let url = format!(
+            "{}?service={service}&scope=repository:{repository}:pull",
+            parameter("realm")?
+        );
+        let reply: serde_json::Value =
+            serde_json::from_slice(&read(self.http.get(url)).await.ok()?.body).ok()?;
+        Some(
+            reply
+                .get("token")
+                .or(reply.get("access_token"))?
+                .as_str()?
+                .to_owned(),
+        )
     }
 
     /// Pulls an image by its digest.

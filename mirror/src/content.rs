@@ -1,12 +1,13 @@
 //! Images and files: their names, access control, and their bytes on this node.
 //!
-//! [`service`] is the way in. It uses [`names`], which resolves tags and finds a repository's owner, [`access`], which
+//! [`service`] is the way in. It uses [`names`], which finds out what anonymous clients get, [`access`], which
 //! authorises reads of private content, and [`downloads`], which brings a blob to the [`store`] once for all clients
 //! that wait for it. [`sharing`] decides which other nodes get private blobs.
 
 pub mod access;
 pub(crate) mod blocked;
 pub mod downloads;
+mod flights;
 pub(crate) mod holdings;
 pub mod names;
 pub(crate) mod prefetch;

@@ -160,7 +160,7 @@ impl MirrorServer {
         let peers = Peers::new(&settings.node.id, &identity, shutdown)?;
         let parts = DownloadDependencies {
             store: store.clone(),
-            credentials: StoreKind::Public,
+            kind: StoreKind::Public,
             upstreams: upstreams.clone(),
             swarm: swarm.clone(),
             peers: peers.clone(),

@@ -283,6 +283,8 @@ pub struct Resolved {
     pub stale: bool,
     /// False for a sender of an earlier version, which caches tags although no operator has asked for it.
     pub fresh_by_default: bool,
+    /// The registry has answered without a challenge, so it tells every runtime the same.
+    pub unchallenged: bool,
     /// The manifest itself, checked against the digest; empty for a blob.
     pub content: Vec<u8>,
 }
@@ -428,6 +430,7 @@ impl From<&ResolveReply> for wire::ResolveReply {
                 content: found.content.clone().into(),
                 stale: found.stale,
                 fresh_by_default: found.fresh_by_default,
+                unchallenged: found.unchallenged,
                 ..outcome(wire::ResolveOutcome::Found)
             },
             ResolveReply::NotPublic => outcome(wire::ResolveOutcome::NotPublic),
@@ -494,6 +497,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
                     public_ms: reply.public_ms,
                     stale: reply.stale,
                     fresh_by_default: reply.fresh_by_default,
+                    unchallenged: reply.unchallenged,
                     content: reply.content.to_vec(),
                 }))
             }

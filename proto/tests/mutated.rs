@@ -111,6 +111,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         public_ms: 2,
         stale: false,
         fresh_by_default: true,
+        unchallenged: true,
         content: b"x".to_vec(),
     });
     let unavailable = ResolveReply::Unavailable {

@@ -2369,6 +2369,10 @@ pub struct ResolveReply {
     /// a minute by default.
     #[prost(bool, tag = "15")]
     pub fresh_by_default: bool,
+    /// With FOUND: the registry has not challenged the sender, so a runtime would send it no credentials
+    /// and get the same answer. Earlier versions do not tell.
+    #[prost(bool, tag = "16")]
+    pub unchallenged: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Withdrawal {

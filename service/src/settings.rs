@@ -171,7 +171,8 @@ pub struct UpstreamSettings {
     /// year. Only content that the cluster holds. Not for registries that answer 404 for private content.
     /// Default: `"0s"`.
     pub keep_removed: Duration,
-    /// The registry always has public content. If it refuses all anonymous requests, it counts as
+    /// The registry always has public content, and shows every account the same public images. So one anonymous
+    /// check of a tag stands for all clients. If the registry refuses all anonymous requests, it counts as
     /// unreachable, and public images do not become private. Default: `false`; for `docker.io` `true`.
     pub public_registry: bool,
     /// Connections to this registry at once. Default: `16`; for a seed `64`.

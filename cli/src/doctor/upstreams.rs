@@ -228,6 +228,7 @@ fn image_finding(
     let found = format!("{image}, asked {with}: {}", with_causes(&error));
     let failed = Finding::failure("upstream", subject, found);
     match error.kind() {
+        UpstreamErrorKind::Denied if !error.is_about_credentials() => misconfigured(failed),
         // Normal for private images: each client brings its own credentials.
         UpstreamErrorKind::Denied if !given.has_credentials() => Finding::note(
             "upstream",
@@ -252,6 +253,9 @@ fn registry_finding(given: &settings::UpstreamSettings, response: UpstreamProbeR
         Some(Ok(())) => return Finding::ok("upstream", subject, "answers"),
         Some(Err(error)) => match error.kind() {
             UpstreamErrorKind::NotFound => return Finding::ok("upstream", subject, "answers"),
+            UpstreamErrorKind::Denied if !error.is_about_credentials() => {
+                return misconfigured(unusable(given, with_causes(&error)));
+            }
             UpstreamErrorKind::Denied if !given.has_credentials() => {
                 return Finding::ok("upstream", subject, "answers, and asks for credentials");
             }

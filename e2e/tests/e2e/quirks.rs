@@ -271,7 +271,14 @@ async fn check_manifest_headers(
     let extra_tags = FIRST.iter().filter(|_| FIRST.contains(&&*image.tag));
     for name in extra_tags.copied().chain([&*image.tag, &digest]) {
         let path = format!("{}/manifests/{name}", image.repository);
-        for response in [client.head(&path).await?, client.get(&path).await?] {
+        let (_, head) = client.resolve(&image.repository, name).await?;
+        // Where the registry refuses `HEAD`, a client may get that refusal.
+        let is_refused = format!("head-{}", head.status) == registry.quirk.name
+            && matches!(head.status, 403 | 404);
+        for response in [client.get(&path).await?]
+            .into_iter()
+            .chain((!is_refused).then_some(head))
+        {
             ensure!(response.status == 200, "{path}: {}", response.describe());
             let media_type = response.header("content-type")?;
             ensure!(media_type == manifest.media_type, "{path} is {media_type}");

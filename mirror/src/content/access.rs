@@ -1,23 +1,21 @@
 //! Decides which clients may read private content, and stores it separately.
 //!
-//! The decision is upstream's alone: it gets a `HEAD` request with the client's own credentials. If
-//! it succeeds, the client has a *grant* for a few minutes. Grants are kept in memory under an HMAC
-//! of registry, repository and credentials, and never contain the credentials themselves.
-//! [`grants`] makes the decisions without I/O; [`checker`] asks upstream.
+//! The decision is upstream's alone: it gets the client's own request, with the client's credentials. If that succeeds, the
+//! client has a *grant* for that content for a few minutes. Grants are kept in memory under an HMAC of registry, repository
+//! and credentials, and never contain the credentials themselves. [`grants`] keeps them without I/O; [`checker`] asks
+//! upstream.
 //!
 //! Private content has its own store and downloads. Content in that store is readable only with a
 //! grant for a repository to which upstream has linked it ([`links`]). Other nodes need its key
 //! instead ([`super::sharing`]).
 
+mod blobs;
 pub mod challenges;
 pub mod checker;
 pub mod credentials;
 pub mod grants;
 pub mod links;
-pub mod manifests;
-mod open_heads;
-mod possession_check;
-mod shared_layers;
+mod manifests;
 
 use std::time::Duration;
 
@@ -35,9 +33,7 @@ use tokio::time::Instant;
 use crate::content::store::{ContentStore, StoreError};
 use challenges::Challenges;
 use credentials::CredentialCache;
-use grants::{
-    AccessAttempt, AccessStep, GRANT_LIFETIME, GrantCaller, GrantKey, Grants, UpstreamVerdict,
-};
+use grants::{GRANT_LIFETIME, GrantKey, Grants};
 use links::PrivateLinks;
 
 /// The grants, and the private content that they give access to. `Debug` shows neither keys nor
@@ -94,20 +90,8 @@ impl PrivateAccess {
         &self.links
     }
 
-    /// Identifies the client that sent this header. `passwords` says whether clients may send
-    /// passwords.
-    pub fn caller(
-        &self,
-        repository: &Repository,
-        authorization: Option<&HeaderValue>,
-        passwords: bool,
-    ) -> GrantCaller {
-        let Some(credential) = authorization else {
-            return GrantCaller::Anonymous;
-        };
-        if !passwords && is_basic(credential) {
-            return GrantCaller::Exposed;
-        }
+    /// Identifies the client that sent this `Authorization` header.
+    fn grant_key(&self, repository: &Repository, credential: &HeaderValue) -> GrantKey {
         let mut context = hmac::Context::with_key(&self.key);
         for part in [repository.registry.as_str(), repository.name.as_str()] {
             // The length keeps different pairs of names from having the same bytes.
@@ -117,43 +101,7 @@ impl PrivateAccess {
         context.update(credential.as_bytes());
         let mut key = [0; 32];
         key.copy_from_slice(context.sign().as_ref());
-        GrantCaller::Authenticated(GrantKey(key))
-    }
-
-    /// The first step for a request.
-    pub fn begin(&self, attempt: &AccessAttempt) -> AccessStep {
-        self.grants().begin(self.now(), attempt)
-    }
-
-    /// The next step after upstream's response.
-    pub fn proved(&self, attempt: &AccessAttempt, proof: UpstreamVerdict) -> AccessStep {
-        let now = self.now();
-        self.grants().proved(now, attempt, proof)
-    }
-
-    /// The first step while upstream is known to be unreachable.
-    pub fn without_upstream(&self, attempt: &AccessAttempt) -> AccessStep {
-        self.grants().without_upstream(self.now(), attempt)
-    }
-
-    /// The remaining lifetime of the caller's grant.
-    pub fn left(&self, caller: GrantCaller) -> Duration {
-        match caller {
-            GrantCaller::Authenticated(key) => self.grants().left(&key, self.now()),
-            GrantCaller::Anonymous | GrantCaller::Exposed => Duration::ZERO,
-        }
-    }
-
-    /// Whether the caller has a grant that upstream has not revoked.
-    fn holds(&self, caller: GrantCaller) -> bool {
-        match caller {
-            GrantCaller::Authenticated(key) => self.grants().holds(&key),
-            GrantCaller::Anonymous | GrantCaller::Exposed => false,
-        }
-    }
-
-    pub fn held(&self) -> usize {
-        self.grants().len()
+        GrantKey(key)
     }
 
     fn grants(&self) -> MutexGuard<'_, Grants> {
@@ -180,7 +128,7 @@ pub fn is_basic(authorization: &HeaderValue) -> bool {
 
 /// How long a grant for this header lasts: at most the usual time, and less if the header is a
 /// token that expires earlier. The token is not verified, since it can only shorten the time.
-pub fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
+fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
     #[derive(Deserialize)]
     struct Claims {
         exp: u64,
@@ -219,45 +167,18 @@ mod tests {
         let (access, _directory) = access();
         let canary = HeaderValue::from_static("Bearer canary-5ecre7");
         let other = HeaderValue::from_static("Bearer canary-5ecre8");
-        let caller = |repository, credential| access.caller(&repository, Some(credential), true);
+        let caller = |repository, credential| access.grant_key(&repository, credential);
         let me = caller(repository("a.test", "b/c"), &canary);
         assert_eq!(me, caller(repository("a.test", "b/c"), &canary));
         assert_ne!(me, caller(repository("a.test", "b/c"), &other));
         assert_ne!(me, caller(repository("a.test", "b"), &canary));
         assert_ne!(me, caller(repository("b.test", "b/c"), &canary));
-        let attempt = AccessAttempt {
-            caller: me,
-            target: grants::AccessTarget::Unlinked,
-        };
-        let life = GRANT_LIFETIME;
-        access.proved(&attempt, UpstreamVerdict::Granted { life });
-        assert_eq!(access.held(), 1);
+        let digest = darner_proto::digest::Digest::sha256(b"");
+        access
+            .grants()
+            .give(access.now(), me, Some(digest), GRANT_LIFETIME);
         let debug = format!("{access:?} {me:?}");
         assert!(!debug.contains("canary"), "{debug}");
-    }
-
-    #[tokio::test]
-    async fn passwords_are_accepted_only_on_confidential_connections() {
-        let (access, _directory) = access();
-        let repository = repository("a.test", "b");
-        for (text, passwords, exposed) in [
-            ("Basic YTpi", false, true),
-            ("basic YTpi", false, true),
-            ("Basic YTpi", true, false),
-            ("Bearer t", false, false),
-        ] {
-            let credential = HeaderValue::from_static(text);
-            let caller = access.caller(&repository, Some(&credential), passwords);
-            assert_eq!(
-                caller == GrantCaller::Exposed,
-                exposed,
-                "{text} {passwords}"
-            );
-        }
-        assert_eq!(
-            access.caller(&repository, None, false),
-            GrantCaller::Anonymous
-        );
     }
 
     #[test]

@@ -176,7 +176,7 @@ impl StoreKind {
     }
 
     /// The credentials of clients; `None` for the public store.
-    pub(in crate::content) fn as_ref(&self) -> Option<&CredentialCache> {
+    pub(in crate::content) fn client_credentials(&self) -> Option<&CredentialCache> {
         match self {
             Self::Public => None,
             Self::Private(credentials) => Some(credentials),
@@ -187,8 +187,7 @@ impl StoreKind {
 #[derive(Debug, Clone)]
 pub struct DownloadDependencies {
     pub store: ContentStore,
-    /// The kind of the store, with the credentials for its downloads.
-    pub credentials: StoreKind,
+    pub kind: StoreKind,
     pub upstreams: Upstreams,
     /// Finds other nodes that hold the content.
     pub swarm: SwarmHandle,
@@ -266,7 +265,7 @@ impl Downloads {
         let parts = self.parts();
         parts
             .pulls
-            .begin_download(digest, parts.credentials.is_private(), origin)
+            .begin_download(digest, parts.kind.is_private(), origin)
     }
 
     /// Finds the content in the store or downloads it. Concurrent calls for one digest share one download. Without
@@ -292,7 +291,7 @@ impl Downloads {
     ) -> Result<OpenedContent, DownloadError> {
         assert_ne!(
             scope.is_public(),
-            self.inner.parts.credentials.is_private(),
+            self.inner.parts.kind.is_private(),
             "public and private content have separate downloads"
         );
         if let Some(content) = self.inner.parts.store.get(digest) {
@@ -616,7 +615,7 @@ impl Downloads {
             buffers: parts.buffers.clone(),
             bandwidth,
             urgency,
-            credentials: parts.credentials.as_ref().cloned(),
+            credentials: parts.kind.client_credentials().cloned(),
             signer: parts.signer.clone(),
             signers: RwLock::default(),
             trusted_runs: Mutex::default(),

@@ -1,32 +1,34 @@
-//! Resolves tags and digests, and finds out whether a repository is public.
+//! Finds out what anonymous clients get for a tag or a digest, and so whether content is public.
 //!
-//! Only content that upstream serves anonymously is recorded and shared; for all other content the front end lets
-//! upstream decide for each client. One node, the repository's *owner*, asks upstream for the whole cluster. The other
-//! nodes cache its answers, so that each can answer alone during an outage.
+//! Only content that upstream serves anonymously is recorded and shared. Whether such an answer stands for a client is
+//! decided [above](crate::content::service). One node, the repository's *owner*, asks upstream for the whole cluster. The
+//! other nodes cache its answers, so that each can answer alone during an outage.
 //!
-//! A look-up uses this node's record if it is fresh, or else tries other sources in turn: [`plan::LookupPlan`] decides the
-//! order and this file sends the requests, through [`nodes`] to other nodes and through [`upstream`] to the registry.
-//! Content that upstream has removed is answered from the old records only with `keep_removed`: see [`withdrawals`].
+//! A look-up uses this node's record if it is fresh. By default a tag's record never is: each look-up has upstream checked,
+//! and [`coalescing`] keeps that to about one request at a time. A request goes on however long it takes; each caller has
+//! its own timeout. Each row below uses only those after it.
 //!
-//! By default a tag's record is never fresh: each look-up has upstream checked, and [`coalescing`] keeps that to about one
-//! request at a time. A request goes on however long it takes; each caller has its own timeout.
-//!
-//! [`crate::content::downloads`] fetches the bytes of blobs.
+//! | decides | waits | for |
+//! |---|---|---|
+//! | [`lookup`] | [`driver`] | owners, the registry, and the last known answer, in turn |
+//! | [`check`] | [`registry`] | the requests of one check at the registry |
+//! | [`owners`] | [`nodes`] | other nodes |
+//! | [`freshness`] | [`records`], [`withdrawals`] | this node's store |
 
 mod answer;
+mod check;
 mod children;
 mod coalescing;
-mod flights;
+mod driver;
 mod freshness;
+mod lookup;
 mod nodes;
 mod outage_probe;
-mod own_request;
-mod plan;
+mod owners;
 mod records;
-mod refusals;
+mod registry;
 #[cfg(test)]
 pub(crate) mod tests;
-mod upstream;
 mod withdrawals;
 
 use std::sync::Arc;
@@ -34,59 +36,57 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::id::{Role, repository_key};
+use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{
     FailureCause, RESOLVE_DEADLINE, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
 };
+use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
-use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
 
-pub use answer::{LookupAnswer, PublicContent};
+pub(crate) use answer::digest_of;
+pub use answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
+use check::CheckMethod;
 pub(crate) use children::links;
-use coalescing::{Lookup, LookupKind};
-use flights::Flights;
+use coalescing::{EarlierAnswers, NODE_PACING, UPSTREAM_PACING};
 pub(crate) use freshness::MAX_STALE_AGE;
-use freshness::PUBLIC_FOR;
-use own_request::OwnerLookup;
-use plan::{LookupPlan, LookupStep};
-use records::{RecordLifetimes, Records, StalenessLimit};
+pub(crate) use lookup::UPSTREAM_TIMEOUT;
+use nodes::OtherNodes;
+use outage_probe::OutageProbe;
+use records::{Records, StalenessLimit, public_stale_for};
+use registry::RegistryChecks;
 
-use crate::cache::LazyCache;
+use crate::content::flights::Flights;
 use crate::content::store::ContentStore;
 use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::{Upstream, Upstreams, declared_media_type};
+use crate::sources::upstream::{Upstreams, declared_media_type};
 
 /// As a size in the store.
 pub(crate) const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
-/// After this time without an answer from upstream, a stale answer is used if there is one.
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this time a node that has just started has found a scheduler and other nodes.
 const STARTUP_GRACE: Duration = Duration::from_secs(2);
-/// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
-const NOT_FOUND_TTL: Duration = Duration::from_secs(10);
-/// The maximum number of cached "not found" answers.
-const MAX_NOT_FOUND: u64 = 10_000;
 
 /// The node's resolver. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Resolver {
-    inner: Arc<ResolverInner>,
+    nodes: Arc<OtherNodes>,
+    registry: RegistryChecks,
+    lookups: Arc<Flights<(Repository, ResolveTarget, Asker), LookupAnswer>>,
+    /// Copies of another seed's records. They cause no request to the registry, which would cause the next copy.
+    copies: Arc<Flights<(Repository, ResolveTarget), LookupAnswer>>,
+    starting_until: Instant,
 }
 
-#[derive(Debug)]
-struct ResolverInner {
-    records: Records,
-    upstreams: Upstreams,
-    swarm: SwarmHandle,
-    peers: Peers,
-    flights: Flights<Lookup, LookupAnswer>,
-    /// When upstream last answered "not found" for content that may be kept.
-    missing: LazyCache<(Repository, ResolveTarget), Instant>,
-    outages: outage_probe::RegistryOutages,
-    started: Instant,
-    shutdown: ProcessShutdown,
+/// The program that a look-up is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Asker {
+    /// A client of this node, or the node itself: the repository's owners are asked first.
+    Client,
+    /// A client that has sent `GET`, which the registry may answer differently from `HEAD`.
+    ClientWithGet,
+    /// Another node, which takes this one for an owner.
+    Peer,
 }
 
 /// The result of [`Resolver::learn_image`].
@@ -110,89 +110,181 @@ impl Resolver {
         peers: Peers,
         shutdown: &ProcessShutdown,
     ) -> Self {
-        Self {
-            inner: Arc::new(ResolverInner {
-                records: Records::new(store.clone()),
-                upstreams: upstreams.clone(),
-                swarm: swarm.clone(),
-                peers,
-                flights: Flights::new(shutdown),
-                missing: LazyCache::expiring(MAX_NOT_FOUND, NOT_FOUND_TTL),
-                outages: outage_probe::outages(),
-                started: Instant::now(),
-                shutdown: shutdown.clone(),
-            }),
-        }
-    }
-
-    /// The manifest that a tag means right now, as the manager's orders need it: cached and stale answers are not used.
-    /// A mirror asks the seeds if there are any, since it may be unable to reach upstream itself.
-    pub async fn manifest_now(&self, repository: &Repository, tag: &Tag) -> LookupAnswer {
-        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
-        let swarm = &self.inner.swarm;
-        let seeds = plan::trusted(&target, swarm.owners());
-        let answer = match seeds.is_empty() || swarm.me().role == Role::Seed {
-            true => upstream::ask(self, repository, &target).await,
-            false => self.search(repository, &target, LookupKind::Client).await,
+        let records = Records::new(store, upstreams, swarm);
+        let nodes = OtherNodes {
+            outages: OutageProbe::new(&records),
+            records,
+            swarm: swarm.clone(),
+            peers,
+            shutdown: shutdown.clone(),
         };
-        match answer {
-            LookupAnswer::Found(found) if found.stale => LookupAnswer::Unavailable(
-                FailureCause::Other.with_detail("cannot resolve the tag: upstream is unavailable"),
-            ),
-            answer => answer,
+        Self {
+            registry: RegistryChecks::new(&nodes),
+            nodes: Arc::new(nodes),
+            lookups: Arc::new(Flights::new(shutdown)),
+            copies: Arc::new(Flights::new(shutdown)),
+            starting_until: Instant::now() + STARTUP_GRACE,
         }
     }
 
-    /// Asks upstream about a blob, since a manifest may be wrong about its size. A refusal is recorded, so the next
-    /// look-up of the blob sees it.
-    pub async fn measure(&self, repository: &Repository, digest: &Digest) -> LookupAnswer {
-        upstream::ask(self, repository, &ResolveTarget::Blob(*digest)).await
+    /// Resolves `target` in `repository`. The answer includes where it came from.
+    pub async fn look_up(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        let records = &self.nodes.records;
+        if let Some(found) = records
+            .held(repository, target, StalenessLimit::Fresh)
+            .await
+        {
+            return LookupAnswer::Found(found);
+        }
+        let answer = self.join(repository, target, asker).await;
+        // A tag is checked with `HEAD`, and the registry may refuse only the `GET` that this client has sent.
+        if let LookupAnswer::Found(found) = &answer
+            && asker == Asker::ClientWithGet
+            && digest_of(target).is_none()
+            && !found.stale
+            && records
+                .confirmed_for(repository, &found.digest)
+                .await
+                .is_none()
+            && let LookupAnswer::Refused(refusal) = self
+                .join(repository, &target.by_digest(found.digest), asker)
+                .await
+            && refusal.kind != RefusalKind::NotFound
+        {
+            return LookupAnswer::Refused(refusal);
+        }
+        answer
     }
 
-    /// Resolves a tag in the background before a client asks, if this node is a seed or knows one.
-    pub fn learn(&self, repository: &Repository, tag: &Tag) {
-        let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
-        let swarm = &self.inner.swarm;
-        let has_seeds = !plan::trusted(&target, swarm.owners()).is_empty();
-        if has_seeds || swarm.me().role == Role::Seed {
-            drop(self.start(LookupKind::Client.of(repository, &target), Instant::now()));
+    /// Like [`Resolver::look_up`], but no record counts as fresh.
+    pub(crate) async fn look_up_now(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        // A mirror may be unable to reach upstream itself, but a seed must not take the answer from another's cache.
+        let is_seed = self.nodes.swarm.me().role == Role::Seed;
+        self.search(repository, target, asker, !is_seed).await
+    }
+
+    /// The last known answer, from this node or another. The registry is not asked.
+    pub(crate) async fn last_known(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<PublicContent> {
+        self.nodes.last_known(repository, target).await
+    }
+
+    /// Whether this node's records say that `target` was public, however long ago.
+    pub(crate) fn has_record(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        self.nodes.records.has_record(repository, target)
+    }
+
+    /// Whether anonymous clients were given any content of the repository, and have not been refused it since.
+    pub(crate) fn is_public(&self, repository: &Repository) -> bool {
+        self.nodes.records.store.public_since(repository).is_some()
+    }
+
+    /// Whether `target` is a tag that `tag_ttl` lets this node answer alone.
+    pub(crate) async fn is_cached_tag(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> bool {
+        let records = &self.nodes.records;
+        digest_of(target).is_none()
+            && records.fresh_for_ms(repository) > 0
+            && records
+                .held(repository, target, StalenessLimit::Fresh)
+                .await
+                .is_some()
+    }
+
+    /// Whether this node or another could answer for `target` in an outage.
+    pub(crate) async fn could_answer_in_outage(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> bool {
+        self.has_record(repository, target) || self.nodes.have_record(repository, target).await
+    }
+
+    /// Whether the cluster has a seed, which may be this node.
+    pub(crate) fn has_seeds(&self) -> bool {
+        self.nodes.has_seeds()
+    }
+
+    /// Asks upstream now. A refusal is recorded, so the next look-up sees it.
+    pub async fn check(&self, repository: &Repository, target: &ResolveTarget) -> LookupAnswer {
+        self.registry
+            .ask((repository.clone(), target.clone(), CheckMethod::Head))
+            .await
+    }
+
+    /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
+    /// differing record is just marked stale. A seed, or a node that knows one, then looks the tag up in the background.
+    pub fn expect_tag(&self, repository: &Repository, tag: &Tag, digest: &Digest) {
+        let records = &self.nodes.records;
+        let latest = now_ms().saturating_sub(records.fresh_for_ms(repository));
+        records.age_tag(repository, tag, digest, latest);
+        if self.nodes.has_seeds() {
+            let key = (
+                repository.clone(),
+                ResolveTarget::Manifest(Reference::Tag(tag.clone())),
+                Asker::Client,
+            );
+            drop(self.lookups.join(
+                key.clone(),
+                Instant::now(),
+                NODE_PACING,
+                self.clone().run(key),
+            ));
         }
     }
 
-    /// Answers another node, as the repository's owner or only from this node's records. Never forwards the request to
-    /// another owner: two nodes that each take the other for the owner would loop.
+    /// Answers another node, as the repository's owner or only from this node's records.
     pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
-        let ResolveRequest {
-            repository,
-            target,
-            mode,
-            backoff,
-        } = request;
-        let upstream = self.inner.upstreams.get(&repository.registry);
+        let (repository, target) = (&request.repository, &request.target);
+        let upstream = self.nodes.records.upstream(repository);
         if let Some(upstream) = &upstream {
-            upstream.record_peer_rate_limit(backoff);
+            upstream.record_peer_rate_limit(&repository.name, request.backoff);
         }
-        let answer = match mode {
+        let answer = match request.mode {
             ResolveMode::Owner => {
-                let answer = self.join(LookupKind::Peer.of(&repository, &target), Instant::now());
-                let answer = timeout(RESOLVE_DEADLINE, answer).await;
+                let answer =
+                    timeout(RESOLVE_DEADLINE, self.join(repository, target, Asker::Peer)).await;
                 answer.unwrap_or_else(|_| FailureCause::Pending.into())
             }
             ResolveMode::Held => {
-                self.held_only(&repository, &target, StalenessLimit::Stretched)
+                self.held_only(repository, target, StalenessLimit::Stretched)
                     .await
             }
             ResolveMode::Removed => {
-                self.held_only(&repository, &target, StalenessLimit::Removed)
+                self.held_only(repository, target, StalenessLimit::Removed)
                     .await
             }
             ResolveMode::Learn => {
-                drop(self.start(LookupKind::Replica.of(&repository, &target), Instant::now()));
+                let (nodes, key) = (self.nodes.clone(), (repository.clone(), target.clone()));
+                let (repository, target) = key.clone();
+                let copy = async move { nodes.copy_from_seed(&repository, &target).await };
+                drop(self.copies.join(key, Instant::now(), UPSTREAM_PACING, copy));
                 FailureCause::Pending.into()
             }
             ResolveMode::Recheck => {
-                let search = self.search(&repository, &target, LookupKind::Client);
-                drop(timeout(RESOLVE_DEADLINE, search).await);
+                drop(
+                    timeout(
+                        RESOLVE_DEADLINE,
+                        self.search(repository, target, Asker::Client, true),
+                    )
+                    .await,
+                );
                 FailureCause::Pending.into()
             }
         };
@@ -206,23 +298,10 @@ impl Resolver {
             Some(upstream),
         ) = (&mut reply, upstream)
         {
-            *backoff = upstream.rate_limit_left();
-            *withdrawal = self.withdrawal(&repository, &target);
+            *backoff = upstream.rate_limit_left(&repository.name);
+            *withdrawal = self.nodes.records.withdrawal(repository, target);
         }
         reply
-    }
-
-    async fn held_only(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        limit: StalenessLimit,
-    ) -> LookupAnswer {
-        let held = self.held(repository, target, limit).await;
-        held.map_or_else(
-            || LookupAnswer::Unavailable(FailureCause::Other.with_detail("nothing is held here")),
-            LookupAnswer::Found,
-        )
     }
 
     /// Records that the image with this `manifest` is part of a repository, if its configuration is public there: the
@@ -233,12 +312,15 @@ impl Resolver {
         digest: &Digest,
         manifest: &Bytes,
     ) -> LearnImageOutcome {
-        let records = &self.inner.records;
-        let is_mirrored = self.inner.upstreams.has(&repository.registry);
+        let records = &self.nodes.records;
+        let is_mirrored = records.upstreams.has(&repository.registry);
         let Some(config) = children::config(manifest).filter(|_| is_mirrored) else {
             return LearnImageOutcome::Known;
         };
-        match self.look_up(repository, ResolveTarget::Blob(config)).await {
+        match self
+            .look_up(repository, &ResolveTarget::Blob(config), Asker::Client)
+            .await
+        {
             LookupAnswer::Found(_) => {
                 let media_type = declared_media_type(manifest).unwrap_or_default();
                 records
@@ -247,162 +329,80 @@ impl Resolver {
                 LearnImageOutcome::Public
             }
             LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
-            LookupAnswer::NotPublic
-            | LookupAnswer::TargetRefused
-            | LookupAnswer::NotFound
-            | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
+            LookupAnswer::Refused(_) | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
         }
     }
 
-    /// Resolves `target` in `repository`. The answer includes where it came from.
-    pub async fn look_up(&self, repository: &Repository, target: ResolveTarget) -> LookupAnswer {
-        match self.held(repository, &target, StalenessLimit::Fresh).await {
-            Some(found) => LookupAnswer::Found(found),
-            None => {
-                let lookup = LookupKind::Client.of(repository, &target);
-                self.join(lookup, Instant::now()).await
-            }
-        }
+    /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
+    pub fn withdrawn_at(
+        &self,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+    ) -> Option<u64> {
+        self.nodes.records.withdrawn_at(repository, target)
     }
 
-    async fn held(
+    pub(crate) fn upstreams(&self) -> &Upstreams {
+        &self.nodes.records.upstreams
+    }
+
+    async fn held_only(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
-    ) -> Option<PublicContent> {
-        let upstream = self.inner.upstreams.get(&repository.registry)?;
-        let records = &self.inner.records;
-        let (tag, public) = match limit {
-            StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
-            StalenessLimit::Fresh | StalenessLimit::Stretched => {
-                (upstream.tag_stale(), public_stale_for(&upstream))
-            }
-        };
-        let lifetimes = RecordLifetimes {
-            tag: (upstream.tag_ttl(), tag),
-            public: (PUBLIC_FOR, public),
-        };
-        let found = records
-            .look_up_record(repository, target, limit, lifetimes)
-            .await;
-        found.filter(|found| !self.is_withdrawn(repository, target, &found.digest, None))
+    ) -> LookupAnswer {
+        let held = self.nodes.records.held(repository, target, limit).await;
+        held.map_or_else(
+            || LookupAnswer::Unavailable(FailureCause::Other.with_detail("nothing is held here")),
+            LookupAnswer::Found,
+        )
     }
 
-    async fn resolve_uncached(
+    /// A look-up that concurrent callers share.
+    async fn join(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
-        by: LookupKind,
+        asker: Asker,
+    ) -> LookupAnswer {
+        let may_be_old =
+            digest_of(target).is_some() || self.nodes.records.fresh_for_ms(repository) > 0;
+        let accepted = if may_be_old {
+            EarlierAnswers::UnlessMissing
+        } else {
+            EarlierAnswers::None
+        };
+        let key = (repository.clone(), target.clone(), asker);
+        let run = || {
+            self.clone()
+                .run((repository.clone(), target.clone(), asker))
+        };
+        coalescing::join(
+            &self.lookups,
+            (key, Instant::now()),
+            (NODE_PACING, accepted),
+            run,
+        )
+        .await
+    }
+
+    async fn run(
+        self,
+        (repository, target, asker): (Repository, ResolveTarget, Asker),
     ) -> LookupAnswer {
         // Another look-up may just have ended.
-        if let Some(found) = self.held(repository, target, StalenessLimit::Fresh).await {
-            return LookupAnswer::Found(found);
-        }
-        let answer = self.search(repository, target, by).await;
-        match answer {
-            LookupAnswer::NotFound if by == LookupKind::Client => {
-                let removed = self.removed(repository, target).await;
-                removed.map_or(LookupAnswer::NotFound, LookupAnswer::Removed)
-            }
-            answer => answer,
-        }
-    }
-
-    /// Tries the sources in turn until one has an answer.
-    async fn search(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        by: LookupKind,
-    ) -> LookupAnswer {
-        let swarm = &self.inner.swarm;
-        let owners = match by {
-            LookupKind::Client => {
-                let trusted = plan::trusted(target, swarm.owners());
-                plan::owners(repository, &trusted, &swarm.me().id)
-            }
-            LookupKind::Peer | LookupKind::Upstream | LookupKind::Replica => Vec::new(),
-        };
-        let since = Instant::now();
-        let mut search = LookupPlan::new(owners);
-        let at_owners = OwnerLookup {
-            resolver: self,
-            repository,
-            target,
-            since,
-        };
-        let mut overtaking = Box::pin(at_owners.overtake().fuse());
-        while let Some(step) = search.next(self.all_endpoints_down(repository)) {
-            let answer = match &step {
-                LookupStep::Owner(host) => tokio::select! {
-                    answer = at_owners.ask(host) => answer,
-                    Some(answer) = &mut overtaking => Some(answer),
-                },
-                LookupStep::Upstream => Some(self.ask_upstream(repository, target, since).await),
-                LookupStep::LastKnown => self
-                    .last_known(repository, target)
-                    .await
-                    .map(LookupAnswer::Found),
-            };
-            match answer {
-                None => {}
-                Some(LookupAnswer::Unavailable(failure)) => search.failed(step, failure),
-                Some(answer) => return answer,
-            }
-        }
-        let started = self.inner.started + STARTUP_GRACE;
-        if Instant::now() < started {
-            tokio::time::sleep_until(started).await;
-            if let Some(found) = self.last_known(repository, target).await {
-                return LookupAnswer::Found(found);
-            }
-        }
-        LookupAnswer::Unavailable(search.failure)
-    }
-
-    async fn ask_upstream(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        since: Instant,
-    ) -> LookupAnswer {
-        let started_at = Instant::now();
-        let answer = timeout(
-            UPSTREAM_TIMEOUT,
-            self.join(LookupKind::Upstream.of(repository, target), since),
-        )
-        .await;
-        answer.unwrap_or_else(|_| {
-            if let Some(upstream) = self.inner.upstreams.get(&repository.registry) {
-                upstream.record_abandoned(started_at);
-            }
-            FailureCause::Pending.into()
-        })
-    }
-
-    pub(crate) fn upstreams(&self) -> &Upstreams {
-        &self.inner.upstreams
-    }
-
-    fn all_endpoints_down(&self, repository: &Repository) -> bool {
-        let upstream = self.inner.upstreams.get(&repository.registry);
-        upstream.is_some_and(|upstream| upstream.all_endpoints_down())
-    }
-
-    fn keep_public(&self, repository: &Repository, since_ms: u64) {
-        let records = &self.inner.records;
-        if records.store.reinstate(repository, None, since_ms)
-            && records.keep_public(repository, since_ms)
+        match self
+            .nodes
+            .records
+            .held(&repository, &target, StalenessLimit::Fresh)
+            .await
         {
-            self.inner.swarm.announce(vec![repository_key(repository)]);
+            Some(found) => LookupAnswer::Found(found),
+            // Two nodes that each take the other for the owner would loop.
+            None => Box::pin(self.search(&repository, &target, asker, asker != Asker::Peer)).await,
         }
     }
-}
-
-/// How long a repository counts as public while upstream is unreachable.
-fn public_stale_for(upstream: &Upstream) -> Duration {
-    MAX_STALE_AGE.max(upstream.tag_stale())
 }
 
 /// The earliest time, in Unix milliseconds, at which `repository` must have been public for its content to be served in an
@@ -410,5 +410,5 @@ fn public_stale_for(upstream: &Upstream) -> Duration {
 pub(crate) fn public_horizon_ms(upstreams: &Upstreams, repository: &Repository) -> u64 {
     let upstream = upstreams.get(&repository.registry);
     let stale_for = upstream.map_or(MAX_STALE_AGE, |upstream| public_stale_for(&upstream));
-    darner_service::clock::now_ms().saturating_sub(freshness::millis(stale_for))
+    now_ms().saturating_sub(freshness::millis(stale_for))
 }

@@ -178,9 +178,8 @@ impl Prefetcher {
         }
         let (kind, headers) = match blob.is_private() {
             true => (caller.kind, caller.headers.await),
-            false => (CallerKind::Anonymous, Ok(HeaderMap::new())),
+            false => (CallerKind::Anonymous, HeaderMap::new()),
         };
-        let Ok(headers) = headers else { return };
         let prefetch = ImagePrefetch {
             content: self.content.clone(),
             repository,
@@ -224,7 +223,8 @@ impl ImagePrefetch {
     async fn resolve(&self, (digest, size): Layer) -> Option<Descriptor> {
         let caller = Caller {
             kind: self.kind,
-            headers: ready(Ok(self.headers.clone())).boxed(),
+            is_head: false,
+            headers: ready(self.headers.clone()).boxed(),
             may_send_passwords: self.may_send_passwords,
             deadline: (Instant::now() + MANIFEST_LIFETIME).into(),
         };

@@ -138,10 +138,9 @@ impl Repair {
                     tracing::debug!(digest = %damaged.digest, source = %repository, ?error, "cannot resolve lost content");
                 }
                 // A refusal will not change within minutes, and other repairs wait meanwhile.
-                if !matches!(
-                    fetched,
-                    Err(ResolveError::NotPublic | ResolveError::Denied | ResolveError::Blocked)
-                ) {
+                if !fetched.is_err_and(|error| {
+                    error.is_about_credentials() || matches!(error, ResolveError::Blocked)
+                }) {
                     repositories.push((repository, link));
                 }
             }
@@ -166,7 +165,7 @@ impl Repair {
             .map_err(|_| ResolveError::Blocked)?;
         // Resolving a manifest stores it.
         if damaged.is_private {
-            let (private, operator) = (content.into_private(), self.content.operator(repository));
+            let (private, operator) = (content.into_private(), Caller::operator());
             content = self
                 .content
                 .resolve_listed(&private, &target, operator)

@@ -18,12 +18,12 @@ mod blocks;
 pub(crate) mod files;
 mod listed;
 mod open;
-mod opened;
-mod operator;
 pub(crate) mod pass_through;
 mod peek;
 mod private;
+mod resolution;
 mod resolve;
+mod resolve_call;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -38,6 +38,7 @@ use darner_service::metrics::MetricsRegistry;
 
 use crate::cache::LazyCache;
 use crate::content::access::challenges::Challenges;
+use crate::content::access::checker::AccessRequest;
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
 use crate::content::names::Resolver;
@@ -51,7 +52,7 @@ pub(crate) use private::PrivateContent;
 use resolve::DecisionMetrics;
 pub(crate) use resolve::{Caller, CallerKind, ResolveError};
 
-/// How long a repository is remembered as private, for clients that send credentials.
+/// How long a repository is remembered as private, for clients that send credentials or would follow a challenge.
 const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
 /// The limit on remembered private repositories.
 const MAX_NOT_PUBLIC: u64 = 10_000;
@@ -84,6 +85,8 @@ pub(crate) struct Descriptor {
     /// Where upstream has it; `None` for a file that was put into the cluster.
     origin: Option<ContentOrigin>,
     is_private: bool,
+    /// The check of a private blob that upstream has not answered yet. No byte is sent before it succeeds.
+    unchecked: Option<Box<AccessRequest>>,
 }
 
 #[derive(Debug, Clone)]
@@ -137,6 +140,7 @@ impl Descriptor {
             freshness: Freshness::Current,
             origin,
             is_private: false,
+            unchecked: None,
         }
     }
 

@@ -5,7 +5,7 @@
 //! sent. [`offers`] has the keys under which this node serves.
 
 pub(crate) mod offers;
-mod sample;
+pub(super) mod sample;
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -159,6 +159,7 @@ impl PrivateSharing {
 
     async fn announce_stored(&self, digest: Digest) {
         let parts = self.downloads.parts();
+        self.links.resume(&digest);
         let blob = parts.store.get_without_use(&digest);
         let Some(blob) = blob.filter(|blob| self.is_secure && blob.size() >= MIN_SHARED_SIZE)
         else {
@@ -171,6 +172,15 @@ impl PrivateSharing {
             for registry in registries {
                 let key = SwarmKey::derive(&registry, (&digest, blob.size()), (offset, &bytes));
                 self.offer(digest, &key, SampleSource::Store(registry));
+            }
+        }
+        for (repository, link) in parts.store.links_to(&digest) {
+            if link.media_type == sample::WITHOUT_RANGES
+                && let Ok(start) = blob.read(0..SEARCHED_START).await
+                && let Some(sample) = sample::in_start(&start)
+            {
+                let key = SwarmKey::derive(&repository.registry, (&digest, blob.size()), sample);
+                self.offer(digest, &key, SampleSource::Store(repository.registry));
             }
         }
         let tasks = self.offers.set_stored(&digest);
@@ -231,7 +241,13 @@ impl PrivateSharing {
         (window, size): (Range<u64>, u64),
     ) -> Result<(bool, Vec<u8>), ReadError> {
         let parts = self.downloads.parts();
-        let (credentials, part) = (parts.credentials.as_ref(), (window.clone(), size));
+        let (credentials, part) = (parts.kind.client_credentials(), (window.clone(), size));
+        if let Some(credentials) = credentials
+            && let Some(checked) = credentials.checked(repository, digest).await
+            && !checked.is_ranged
+        {
+            return Ok((false, checked.bytes.into()));
+        }
         let mut body =
             read::open_blob(&parts.upstreams, credentials, repository, digest, part).await?;
         let length = match body.ranged {

@@ -524,7 +524,8 @@ fn caller(authorization: Option<&HeaderValue>, deadline: Instant) -> Caller<'sta
     let headers = HeaderMap::from_iter(token);
     Caller {
         kind: CallerKind::of_client(&headers),
-        headers: ready(Ok(headers)).boxed(),
+        is_head: false,
+        headers: ready(headers).boxed(),
         may_send_passwords: false,
         deadline,
     }

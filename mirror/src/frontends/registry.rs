@@ -44,7 +44,7 @@ use logins::Logins;
 pub(crate) struct RegistryFront {
     content: ContentService,
     prefetcher: Prefetcher,
-    downloads: ClusterHandles,
+    cluster: ClusterHandles,
     upstreams: Upstreams,
     default_upstream: RegistryName,
     accounting: Arc<RequestAccounting>,
@@ -63,12 +63,6 @@ pub(crate) struct RegistryFront {
 pub(crate) struct ClusterHandles {
     pub(crate) swarm: SwarmHandle,
     pub(crate) peers: Peers,
-}
-
-impl ClusterHandles {
-    fn parts(&self) -> &Self {
-        self
-    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -105,7 +99,7 @@ impl RegistryFront {
         Ok(Self {
             content: content.clone(),
             prefetcher: Prefetcher::new(content.clone(), shutdown.clone()),
-            downloads: cluster,
+            cluster,
             upstreams: upstreams.clone(),
             default_upstream: default_upstream.clone(),
             accounting,

@@ -43,7 +43,7 @@ impl PrivateContent {
         );
         let downloads = Downloads::new(DownloadDependencies {
             store,
-            credentials: StoreKind::Private(credentials),
+            kind: StoreKind::Private(credentials),
             ..public.clone()
         });
         let links = checker.access().links().clone();

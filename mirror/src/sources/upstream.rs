@@ -33,15 +33,17 @@ pub mod files;
 pub(crate) mod gzip;
 mod health;
 pub(crate) mod hub;
+mod known_challenges;
 mod limit;
 mod lists;
 mod metrics;
 mod name_lookup;
-mod opened;
+mod operator;
 mod origin;
 pub(crate) mod parts;
 mod peer_limits;
 mod quota;
+mod refusal;
 mod relay;
 mod requester;
 mod routes;
@@ -72,6 +74,7 @@ use darner_service::shutdown::ProcessShutdown;
 use darner_service::{config, settings};
 use http::HeaderValue;
 use parking_lot::RwLock;
+use tokio::time::{Instant, timeout_at};
 use url::Url;
 
 use crate::sources::bandwidth::Bandwidth;
@@ -81,20 +84,22 @@ pub(crate) use connect::first_to_accept;
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
 use endpoint::Endpoint;
+pub use endpoint::MANIFEST_TYPES;
 use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
 use health::EndpointFailover;
 pub use lists::RelayedList;
 use metrics::UpstreamMetrics;
-use opened::OpeningCredentials;
+use operator::OperatorHeaders;
+pub use refusal::UpstreamRefusal;
 pub use relay::{Relay, Relayed};
 pub use setup::UpstreamSetup;
 pub use sign_in::{RegistryAccount, SignedIn};
 use table::{RegistryClientFactory, UpstreamTable};
 use timeouts::UpstreamRetryPolicy;
-pub use validate::content_range;
 pub(crate) use validate::declared_media_type;
+pub use validate::{STALE_WARNING, content_length, content_range, is_web_page};
 pub use version::{settled_date, validator};
 use wildcard::Wildcard;
 
@@ -128,7 +133,7 @@ struct RegistryClient {
     /// Asked before the registry itself, in this order.
     mirrors: Vec<Endpoint>,
     public: PublicBlobs,
-    opening: OpeningCredentials,
+    operator: OperatorHeaders,
 }
 
 /// Which credentials are sent upstream.
@@ -365,6 +370,52 @@ impl Upstream {
                 return settled.map_err(|fault| self.inner.to_error(fault));
             }
         }
+    }
+
+    /// Sends the registry the `GET` of an anonymous client, after a `HEAD` was refused. Some registries refuse only `HEAD`,
+    /// and only the response to a `GET` has a reason.
+    pub async fn manifest_or_refusal(
+        &self,
+        repository: &RepositoryName,
+        reference: &Reference,
+    ) -> Result<Result<FetchedManifest, UpstreamRefusal>, UpstreamError> {
+        let (registry, deadline) = (&self.inner.registry, Instant::now() + timeouts::MANIFEST);
+        let read = timeout_at(
+            deadline,
+            Box::pin(registry.read_for_client(repository, reference)),
+        )
+        .await;
+        let read = read.unwrap_or(Err(UpstreamFault::TimedOut(timeouts::MANIFEST)));
+        registry.record_result(&read);
+        match read.map_err(|fault| self.inner.to_error(fault))? {
+            Ok(manifest) => Ok(Ok(manifest)),
+            Err(refused) => Ok(Err(
+                UpstreamRefusal::read(self.relayed(refused), deadline).await
+            )),
+        }
+    }
+
+    /// The manifest of a tag at the first cache that has it, also if that cache cannot reach the registry. A `url` may be a
+    /// cache too.
+    pub async fn stale_manifest(
+        &self,
+        repository: &RepositoryName,
+        tag: &Reference,
+    ) -> Option<FetchedManifest> {
+        let endpoints = self.inner.mirrors.iter().chain([&self.inner.registry]);
+        for endpoint in endpoints.filter(|endpoint| endpoint.has_sent_stale_tags()) {
+            let read = endpoint.read(
+                repository,
+                tag,
+                Access::Anonymous,
+                UpstreamRetryPolicy::STALE,
+            );
+            if let Ok(Ok(manifest)) = tokio::time::timeout(timeouts::MANIFEST, Box::pin(read)).await
+            {
+                return Some(manifest);
+            }
+        }
+        None
     }
 
     /// The registry's most recent `Warning` header for a repository.

@@ -1,49 +1,47 @@
-//! Checks whether a client may read content of a private repository, and what it is: asks upstream
-//! what [`super::grants`] needs to know, and stores the answers.
+//! Sends a client's request to upstream with the client's own credentials, and records what upstream gives or refuses it.
+//!
+//! Each check is one request, of the method that the client would send without a mirror: [`super::manifests`] and
+//! [`super::blobs`] say which. No other request stands for it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
-use futures_util::StreamExt as _;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
-use tokio::time::{Instant, timeout_at};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use tokio::time::Instant;
 
-use super::grants::{self, AccessAttempt, AccessStep, GrantCaller, UpstreamVerdict};
-use super::links::LinkEvidence;
-use super::open_heads::OpenHeads;
-use super::possession_check::PossessionCheck;
-use super::shared_layers::SharedLayers;
-use super::{PrivateAccess, grant_lifetime, log_store_failure};
-use crate::content::names::MAX_STALE_AGE;
-use crate::content::store::{LinkRecord, TagRecord};
-use crate::sources::upstream::gzip::unpacked;
-use crate::sources::upstream::{Relay, Relayed, Upstreams};
+use super::grants::{GrantKey, OutageRequest};
+use super::{PrivateAccess, grant_lifetime};
+use crate::cache::LazyCache;
+use crate::content::flights::Flights;
+use crate::content::names::{MAX_STALE_AGE, digest_of};
+use crate::content::store::LinkRecord;
+use crate::sources::upstream::{Relay, Relayed, UpstreamError, UpstreamRefusal, Upstreams};
 
-/// All types of manifests, so that registries do not convert them.
-pub const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, \
-     application/vnd.oci.image.manifest.v1+json, \
-     application/vnd.docker.distribution.manifest.list.v2+json, \
-     application/vnd.docker.distribution.manifest.v2+json, \
-     */*";
-const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+/// The limit on remembered sizes. A blob without one costs a second request.
+const MAX_LISTED: u64 = 20_000;
+/// A lazy pull reads layers long after their manifest.
+const LISTED_FOR: Duration = Duration::from_secs(24 * 3600);
+/// How long the reason of a refusal may take after its status.
+const REASON_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Debug)]
-pub struct AccessRequest<'a> {
-    pub repository: &'a Repository,
-    pub target: &'a ResolveTarget,
+#[derive(Debug, Clone)]
+pub struct AccessRequest {
+    pub repository: Repository,
+    pub target: ResolveTarget,
     /// The client's `Accept` and `Authorization`; other headers are ignored.
-    pub headers: &'a HeaderMap,
-    /// Whether the client may send a password: its connection stays on this machine.
-    pub passwords: bool,
-    /// The time by which there must be a decision.
-    pub deadline: Instant,
+    pub headers: HeaderMap,
+    pub is_head: bool,
 }
 
 /// What is known about a content of a private repository.
@@ -54,25 +52,26 @@ pub struct KnownContent {
     pub link: LinkRecord,
 }
 
-impl KnownContent {
-    pub fn blob(digest: Digest, size: u64) -> Self {
-        let link = LinkRecord {
-            manifest: false,
-            media_type: String::new(),
-            size,
-        };
-        Self { digest, link }
-    }
+/// What upstream tells one client.
+#[derive(Debug, Clone)]
+pub enum OwnAnswer {
+    Granted(Box<GrantedContent>),
+    /// Upstream has granted access, but has not described the content.
+    Undescribed,
+    Refused(UpstreamRefusal),
+    Outage(FailureCause),
 }
 
-#[derive(Debug)]
-pub struct AccessDecision {
-    /// Never [`AccessStep::Prove`].
-    pub step: AccessStep,
-    /// `None` if upstream has never described the content.
-    pub known: Option<KnownContent>,
-    /// Set if upstream was asked and gave no verdict.
-    pub failure: Option<FailureCause>,
+#[derive(Debug, Clone)]
+pub struct GrantedContent {
+    pub(in crate::content) request: AccessRequest,
+    pub(in crate::content) known: KnownContent,
+    /// Whether the private store had it for this repository before.
+    pub(in crate::content) was_linked: bool,
+    /// When upstream was asked; `None` under an earlier grant, or once the answer is recorded.
+    pub(in crate::content) requested_ms: Option<u64>,
+    /// The manifest, if upstream has just sent it.
+    pub(in crate::content) manifest: Option<Bytes>,
 }
 
 /// Clones share the state.
@@ -80,9 +79,54 @@ pub struct AccessDecision {
 pub struct AccessChecker {
     access: Arc<PrivateAccess>,
     upstreams: Upstreams,
-    possession: PossessionCheck,
-    shared: SharedLayers,
-    open_heads: OpenHeads,
+    /// The sizes that private manifests state. They only shape a check's request, since a manifest can list anything.
+    pub(super) listed: Arc<LazyCache<(Repository, Digest), u64>>,
+    /// A client and the prefetch for it share the check of a blob.
+    pub(super) blob_checks: Arc<Flights<(GrantKey, Digest), OwnAnswer>>,
+    shared_layers: Family<AnswerLabel, Counter>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct AnswerLabel {
+    answer: &'static str,
+}
+
+impl AccessRequest {
+    pub(super) fn credential(&self) -> Option<&HeaderValue> {
+        self.headers.get(header::AUTHORIZATION)
+    }
+
+    /// The same request by `method`. The client's `Range` is left out, since it would change the size in the response.
+    pub(super) fn to_relay(&self, method: Method, target: &ResolveTarget) -> Relay {
+        let forwarded = [header::ACCEPT, header::AUTHORIZATION].into_iter();
+        let headers =
+            forwarded.filter_map(|name| Some((name.clone(), self.headers.get(name)?.clone())));
+        let path = match target {
+            ResolveTarget::Manifest(reference) => {
+                format!("{}/manifests/{reference}", self.repository.name)
+            }
+            ResolveTarget::Blob(digest) => format!("{}/blobs/{digest}", self.repository.name),
+        };
+        Relay {
+            method,
+            path,
+            query: None,
+            headers: headers.collect(),
+        }
+    }
+}
+
+impl GrantedContent {
+    /// Content that needs no new record.
+    pub(super) fn recorded(request: AccessRequest, known: KnownContent) -> Box<Self> {
+        Box::new(Self {
+            request,
+            known,
+            was_linked: true,
+            requested_ms: None,
+            manifest: None,
+        })
+    }
 }
 
 impl AccessChecker {
@@ -92,136 +136,151 @@ impl AccessChecker {
         metrics: &MetricsRegistry,
         shutdown: &ProcessShutdown,
     ) -> Self {
-        let links = access.links().clone();
-        let (shared, asking) = SharedLayers::new(metrics);
-        let checker = Self {
-            possession: PossessionCheck::new(links, upstreams.clone(), shutdown.clone()),
-            shared,
-            open_heads: OpenHeads::default(),
+        let shared_layers = Family::default();
+        metrics.register(|registry| {
+            registry.register(
+                "private_shared_parts",
+                "Requests in an outage for layers that are held for another private repository, by whether the client has a grant for that one",
+                shared_layers.clone(),
+            );
+        });
+        Self {
             access,
             upstreams,
-        };
-        shutdown.spawn(asking.run(checker.clone(), shutdown.clone()));
-        checker
+            listed: Arc::new(LazyCache::recently_used(MAX_LISTED, |_| 1, LISTED_FOR)),
+            blob_checks: Arc::new(Flights::new(shutdown)),
+            shared_layers,
+        }
     }
 
     pub fn access(&self) -> &Arc<PrivateAccess> {
         &self.access
     }
 
-    pub(super) fn shared(&self) -> &SharedLayers {
-        &self.shared
+    /// Upstream's answer to the request, or that of an earlier one under a grant. It waits as long as upstream takes.
+    pub async fn ask(&self, request: AccessRequest) -> OwnAnswer {
+        if let Some(known) = self.under_grant(&request) {
+            return OwnAnswer::Granted(GrantedContent::recorded(request, known));
+        }
+        let Some(upstream) = self.upstreams.get(&request.repository.registry) else {
+            return OwnAnswer::Outage(FailureCause::Other);
+        };
+        match request.target {
+            ResolveTarget::Manifest(_) => self.ask_for_manifest(&upstream, request).await,
+            ResolveTarget::Blob(digest) => self.ask_for_blob(upstream, request, digest).await,
+        }
     }
 
-    /// Decides about a request, and asks upstream if necessary.
-    pub async fn decide(&self, access_request: &AccessRequest<'_>) -> AccessDecision {
-        let credential = access_request.headers.get(header::AUTHORIZATION);
-        let mut known = self.known(access_request);
-        let attempt = AccessAttempt {
-            caller: self.access.caller(
-                access_request.repository,
-                credential,
-                access_request.passwords,
-            ),
-            target: match (access_request.target, &known) {
-                (ResolveTarget::Manifest(Reference::Tag(_)), known) => grants::AccessTarget::Tag {
-                    known: known.is_some(),
-                },
-                (_, Some(_)) => grants::AccessTarget::Linked,
-                (_, None) => grants::AccessTarget::Unlinked,
-            },
-        };
-        let mut step = self.access.begin(&attempt);
-        let is_withdrawn = self.is_withdrawn(access_request, known.as_ref());
-        if is_withdrawn && matches!(step, AccessStep::Serve { .. }) {
-            step = AccessStep::Prove;
-        }
-        if step == AccessStep::Prove
-            && !is_withdrawn
-            && self.is_upstream_unreachable(access_request.repository)
-        {
-            step = self.access.without_upstream(&attempt);
-        }
-        let mut failure = None;
-        if step == AccessStep::Prove {
-            let proved = self.prove(access_request, known.is_some()).await;
-            failure = proved.as_ref().err().copied();
-            let (proof, described) = proved.unwrap_or((UpstreamVerdict::Unreachable, None));
-            step = match self.access.proved(&attempt, proof) {
-                AccessStep::Serve { stale: true } if is_withdrawn => AccessStep::FallBackToRegistry,
-                step => step,
+    /// What the client may have while upstream is unreachable. `is_public` says whether a repository has public content.
+    pub fn in_outage(
+        &self,
+        request: AccessRequest,
+        is_public: impl Fn(&Repository) -> bool,
+    ) -> Option<Box<GrantedContent>> {
+        let granted = |request: AccessRequest| {
+            let known = self.known(&request.repository, &request.target)?;
+            let wanted = OutageRequest {
+                digest: known.digest,
+                is_head: request.is_head,
+                has_public_content: is_public(&request.repository),
             };
-            known = described.or(known);
-        }
-        self.update_credentials(access_request.repository, credential, attempt.caller, step);
-        AccessDecision {
-            step,
-            known,
-            failure,
-        }
-    }
-
-    /// Whether upstream has last answered "not found" for the content, to any client.
-    fn is_withdrawn(
-        &self,
-        access_request: &AccessRequest<'_>,
-        known: Option<&KnownContent>,
-    ) -> bool {
-        let AccessRequest {
-            repository, target, ..
-        } = access_request;
-        let is_withdrawn = |target: &ResolveTarget| {
-            self.access
-                .store()
-                .withdrawn_at(repository, Some(target))
-                .is_some()
-        };
-        known.is_some_and(|known| {
-            is_withdrawn(target) || is_withdrawn(&target.by_digest(known.digest))
-        })
-    }
-
-    pub(super) fn is_upstream_unreachable(&self, repository: &Repository) -> bool {
-        let upstream = self.upstreams.get(&repository.registry);
-        upstream.is_some_and(|upstream| upstream.is_unreachable())
-    }
-
-    /// Stores credentials that give access for the lifetime of the grant, and drops those that
-    /// upstream refused.
-    fn update_credentials(
-        &self,
-        repository: &Repository,
-        credential: Option<&HeaderValue>,
-        caller: GrantCaller,
-        step: AccessStep,
-    ) {
-        let Some(credential) = credential else {
-            return;
-        };
-        let credentials = self.access.credentials();
-        let left = match step {
-            AccessStep::Serve { .. } => self.access.left(caller),
-            AccessStep::Relay | AccessStep::FallBackToRegistry | AccessStep::Prove => {
-                // Credentials that were refused only for this content are still used for other
-                // reads.
-                if !self.access.holds(caller) {
-                    credentials.drop_refused(repository, credential);
-                }
-                return;
+            let is_allowed = self.access.grants().allows_in_outage(
+                self.access.now(),
+                self.key(&request)?,
+                wanted,
+            );
+            if !is_allowed || self.is_withdrawn(&request, known.digest) {
+                return None;
             }
+            self.access.credentials().put(
+                &request.repository,
+                request.credential()?,
+                Duration::ZERO,
+            );
+            Some(GrantedContent::recorded(request, known))
         };
-        credentials.put(repository, credential, left);
+        if let Some(own) = granted(request.clone()) {
+            return Some(own);
+        }
+        // A runtime does not request what it has from another image, so only that image's repository has a grant for it.
+        let (repository, target) = (&request.repository, &request.target);
+        let digest = self
+            .known(repository, target)
+            .map(|known| known.digest)
+            .or(digest_of(target).copied())?;
+        let links = self
+            .access
+            .store()
+            .links_to(&digest)
+            .into_iter()
+            .map(|(other, _)| other);
+        let others: Vec<_> = links
+            .filter(|other| other.registry == repository.registry && other != repository)
+            .collect();
+        if others.is_empty()
+            || self.is_withdrawn(&request, digest)
+            || !self.access.grants().holds(self.key(&request)?)
+        {
+            return None;
+        }
+        let elsewhere = others.into_iter().find_map(|repository| {
+            granted(AccessRequest {
+                repository,
+                target: target.by_digest(digest),
+                ..request.clone()
+            })
+        });
+        let answer = if elsewhere.is_some() { "yes" } else { "no" };
+        self.shared_layers
+            .get_or_create(&AnswerLabel { answer })
+            .inc();
+        elsewhere
+    }
+
+    /// Whether clients with credentials were given `target`, or a manifest that lists it.
+    pub fn knows(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        self.known(repository, target).is_some()
+            || digest_of(target)
+                .is_some_and(|digest| self.listed.contains_key(&(repository.clone(), *digest)))
+    }
+
+    /// The digest that a tag last meant for a client with credentials, unless that was the public one.
+    pub fn tagged(&self, repository: &Repository, target: &ResolveTarget) -> Option<Digest> {
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return None;
+        };
+        Some(self.access.store().tag(repository, tag)?.digest)
+    }
+
+    pub(super) fn key(&self, request: &AccessRequest) -> Option<GrantKey> {
+        Some(
+            self.access
+                .grant_key(&request.repository, request.credential()?),
+        )
+    }
+
+    fn under_grant(&self, request: &AccessRequest) -> Option<KnownContent> {
+        let (digest, key) = (digest_of(&request.target)?, self.key(request)?);
+        let left = self.access.grants().left(self.access.now(), key, *digest)?;
+        let known = self.known(&request.repository, &request.target)?;
+        self.access
+            .credentials()
+            .put(&request.repository, request.credential()?, left);
+        (!self.is_withdrawn(request, known.digest)).then_some(known)
     }
 
     /// What upstream's earlier responses say about the content.
-    fn known(&self, access_request: &AccessRequest<'_>) -> Option<KnownContent> {
-        let (store, repository) = (self.access.store(), access_request.repository);
-        let digest = match access_request.target {
+    pub(super) fn known(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<KnownContent> {
+        let digest = match target {
             ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
                 *digest
             }
             ResolveTarget::Manifest(Reference::Tag(tag)) => {
-                let record = store.tag(repository, tag)?;
+                let record = self.access.store().tag(repository, tag)?;
                 // If the clock was set back, the grant still limits how long the tag is served.
                 let age = now_ms().saturating_sub(record.checked_ms);
                 let upstream = self.upstreams.get(&repository.registry)?;
@@ -230,208 +289,100 @@ impl AccessChecker {
             }
         };
         let link = self.access.links().get(repository, &digest)?;
-        let manifest = matches!(access_request.target, ResolveTarget::Manifest(_));
+        let manifest = matches!(target, ResolveTarget::Manifest(_));
         (link.manifest == manifest).then_some(KnownContent { digest, link })
     }
 
-    /// Asks upstream with the client's credentials, and stores its description of the content, or that it no longer has
-    /// content that `was_known`.
-    async fn prove(
+    /// Whether upstream has last reported the content as missing or blocked, to any client.
+    fn is_withdrawn(&self, request: &AccessRequest, digest: Digest) -> bool {
+        let names = [&request.target, &request.target.by_digest(digest)];
+        let store = self.access.store();
+        names.into_iter().any(|name| {
+            store
+                .withdrawn_at(&request.repository, Some(name))
+                .is_some()
+        })
+    }
+
+    /// Records a success of `requested_ms`. `was_sent` says whether upstream has answered a `GET`.
+    pub(super) fn record_grant(
         &self,
-        access_request: &AccessRequest<'_>,
-        was_known: bool,
-    ) -> Result<(UpstreamVerdict, Option<KnownContent>), FailureCause> {
-        let AccessRequest {
-            repository, target, ..
-        } = access_request;
-        let (store, requested_ms) = (self.access.store(), now_ms());
-        let answer = self.request_upstream(access_request, Method::HEAD, path_of(target));
-        let (answer, is_open) = tokio::join!(answer, self.open_heads.is_open(self, access_request));
-        let answer = answer?;
-        let status = match answer.status {
-            // Its body is not read.
-            200..300 if is_open => {
-                self.request_upstream(access_request, Method::GET, path_of(target))
-                    .await?
-                    .status
-            }
-            status => status,
-        };
-        match status {
-            200..300 => {}
-            403 if !was_known && self.has_access_otherwise(access_request).await => {
-                return Ok((UpstreamVerdict::Absent, None));
-            }
-            401 | 403 => return Ok((UpstreamVerdict::Refused, None)),
-            404 => {
-                if was_known {
-                    store.withdraw(repository, Some(target), requested_ms).await;
-                }
-                return Ok((UpstreamVerdict::Absent, None));
-            }
-            status => {
-                tracing::warn!(source = %repository, error = format!("it answered {status}"), "upstream did not say whether a client has access");
-                return Err(FailureCause::Status(status));
-            }
+        request: &AccessRequest,
+        digest: Digest,
+        was_sent: bool,
+        requested_ms: u64,
+    ) {
+        let (repository, target) = (&request.repository, &request.target);
+        for name in [target, &target.by_digest(digest)] {
+            self.access
+                .store()
+                .reinstate(repository, Some(name), requested_ms);
         }
-        let life = grant_lifetime(access_request.headers.get(header::AUTHORIZATION));
-        let known = described_by(&answer.headers, access_request.target);
-        if let Some(known) = &known {
-            store.reinstate(repository, Some(target), requested_ms);
-            store.reinstate(
-                repository,
-                Some(&target.by_digest(known.digest)),
-                requested_ms,
-            );
-            self.link(access_request, known);
-            if let ResolveTarget::Manifest(Reference::Tag(tag)) = access_request.target {
-                self.store_tag(access_request.repository, tag, known.digest);
-            }
-        }
-        Ok((UpstreamVerdict::Granted { life }, known))
-    }
-
-    /// Whether a client with a grant still gets a known manifest of the repository. Some registries answer 403 for a tag
-    /// that does not exist, such as that of a missing signature.
-    async fn has_access_otherwise(&self, refused: &AccessRequest<'_>) -> bool {
-        let credential = refused.headers.get(header::AUTHORIZATION);
-        let caller = self
-            .access
-            .caller(refused.repository, credential, refused.passwords);
-        let manifests = self.access.store().recent_manifests(refused.repository);
-        let Some(witness) = manifests.first().filter(|_| self.access.holds(caller)) else {
-            return false;
-        };
-        let mut headers = refused.headers.clone();
-        headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFESTS));
-        let request = AccessRequest {
-            headers: &headers,
-            ..*refused
-        };
-        let answer = self.request_upstream(&request, Method::GET, format!("manifests/{witness}"));
-        answer.await.is_ok_and(|answer| answer.status == 200)
-    }
-
-    /// Links the content after upstream confirmed it.
-    fn link(&self, access_request: &AccessRequest<'_>, known: &KnownContent) {
-        let KnownContent { digest, link } = known;
-        let links = self.access.links();
-        let linked = links.add(access_request.repository, digest, link, LinkEvidence::Word);
-        // Manifests are sent in response to the request itself.
-        if !linked
-            && !link.manifest
-            && let Some(credential) = access_request.headers.get(header::AUTHORIZATION)
-        {
-            let blob = (*digest, link.clone());
-            let possession = &self.possession;
-            possession.check_in_background(access_request.repository, blob, credential.clone());
+        if let Some((key, credential)) = self.key(request).zip(request.credential()) {
+            let life = grant_lifetime(Some(credential));
+            self.access
+                .grants()
+                .give(self.access.now(), key, was_sent.then_some(digest), life);
+            self.access.credentials().put(repository, credential, life);
         }
     }
 
-    fn store_tag(&self, repository: &Repository, tag: &Tag, digest: Digest) {
-        let record = TagRecord {
-            digest,
-            checked_ms: now_ms(),
-        };
-        log_store_failure(self.access.store().set_tag(repository, tag, &record));
-    }
-
-    pub(super) async fn request_upstream(
+    /// The response if it is a success; else the answer that it amounts to, which is recorded.
+    pub(super) async fn successful(
         &self,
-        access_request: &AccessRequest<'_>,
-        method: Method,
-        path: String,
-    ) -> Result<Relayed, FailureCause> {
-        let repository = access_request.repository;
-        let upstream = self
-            .upstreams
-            .get(&repository.registry)
-            .ok_or(FailureCause::Other)?;
-        let request = Relay {
-            method,
-            path: format!("{}/{path}", repository.name),
-            query: None,
-            headers: forwarded_headers(access_request.headers),
+        request: &AccessRequest,
+        response: Result<Relayed, UpstreamError>,
+        requested_ms: u64,
+    ) -> Result<Relayed, OwnAnswer> {
+        let (cause, error) = match response {
+            Ok(response) if response.status().is_success() => return Ok(response),
+            Ok(response) if response.is_refusal() => {
+                self.record_refusal(request, response.status(), requested_ms)
+                    .await;
+                let refusal =
+                    UpstreamRefusal::read(response, Instant::now() + REASON_TIMEOUT).await;
+                return Err(OwnAnswer::Refused(refusal));
+            }
+            Ok(response) => (
+                FailureCause::Status(response.status),
+                format!("it answered {}", response.status),
+            ),
+            Err(error) => (error.failure_cause(), with_causes(&error)),
         };
-        let started_at = Instant::now();
-        match timeout_at(access_request.deadline, upstream.relay(request)).await {
-            Ok(Ok(relayed)) => Ok(relayed),
-            Ok(Err(error)) => {
-                tracing::warn!(source = %repository, error = %with_causes(&error), "cannot ask upstream whether a client has access");
-                Err(error.failure_cause())
-            }
-            Err(_) => {
-                upstream.record_abandoned(started_at);
-                Err(FailureCause::TimedOut)
-            }
+        tracing::warn!(source = %request.repository, %error, "cannot ask upstream whether a client has access");
+        Err(OwnAnswer::Outage(cause))
+    }
+
+    /// A refusal of unknown content revokes nothing unless it is a 401: clients request signatures and tags that do not
+    /// exist, and some registries answer these with 403.
+    async fn record_refusal(&self, request: &AccessRequest, status: StatusCode, requested_ms: u64) {
+        let Some((key, credential)) = self.key(request).zip(request.credential()) else {
+            return;
+        };
+        let (repository, target, store) =
+            (&request.repository, &request.target, self.access.store());
+        let known = self.known(repository, target);
+        if known.is_some() || status == StatusCode::UNAUTHORIZED {
+            self.access.grants().revoke(key);
+        }
+        if !self.access.grants().holds(key) {
+            self.access
+                .credentials()
+                .drop_refused(repository, credential);
+        }
+        // Other refusals than these two are about the content, so they hold for the other clients too.
+        let Some(known) = known.filter(|_| !matches!(status.as_u16(), 401 | 403)) else {
+            return;
+        };
+        store.withdraw(repository, Some(target), requested_ms).await;
+        if status != StatusCode::NOT_FOUND {
+            store
+                .withdraw(
+                    repository,
+                    Some(&target.by_digest(known.digest)),
+                    requested_ms,
+                )
+                .await;
         }
     }
-}
-
-/// The client's headers for upstream. `Range` is left out, since it would change the size in
-/// upstream's response.
-fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
-    let mut forwarded = HeaderMap::new();
-    for name in [header::ACCEPT, header::AUTHORIZATION] {
-        if let Some(value) = headers.get(&name) {
-            forwarded.insert(name, value.clone());
-        }
-    }
-    forwarded
-}
-
-pub(super) fn path_of(target: &ResolveTarget) -> String {
-    match target {
-        ResolveTarget::Manifest(reference) => format!("manifests/{reference}"),
-        ResolveTarget::Blob(digest) => format!("blobs/{digest}"),
-    }
-}
-
-/// Reads a JSON document; `None` if it is longer than `limit` or not complete by `deadline`.
-pub async fn read_body(relayed: Relayed, limit: usize, deadline: Instant) -> Option<Bytes> {
-    let mut body = relayed.body;
-    let read = async {
-        let mut whole = BytesMut::new();
-        while let Some(chunk) = body.next().await {
-            let chunk = chunk.ok()?;
-            if whole.len() + chunk.len() > limit {
-                return None;
-            }
-            whole.extend_from_slice(&chunk);
-        }
-        unpacked(whole.freeze(), limit)
-    };
-    timeout_at(deadline, read).await.ok().flatten()
-}
-
-/// Reads the description of the content from upstream's response.
-fn described_by(headers: &HeaderMap, target: &ResolveTarget) -> Option<KnownContent> {
-    let header_digest = || headers.get(CONTENT_DIGEST)?.to_str().ok()?.parse().ok();
-    let length = headers.get(header::CONTENT_LENGTH)?.to_str().ok()?;
-    let size = length.parse().ok()?;
-    match target {
-        ResolveTarget::Manifest(reference) => {
-            let digest = match reference {
-                Reference::Digest(digest) => *digest,
-                Reference::Tag(_) => header_digest()?,
-            };
-            let link = manifest_link(&media_type(headers)?, size);
-            Some(KnownContent { digest, link })
-        }
-        ResolveTarget::Blob(digest) => Some(KnownContent::blob(*digest, size)),
-    }
-}
-
-pub(super) fn manifest_link(media_type: &str, size: u64) -> LinkRecord {
-    LinkRecord {
-        manifest: true,
-        media_type: media_type.to_owned(),
-        size,
-    }
-}
-
-pub(super) fn media_type(headers: &HeaderMap) -> Option<String> {
-    let value: &HeaderValue = headers.get(header::CONTENT_TYPE)?;
-    let essence = value.to_str().ok()?.split(';').next()?.trim();
-    (!essence.is_empty() && essence.len() <= 255).then(|| essence.to_owned())
 }

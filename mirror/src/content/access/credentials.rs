@@ -1,18 +1,22 @@
 //! Credentials that upstream has accepted, kept in memory for minutes and while they are in use.
 //! Private repositories and files that need credentials are read with them on behalf of the clients
-//! that sent them.
+//! that sent them. What the check of a blob has read with them is kept for a moment too.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::cache::LazyCache;
 
 /// How long the credentials for a repository or file are kept after they were last accepted or used: a
 /// download may take longer than the grant under which it started, and upstream checks the
@@ -23,12 +27,47 @@ const IN_USE_FOR: Duration = Duration::from_secs(5 * 60);
 const MAX_ENTRIES: usize = 10_000;
 /// Credentials of different clients for one repository. A download goes on with the next when one is refused.
 const MAX_PER_REPOSITORY: usize = 4;
+/// Memory for the bytes that checks have read. A download follows its check at once, or reads them again.
+const MAX_CHECKED_BYTES: u64 = 4 << 20;
+const CHECKED_FOR: Duration = Duration::from_secs(60);
+
+/// What the check of a blob has read of it.
+#[derive(Debug, Clone)]
+pub struct CheckedBytes {
+    pub offset: u64,
+    pub bytes: Bytes,
+    /// Whether the registry has sent a range, and not the start of the whole blob.
+    pub is_ranged: bool,
+}
+
+impl CheckedBytes {
+    pub fn range(&self) -> Range<u64> {
+        self.offset..self.offset + self.bytes.len() as u64
+    }
+}
 
 /// A few entries for each repository, each with the end of its grant, and one for each file. Clones share the entries. `Debug` omits them.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct CredentialCache {
     repositories: ExpiringMap<Repository, Vec<(HeaderValue, Instant)>>,
     files: ExpiringMap<Digest, HeaderMap>,
+    checked: Arc<LazyCache<(Repository, Digest), CheckedBytes>>,
+}
+
+impl Default for CredentialCache {
+    fn default() -> Self {
+        // The key and the cache entry take about 512 bytes.
+        let size = |checked: &CheckedBytes| 512 + checked.bytes.len();
+        Self {
+            repositories: ExpiringMap::default(),
+            files: ExpiringMap::default(),
+            checked: Arc::new(LazyCache::recently_used(
+                MAX_CHECKED_BYTES,
+                size,
+                CHECKED_FOR,
+            )),
+        }
+    }
 }
 
 impl std::fmt::Debug for CredentialCache {
@@ -52,10 +91,29 @@ impl CredentialCache {
             });
     }
 
-    /// The credentials with which to read `repository`: those that are valid for longest.
-    pub fn get(&self, repository: &Repository) -> Option<HeaderValue> {
-        let held = self.repositories.get(repository, IN_USE_FOR)?;
-        Some(held.into_iter().next()?.0)
+    /// The credentials with which to read `repository`, first those that are valid for longest.
+    pub fn get(&self, repository: &Repository) -> Vec<HeaderValue> {
+        let held = self
+            .repositories
+            .get(repository, IN_USE_FOR)
+            .unwrap_or_default();
+        held.into_iter().map(|(credential, _)| credential).collect()
+    }
+
+    pub(super) async fn keep_checked(
+        &self,
+        repository: &Repository,
+        digest: Digest,
+        checked: CheckedBytes,
+    ) {
+        self.checked
+            .insert((repository.clone(), digest), checked)
+            .await;
+    }
+
+    /// What the check of a blob has just read of it.
+    pub async fn checked(&self, repository: &Repository, digest: &Digest) -> Option<CheckedBytes> {
+        self.checked.get(&(repository.clone(), *digest)).await
     }
 
     /// Drops credentials that upstream refused.
@@ -145,12 +203,18 @@ mod tests {
         let [long, short] = ["Bearer long", "Bearer short"].map(HeaderValue::from_static);
         credentials.put(&repository("b"), &long, Duration::from_secs(60));
         credentials.put(&repository("b"), &short, Duration::from_secs(5));
-        assert_eq!(credentials.get(&repository("b")), Some(long.clone()));
-        assert_eq!(credentials.get(&repository("c")), None);
+        assert_eq!(
+            credentials.get(&repository("b")),
+            [long.clone(), short.clone()]
+        );
+        assert!(credentials.get(&repository("c")).is_empty());
         credentials.drop_refused(&repository("b"), &long);
-        assert_eq!(credentials.get(&repository("b")), Some(short.clone()));
+        assert_eq!(
+            credentials.get(&repository("b")),
+            std::slice::from_ref(&short)
+        );
         credentials.drop_refused(&repository("b"), &short);
-        assert_eq!(credentials.get(&repository("b")), None);
+        assert!(credentials.get(&repository("b")).is_empty());
         assert_eq!(format!("{credentials:?}"), "CredentialCache");
     }
 
@@ -164,12 +228,12 @@ mod tests {
             Duration::ZERO,
         );
         for _ in 0..10 {
-            assert!(credentials.get(&repository("b")).is_some());
+            assert!(!credentials.get(&repository("b")).is_empty());
             tokio::time::advance(IN_USE_FOR - Duration::from_secs(1)).await;
         }
-        assert!(credentials.get(&repository("b")).is_some());
+        assert!(!credentials.get(&repository("b")).is_empty());
         tokio::time::advance(IN_USE_FOR).await;
-        assert!(credentials.get(&repository("b")).is_none());
+        assert!(credentials.get(&repository("b")).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -181,7 +245,7 @@ mod tests {
             credentials.put(&repository(&format!("r{number}")), &credential, life);
         }
         assert_eq!(credentials.repositories.0.lock().len(), MAX_ENTRIES);
-        assert_eq!(credentials.get(&repository("r4")), None);
-        assert!(credentials.get(&repository("r5")).is_some());
+        assert!(credentials.get(&repository("r4")).is_empty());
+        assert!(!credentials.get(&repository("r5")).is_empty());
     }
 }

@@ -1,25 +1,22 @@
-//! Decides about requests for private content, as a pure state machine. `begin` returns the first
-//! step; if that is to ask upstream with the client's credentials, `proved` returns the next.
+//! What upstream has given each credential, and for how long that stands for its answer. Pure.
 //!
-//! - A client gets content only if it sends credentials that upstream accepted for the same
-//!   repository at most [`GRANT_LIFETIME`] ago.
-//! - Upstream is asked for each request by tag. For digests it is asked only if the content is not
-//!   linked to the repository yet, or the client has no valid grant.
-//! - A refusal revokes the grant immediately. A 404 does so only if the content existed before:
-//!   clients request signatures and tags that do not exist, and may still read everything else.
-//! - While upstream is unreachable, a grant is extended to [`OUTAGE_GRANT_LIFETIME`] after it was given, for
-//!   content that is known already. Clients without a grant fall back to the registry. If upstream
-//!   was unreachable a moment ago, `without_upstream` replaces `begin`.
+//! - While upstream answers, a grant covers only content by digest that upstream sent to this very credential, at most
+//!   [`GRANT_LIFETIME`] ago. A successful `HEAD` opens no content, since a registry may check access only for `GET`.
+//! - While upstream is unreachable, a grant lasts for [`OUTAGE_GRANT_LIFETIME`], and covers the whole repository. In a
+//!   repository that also has public content, a success says nothing about other content, so it covers none.
+//! - Revoking a grant ends both.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
+use darner_proto::digest::Digest;
+
 /// The lifetime of a grant.
 pub const GRANT_LIFETIME: Duration = Duration::from_secs(5 * 60);
 /// The extended lifetime while upstream is unreachable.
 pub const OUTAGE_GRANT_LIFETIME: Duration = Duration::from_secs(60 * 60);
-/// The oldest grants above this number are dropped. A grant takes about a hundred bytes.
+/// The oldest grants above this number are dropped. A grant takes about two hundred bytes.
 const MAX_GRANTS: usize = 100_000;
 
 /// An HMAC of a client's credentials for one repository, from which they cannot be recovered.
@@ -32,67 +29,27 @@ impl fmt::Debug for GrantKey {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum GrantCaller {
-    Anonymous,
-    /// A client that sent a password over a connection on which passwords are not allowed.
-    Exposed,
-    Authenticated(GrantKey),
+/// What a client wants while upstream is unreachable.
+#[derive(Debug, Clone, Copy)]
+pub struct OutageRequest {
+    pub digest: Digest,
+    pub is_head: bool,
+    pub has_public_content: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum AccessTarget {
-    /// A tag; `known` if its last digest is known and not too old.
-    Tag { known: bool },
-    /// A digest that upstream has linked to the repository.
-    Linked,
-    /// Any other digest, whether it is held or not.
-    Unlinked,
-}
-
-impl AccessTarget {
-    fn is_known(self) -> bool {
-        matches!(self, Self::Linked | Self::Tag { known: true })
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct AccessAttempt {
-    pub caller: GrantCaller,
-    pub target: AccessTarget,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum AccessStep {
-    /// Let upstream answer, with its own challenge or refusal.
-    Relay,
-    /// Refuse, so that the client falls back to the registry.
-    FallBackToRegistry,
-    /// Ask upstream whether the client's credentials give access.
-    Prove,
-    Serve {
-        /// The grant was extended, because upstream is unreachable.
-        stale: bool,
-    },
-}
-
-/// Upstream's response to a client's credentials.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum UpstreamVerdict {
-    Granted {
-        /// The remaining lifetime of the credentials, if shorter than that of a grant.
-        life: Duration,
-    },
-    /// Status 401 or 403.
-    Refused,
-    /// Status 404, or 403 for unknown content while the credentials give access to other content.
-    Absent,
-    /// No connection, or status 429 or 5xx.
-    Unreachable,
+enum GrantScope {
+    /// Upstream has answered a request for the repository.
+    Names,
+    /// Upstream has sent content of the repository.
+    Repository,
+    Content(Digest),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AccessGrant {
+    /// The start of the unbroken run of grants of this scope.
+    first: Duration,
     given: Duration,
     ends: Duration,
 }
@@ -100,102 +57,83 @@ struct AccessGrant {
 /// All grants. Times are relative to any fixed moment.
 #[derive(Debug, Default)]
 pub struct Grants {
-    live: HashMap<GrantKey, AccessGrant>,
+    live: HashMap<(GrantKey, GrantScope), AccessGrant>,
     /// Grants in the order in which they were given, including replaced ones.
-    order: VecDeque<(Duration, GrantKey)>,
+    order: VecDeque<(Duration, (GrantKey, GrantScope))>,
 }
 
 impl Grants {
-    /// The first step for a request.
-    pub fn begin(&self, now: Duration, attempt: &AccessAttempt) -> AccessStep {
-        match (attempt.caller, attempt.target) {
-            (GrantCaller::Anonymous, _) => AccessStep::Relay,
-            (GrantCaller::Exposed, _) => AccessStep::FallBackToRegistry,
-            (GrantCaller::Authenticated(key), AccessTarget::Linked) if self.is_live(&key, now) => {
-                AccessStep::Serve { stale: false }
-            }
-            (GrantCaller::Authenticated(_), _) => AccessStep::Prove,
+    /// Records that upstream accepted a credential that is valid for `life`, and the content that upstream has `sent` to it.
+    pub fn give(&mut self, now: Duration, key: GrantKey, sent: Option<Digest>, life: Duration) {
+        let of_content = sent
+            .into_iter()
+            .flat_map(|digest| [GrantScope::Repository, GrantScope::Content(digest)]);
+        for scope in of_content.chain([GrantScope::Names]) {
+            let first = self
+                .live
+                .get(&(key, scope))
+                .map_or(now, |grant| grant.first);
+            let ends = now + life.min(GRANT_LIFETIME);
+            self.live.insert(
+                (key, scope),
+                AccessGrant {
+                    first,
+                    given: now,
+                    ends,
+                },
+            );
+            self.order.push_back((now, (key, scope)));
+        }
+        self.drop_oldest(now);
+    }
+
+    pub fn revoke(&mut self, key: GrantKey) {
+        for scope in [GrantScope::Names, GrantScope::Repository] {
+            self.live.remove(&(key, scope));
         }
     }
 
-    /// The next step after upstream's response.
-    pub fn proved(
-        &mut self,
-        now: Duration,
-        attempt: &AccessAttempt,
-        proof: UpstreamVerdict,
-    ) -> AccessStep {
-        let key = match attempt.caller {
-            GrantCaller::Authenticated(key) => key,
-            GrantCaller::Anonymous => return AccessStep::Relay,
-            GrantCaller::Exposed => return AccessStep::FallBackToRegistry,
+    /// For how much longer the credential gets this content without a request to upstream.
+    pub fn left(&self, now: Duration, key: GrantKey, digest: Digest) -> Option<Duration> {
+        let grant = self
+            .of_content(key, digest)
+            .filter(|grant| now < grant.ends)?;
+        Some(grant.ends - now)
+    }
+
+    /// Whether upstream has sent the credential any content of the repository within the lifetime of a grant.
+    pub fn has_read(&self, now: Duration, key: GrantKey) -> bool {
+        let grant = self.live.get(&(key, GrantScope::Repository));
+        grant.is_some_and(|grant| now < grant.ends)
+    }
+
+    pub fn allows_in_outage(&self, now: Duration, key: GrantKey, request: OutageRequest) -> bool {
+        let grant = if request.has_public_content {
+            self.of_content(key, request.digest)
+        } else {
+            let scope = if request.is_head {
+                GrantScope::Names
+            } else {
+                GrantScope::Repository
+            };
+            self.live.get(&(key, scope))
         };
-        match proof {
-            UpstreamVerdict::Granted { life } => {
-                self.give(key, now, life.min(GRANT_LIFETIME));
-                AccessStep::Serve { stale: false }
-            }
-            UpstreamVerdict::Absent if !attempt.target.is_known() => AccessStep::Relay,
-            UpstreamVerdict::Refused | UpstreamVerdict::Absent => {
-                self.live.remove(&key);
-                AccessStep::Relay
-            }
-            UpstreamVerdict::Unreachable if self.is_valid_in_outage(&key, now, attempt.target) => {
-                AccessStep::Serve { stale: true }
-            }
-            UpstreamVerdict::Unreachable => AccessStep::FallBackToRegistry,
-        }
-    }
-
-    /// The first step if upstream was unreachable a moment ago: clients with a grant need not wait
-    /// for it. All others do, since it may respond after all.
-    pub fn without_upstream(&self, now: Duration, attempt: &AccessAttempt) -> AccessStep {
-        match (self.begin(now, attempt), attempt.caller) {
-            (AccessStep::Prove, GrantCaller::Authenticated(key))
-                if self.is_valid_in_outage(&key, now, attempt.target) =>
-            {
-                AccessStep::Serve { stale: true }
-            }
-            (step, _) => step,
-        }
-    }
-
-    /// Whether the grant is extended for this target while upstream is unreachable.
-    fn is_valid_in_outage(&self, key: &GrantKey, now: Duration, target: AccessTarget) -> bool {
-        let grant = self.live.get(key);
-        target.is_known() && grant.is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
-    }
-
-    /// The remaining lifetime of a grant.
-    pub fn left(&self, key: &GrantKey, now: Duration) -> Duration {
-        let grant = self.live.get(key);
-        grant.map_or(Duration::ZERO, |grant| grant.ends.saturating_sub(now))
+        grant.is_some_and(|grant| now < grant.given + OUTAGE_GRANT_LIFETIME)
     }
 
     /// Whether there is a grant that upstream has not revoked, even if it has expired.
-    pub fn holds(&self, key: &GrantKey) -> bool {
-        self.live.contains_key(key)
+    pub fn holds(&self, key: GrantKey) -> bool {
+        self.live.contains_key(&(key, GrantScope::Names))
     }
 
-    pub fn len(&self) -> usize {
-        self.live.len()
+    /// The grant for a content, unless it is from before a revocation.
+    fn of_content(&self, key: GrantKey, digest: Digest) -> Option<&AccessGrant> {
+        let repository = self.live.get(&(key, GrantScope::Repository))?;
+        let content = self.live.get(&(key, GrantScope::Content(digest)));
+        content.filter(|content| content.given >= repository.first)
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.live.is_empty()
-    }
-
-    fn is_live(&self, key: &GrantKey, now: Duration) -> bool {
-        self.live.get(key).is_some_and(|grant| now < grant.ends)
-    }
-
-    fn give(&mut self, key: GrantKey, now: Duration, life: Duration) {
-        let grant = AccessGrant {
-            given: now,
-            ends: now + life,
-        };
-        self.live.insert(key, grant);
-        self.order.push_back((now, key));
+    fn drop_oldest(&mut self, now: Duration) {
         while let Some((given, key)) = self.order.front().copied() {
             let is_current = self
                 .live

@@ -7,6 +7,9 @@
 //! it has sent itself. Content is therefore linked to repositories of a single registry, from which
 //! alone it is downloaded, or of several registries that have each sent all of it. All reads of the
 //! private store need a [`PrivateReadPermit`].
+//!
+//! If a second registry shows a sample of a held blob, the store gives up its copy. The blob is then downloaded from that
+//! registry like any other, once for the cluster. After that both registries have sent it.
 
 use std::collections::HashMap;
 use std::io;
@@ -29,13 +32,22 @@ pub struct PrivateLinks {
     /// The registries from which the container runtime has pulled the blobs that the store has taken from it. They count
     /// as having sent these. Changed only while `opened` is locked.
     from_runtime: Arc<Mutex<HashMap<Digest, Vec<RegistryName>>>>,
+    /// The links of blobs that the store has given up for a second registry, until it has them again.
+    suspended: Arc<Mutex<HashMap<Digest, ContentLinks>>>,
 }
+
+type ContentLinks = Vec<(Repository, LinkRecord)>;
+
+/// Beyond this number suspended links are lost, and their registry has to send the blob again.
+const MAX_SUSPENDED: usize = 1000;
 
 /// How a registry has shown that it has a content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkEvidence {
     /// It confirmed that the content exists.
     Word,
+    /// It sent a sample that equals the held content.
+    Sample,
     /// Upstream sent the whole content.
     Bytes,
 }
@@ -54,6 +66,7 @@ impl PrivateLinks {
             store,
             opened: Arc::default(),
             from_runtime: Arc::default(),
+            suspended: Arc::default(),
         }
     }
 
@@ -64,14 +77,6 @@ impl PrivateLinks {
     /// What upstream said about a content of the repository.
     pub fn get(&self, repository: &Repository, digest: &Digest) -> Option<LinkRecord> {
         self.store.link(repository, digest)
-    }
-
-    /// Whether upstream has linked the content to any repository of this registry.
-    pub(super) fn is_in(&self, registry: &RegistryName, digest: &Digest) -> bool {
-        let linked = self.store.links_to(digest);
-        linked
-            .iter()
-            .any(|(repository, _)| repository.registry == *registry)
     }
 
     /// The registries that have sent this stored blob; none for a manifest or a file.
@@ -136,6 +141,9 @@ impl PrivateLinks {
             || self.runtime_senders(digest).contains(&repository.registry);
         let has_sent = has_sent && self.store.size_of(digest).is_some();
         if own.is_empty() && !has_sent {
+            if evidence == LinkEvidence::Sample && !opened.contains_key(digest) {
+                self.suspend(digest);
+            }
             if opened.contains_key(digest) || !self.store.clear(digest) {
                 return false;
             }
@@ -144,6 +152,26 @@ impl PrivateLinks {
         }
         log_store_failure(self.store.add_links(repository, &[(*digest, link.clone())]));
         true
+    }
+
+    fn suspend(&self, digest: &Digest) {
+        let mut suspended = self.suspended.lock();
+        if suspended.len() >= MAX_SUSPENDED {
+            suspended.clear();
+        }
+        suspended.insert(*digest, self.store.links_to(digest));
+        self.store.remove(&[*digest]);
+    }
+
+    /// Restores the suspended links of a blob that the store has again.
+    pub(crate) fn resume(&self, digest: &Digest) {
+        let _opened = self.opened();
+        if self.store.size_of(digest).is_none() {
+            return;
+        }
+        for (repository, link) in self.suspended.lock().remove(digest).unwrap_or_default() {
+            log_store_failure(self.store.add_links(&repository, &[(*digest, link)]));
+        }
     }
 
     /// Starts to read a content through a repository; `None` if it is not linked to it.
@@ -245,6 +273,24 @@ mod tests {
         links.store.put(&digest, bytes).await.unwrap();
         assert!(links.add(&new, &digest, &link, LinkEvidence::Bytes));
         links.store.remove(&[digest]);
+        assert!(links.open(&old, &digest).is_some() && links.open(&new, &digest).is_some());
+    }
+
+    #[tokio::test]
+    async fn a_sample_gives_a_second_registry_no_held_bytes_and_costs_the_first_no_link() {
+        let (links, _directory) = links();
+        let (digest, link, bytes) = content();
+        let (old, new) = (repository("old.test", "app"), repository("new.test", "app"));
+        assert!(links.add(&old, &digest, &link, LinkEvidence::Word));
+        links.store.put(&digest, bytes.clone()).await.unwrap();
+        let permit = links.open(&old, &digest);
+        assert!(!links.add(&new, &digest, &link, LinkEvidence::Sample));
+        drop(permit);
+        assert!(links.add(&new, &digest, &link, LinkEvidence::Sample));
+        links.resume(&digest);
+        assert!(links.store.size_of(&digest).is_none() && links.open(&old, &digest).is_none());
+        links.store.put(&digest, bytes).await.unwrap();
+        links.resume(&digest);
         assert!(links.open(&old, &digest).is_some() && links.open(&new, &digest).is_some());
     }
 

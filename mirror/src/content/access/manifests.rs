@@ -1,98 +1,224 @@
-//! The manifests of private repositories, held or from upstream.
+//! Checks access to a manifest, and reads private manifests from the store or from upstream.
+//!
+//! The check is the client's own `HEAD` or `GET`. Its answer is recorded only once the manifest turns out not to be public.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::name::Repository;
-use darner_proto::oci::signed_payload;
-use darner_proto::peer::FailureCause;
-use http::Method;
+use darner_proto::name::{Reference, Repository};
+use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_service::clock::now_ms;
+use http::{HeaderMap, Method, header};
+use tokio::time::Instant;
 
-use super::checker::{
-    AccessChecker, AccessRequest, KnownContent, manifest_link, media_type, read_body,
-};
+use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent, OwnAnswer};
 use super::links::LinkEvidence;
 use super::log_store_failure;
 use crate::content::downloads::ServedFrom;
+use crate::content::names::{digest_of, links};
 use crate::content::service::ManifestBytes;
-use crate::sources::upstream::{MAX_MANIFEST, Relayed};
+use crate::content::store::{LinkRecord, RecordsToRemove, TagRecord};
+use crate::sources::upstream::{MAX_MANIFEST, Upstream, content_length};
 
-#[derive(Debug)]
-pub enum ManifestError {
-    /// Upstream's refusal, to be passed on to the client.
-    Refused(Box<Relayed>),
-    /// Upstream did not send a manifest with the right digest in time.
-    Failed(FailureCause),
-}
+/// A relayed manifest is in memory already, and only a bandwidth limit delays it.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AccessChecker {
-    /// Reads a manifest from the store if it is linked to the repository.
-    pub async fn held_manifest(&self, repository: &Repository, digest: &Digest) -> Option<Bytes> {
-        let _permit = self.access().links().open(repository, digest)?;
-        let content = self.access().store().get(digest)?;
-        match content.size() <= MAX_MANIFEST as u64 {
-            true => content.read_verified().await.ok(),
-            false => None,
-        }
+    pub(super) async fn ask_for_manifest(
+        &self,
+        upstream: &Upstream,
+        request: AccessRequest,
+    ) -> OwnAnswer {
+        // The hub's manifests are made on this node, with the same checks for both methods.
+        let method = if request.is_head || upstream.is_hub() {
+            Method::HEAD
+        } else {
+            Method::GET
+        };
+        let answer = self.request_manifest(upstream, request, method).await;
+        answer.map_or_else(|other| other, OwnAnswer::Granted)
     }
 
-    /// Reads a manifest for a client that has access, from the store or from upstream.
-    pub(crate) async fn manifest(
+    async fn request_manifest(
         &self,
-        access_request: &AccessRequest<'_>,
-        known: &KnownContent,
-    ) -> Result<ManifestBytes, ManifestError> {
-        let digest = &known.digest;
-        if let Some(bytes) = self.held_manifest(access_request.repository, digest).await {
-            self.shared().enqueue(access_request, digest);
-            let media_type = known.link.media_type.clone();
-            return Ok(ManifestBytes {
-                media_type,
-                bytes,
-                from: ServedFrom::Store,
-            });
-        }
-        if known.link.size > MAX_MANIFEST as u64 {
-            return Err(ManifestError::Failed(FailureCause::TooLarge));
-        }
-        let read =
-            self.request_upstream(access_request, Method::GET, format!("manifests/{digest}"));
-        let read = read.await.map_err(ManifestError::Failed)?;
-        if !(200..300).contains(&read.status) {
-            return Err(ManifestError::Refused(Box::new(read)));
-        }
-        let media_type = media_type(&read.headers).unwrap_or(known.link.media_type.clone());
-        let bytes = read_body(read, MAX_MANIFEST, access_request.deadline).await;
-        let bytes = bytes.ok_or(ManifestError::Failed(FailureCause::InvalidResponse))?;
-        if digest.matches(&bytes) {
-            self.keep_manifest(access_request, digest, &media_type, &bytes)
+        upstream: &Upstream,
+        request: AccessRequest,
+        method: Method,
+    ) -> Result<Box<GrantedContent>, OwnAnswer> {
+        let (requested_ms, is_get) = (now_ms(), method == Method::GET);
+        let response = upstream
+            .relay(request.to_relay(method, &request.target))
+            .await;
+        let response = self.successful(&request, response, requested_ms).await?;
+        let known =
+            described_by(&response.headers, &request.target).ok_or(OwnAnswer::Undescribed)?;
+        let mut manifest = None;
+        if is_get {
+            let bytes = response
+                .document(MAX_MANIFEST, Instant::now() + BODY_TIMEOUT)
                 .await;
-        } else if !signed_payload(&bytes).is_some_and(|payload| digest.matches(&payload)) {
-            return Err(ManifestError::Failed(FailureCause::InvalidResponse));
+            manifest = Some(bytes.ok_or(OwnAnswer::Outage(FailureCause::InvalidResponse))?);
+        }
+        Ok(Box::new(GrantedContent {
+            was_linked: self
+                .access()
+                .links()
+                .get(&request.repository, &known.digest)
+                .is_some(),
+            request,
+            known,
+            requested_ms: Some(requested_ms),
+            manifest,
+        }))
+    }
+
+    /// Records that a manifest is private content which the client may read, and returns its bytes.
+    pub(in crate::content) async fn private_manifest(
+        &self,
+        upstream: &Upstream,
+        mut granted: Box<GrantedContent>,
+    ) -> Result<ManifestBytes, OwnAnswer> {
+        self.record(upstream, &granted).await;
+        let (repository, digest) = (granted.request.repository.clone(), granted.known.digest);
+        let held = match granted.manifest {
+            Some(_) => None,
+            None => self.held_manifest(&repository, &digest).await,
+        };
+        if granted.manifest.is_none() && held.is_none() {
+            if granted.known.link.size > MAX_MANIFEST as u64 {
+                return Err(OwnAnswer::Outage(FailureCause::TooLarge));
+            }
+            let target = granted.request.target.by_digest(digest);
+            granted = self
+                .request_manifest(
+                    upstream,
+                    AccessRequest {
+                        target,
+                        ..granted.request
+                    },
+                    Method::GET,
+                )
+                .await?;
+            self.record(upstream, &granted).await;
+        }
+        let from = if held.is_some() {
+            ServedFrom::Store
+        } else {
+            ServedFrom::Upstream
+        };
+        let bytes = held.or(granted.manifest).unwrap_or_default();
+        if !upstream.is_hub() {
+            for (digest, link) in links(&bytes) {
+                self.listed
+                    .insert((repository.clone(), digest), link.size)
+                    .await;
+            }
         }
         Ok(ManifestBytes {
-            media_type,
+            media_type: granted.known.link.media_type,
             bytes,
-            from: ServedFrom::Upstream,
+            from,
         })
     }
 
-    /// Stores a manifest after its digest was checked. The contents that it lists are not linked,
-    /// since a manifest can list anything.
-    async fn keep_manifest(
+    /// Forgets that a tag meant `digest` for clients with credentials, since it means that for all clients.
+    pub(in crate::content) fn tag_is_public(
         &self,
-        access_request: &AccessRequest<'_>,
-        digest: &Digest,
-        media_type: &str,
-        bytes: &Bytes,
+        repository: &Repository,
+        target: &ResolveTarget,
+        digest: Digest,
     ) {
-        let repository = access_request.repository;
-        let (store, links) = (self.access().store(), self.access().links());
-        let link = manifest_link(media_type, bytes.len() as u64);
-        if links.add(repository, digest, &link, LinkEvidence::Bytes)
-            && let Some(_permit) = links.open(repository, digest)
+        if let ResolveTarget::Manifest(Reference::Tag(tag)) = target
+            && self.tagged(repository, target) == Some(digest)
         {
-            log_store_failure(store.put(digest, bytes.clone()).await);
-            self.shared().enqueue(access_request, digest);
+            let tags = vec![(repository.clone(), tag.clone())];
+            log_store_failure(self.access().store().forget(&RecordsToRemove {
+                tags,
+                links: Vec::new(),
+            }));
         }
     }
+
+    /// Reads a manifest from the store if it is linked to the repository.
+    async fn held_manifest(&self, repository: &Repository, digest: &Digest) -> Option<Bytes> {
+        let _permit = self.access().links().open(repository, digest)?;
+        let content = self.access().store().get(digest);
+        content
+            .filter(|content| content.size() <= MAX_MANIFEST as u64)?
+            .read_verified()
+            .await
+            .ok()
+    }
+
+    /// The contents that a manifest lists are not linked, since it can list anything.
+    async fn record(&self, upstream: &Upstream, granted: &GrantedContent) {
+        let GrantedContent {
+            request,
+            known,
+            manifest,
+            ..
+        } = granted;
+        let Some(requested_ms) = granted.requested_ms else {
+            return;
+        };
+        let (repository, digest) = (&request.repository, known.digest);
+        let (store, links) = (self.access().store(), self.access().links());
+        self.record_grant(
+            request,
+            digest,
+            manifest.is_some() || upstream.is_hub(),
+            requested_ms,
+        );
+        // The digest of a signed manifest of Docker's schema 1 is not that of its bytes.
+        let bytes = manifest.as_ref().filter(|bytes| digest.matches(bytes));
+        let evidence = if bytes.is_some() {
+            LinkEvidence::Bytes
+        } else {
+            LinkEvidence::Word
+        };
+        if links.add(repository, &digest, &known.link, evidence)
+            && let Some(bytes) = bytes.filter(|_| store.size_of(&digest).is_none())
+            && let Some(_permit) = links.open(repository, &digest)
+        {
+            log_store_failure(store.put(&digest, bytes.clone()).await);
+        }
+        if let ResolveTarget::Manifest(Reference::Tag(tag)) = &request.target {
+            let record = TagRecord {
+                digest,
+                checked_ms: now_ms(),
+            };
+            log_store_failure(store.set_tag(repository, tag, &record));
+        }
+    }
+}
+
+/// Reads the description of a manifest from upstream's response.
+fn described_by(headers: &HeaderMap, target: &ResolveTarget) -> Option<KnownContent> {
+    let named = || {
+        headers
+            .get("docker-content-digest")?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
+    };
+    let media_type = headers
+        .get(header::CONTENT_TYPE)?
+        .to_str()
+        .ok()?
+        .split(';')
+        .next()?
+        .trim();
+    let link = LinkRecord {
+        manifest: true,
+        media_type: (1..=255)
+            .contains(&media_type.len())
+            .then(|| media_type.to_owned())?,
+        size: content_length(headers).unwrap_or_default(),
+    };
+    Some(KnownContent {
+        digest: digest_of(target).copied().or_else(named)?,
+        link,
+    })
 }

@@ -169,21 +169,38 @@ pub(crate) async fn open_blob(
             .boxed()
         })
     };
-    let opened = match credentials {
-        None => open(None).await,
-        Some(credentials) => loop {
-            let credential = credentials.get(repository).ok_or(ReadError::NoCredential)?;
-            let opened = open(Some(credential.clone())).await;
-            if !matches!(&opened, Err(error) if error.kind() == UpstreamErrorKind::Denied) {
-                break opened;
-            }
-            credentials.drop_refused(repository, &credential);
-            if credentials.get(repository).is_none() {
-                break opened;
-            }
-        },
+    let Some(credentials) = credentials else {
+        return open(None).await.map_err(ReadError::Upstream);
     };
-    opened.map_err(ReadError::Upstream)
+    if let Some(checked) = credentials.checked(repository, digest).await
+        && checked.range() == range
+    {
+        let stream = futures_util::stream::iter([Ok(checked.bytes)]).boxed();
+        return Ok(BlobBody {
+            ranged: range != (0..size),
+            range,
+            stream,
+        });
+    }
+    let mut opened = Err(ReadError::NoCredential);
+    // Clients of one repository may each be shown other content.
+    for credential in credentials.get(repository) {
+        match open(Some(credential.clone())).await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
+                ) =>
+            {
+                if error.is_about_credentials() {
+                    credentials.drop_refused(repository, &credential);
+                }
+                opened = Err(ReadError::Upstream(error));
+            }
+            opened => return opened.map_err(ReadError::Upstream),
+        }
+    }
+    opened
 }
 
 /// The span for reading `origin` from `offset` on. It has no file's URL, which may be signed.
@@ -307,7 +324,7 @@ impl UpstreamRangeReader {
     fn may_wait_out(&self, error: &UpstreamError, outage: &ReadOutage) -> bool {
         let has_started = self.context.shared.view().received_bytes > 0;
         let soon = outage.since.elapsed() < OUTAGE_TIMEOUT;
-        (has_started || error.is_short_limit()) && soon && error.is_retryable()
+        (has_started || error.short_limit().is_some()) && soon && error.is_retryable()
     }
 
     async fn wait_out(&self, outage: &mut ReadOutage) {

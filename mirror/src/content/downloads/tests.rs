@@ -34,7 +34,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         buffers: Buffers::new(&metrics),
         bandwidth: Bandwidth::default(),
         activity: ClientActivity::default(),
-        credentials: StoreKind::Public,
+        kind: StoreKind::Public,
         signer: Arc::new(PieceSigner::from_pkcs8(me.id.clone(), &key).unwrap()),
         metrics: DownloadMetrics::new(&metrics),
         pulls: PullRecorder::new(&metrics),

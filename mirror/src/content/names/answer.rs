@@ -6,25 +6,46 @@ use darner_proto::id::{Host, Role};
 use darner_proto::name::Reference;
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveReply, ResolveTarget, Resolved};
 
-use super::MAX_MANIFEST;
+use super::{MAX_MANIFEST, freshness};
 use crate::content::downloads::ServedFrom;
-use crate::sources::upstream::declared_media_type;
+use crate::sources::upstream::{UpstreamRefusal, declared_media_type};
 
 /// What a name means, and whether anyone may read it.
 #[derive(Debug, Clone)]
 pub enum LookupAnswer {
     /// It exists and is public.
     Found(PublicContent),
-    /// Anonymous readers are refused: only upstream can say whether this caller may read it.
-    NotPublic,
-    /// Like [`LookupAnswer::NotPublic`], in a repository whose other content is public.
-    TargetRefused,
-    /// Upstream answers "not found" to anonymous clients.
-    NotFound,
+    /// Anonymous clients do not get it. Only upstream can say what a client with credentials gets.
+    Refused(LookupRefusal),
     /// Upstream has removed it; this is the last public answer.
     Removed(PublicContent),
     /// Upstream gave no usable answer, and nothing is held.
     Unavailable(LookupFailure),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LookupRefusal {
+    pub kind: RefusalKind,
+    /// `None` if another node reports the refusal, or the registry demands a login.
+    pub response: Option<UpstreamRefusal>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalKind {
+    NotFound,
+    /// The target is refused, which says nothing about other content.
+    Target,
+    /// The repository is not public.
+    Repository,
+}
+
+impl From<RefusalKind> for LookupAnswer {
+    fn from(kind: RefusalKind) -> Self {
+        Self::Refused(LookupRefusal {
+            kind,
+            response: None,
+        })
+    }
 }
 
 impl From<FailureCause> for LookupAnswer {
@@ -51,6 +72,42 @@ pub struct PublicContent {
     pub public_ms: u64,
     /// Beyond its freshness time; upstream cannot be asked, or no longer has it.
     pub stale: bool,
+    /// Why upstream has not confirmed it, if this node knows.
+    pub outage: Option<FailureCause>,
+    /// The registry has answered without a challenge, so it tells every runtime the same.
+    pub unchallenged: bool,
+}
+
+impl PublicContent {
+    /// A fresh answer without the bytes of a manifest.
+    pub(in crate::content) fn new(
+        digest: Digest,
+        size: u64,
+        from: ServedFrom,
+        age_ms: u64,
+    ) -> Self {
+        Self {
+            digest,
+            media_type: String::new(),
+            size,
+            content: Bytes::new(),
+            from,
+            age_ms,
+            public_ms: freshness::public_left(age_ms, false),
+            stale: false,
+            outage: None,
+            unchallenged: false,
+        }
+    }
+
+    pub(super) fn with_manifest(self, media_type: String, content: Bytes) -> Self {
+        Self {
+            media_type,
+            size: content.len() as u64,
+            content,
+            ..self
+        }
+    }
 }
 
 impl From<LookupAnswer> for ResolveReply {
@@ -64,11 +121,14 @@ impl From<LookupAnswer> for ResolveReply {
                 public_ms: found.public_ms,
                 stale: found.stale,
                 fresh_by_default: true,
+                unchallenged: found.unchallenged,
                 content: found.content.into(),
             }),
-            LookupAnswer::NotPublic => Self::NotPublic,
-            LookupAnswer::TargetRefused => Self::TargetRefused,
-            LookupAnswer::NotFound => Self::NotFound,
+            LookupAnswer::Refused(refusal) => match refusal.kind {
+                RefusalKind::NotFound => Self::NotFound,
+                RefusalKind::Target => Self::TargetRefused,
+                RefusalKind::Repository => Self::NotPublic,
+            },
             LookupAnswer::Unavailable(failure) => Self::Unavailable {
                 failure,
                 backoff: std::time::Duration::ZERO,
@@ -79,7 +139,7 @@ impl From<LookupAnswer> for ResolveReply {
 }
 
 /// The digest that `target` names, if it names one.
-pub(super) fn digest_of(target: &ResolveTarget) -> Option<&Digest> {
+pub(crate) fn digest_of(target: &ResolveTarget) -> Option<&Digest> {
     match target {
         ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
             Some(digest)
@@ -98,9 +158,9 @@ pub(super) fn accept(
     let is_seed = host.role == Role::Seed;
     let found = match reply {
         ResolveReply::Found(found) => found,
-        ResolveReply::NotPublic => return Some(LookupAnswer::NotPublic),
-        ResolveReply::TargetRefused => return Some(LookupAnswer::TargetRefused),
-        ResolveReply::NotFound => return Some(LookupAnswer::NotFound),
+        ResolveReply::NotPublic => return Some(RefusalKind::Repository.into()),
+        ResolveReply::TargetRefused => return Some(RefusalKind::Target.into()),
+        ResolveReply::NotFound => return Some(RefusalKind::NotFound.into()),
         ResolveReply::Unavailable { failure, .. } => {
             return Some(LookupAnswer::Unavailable(failure));
         }
@@ -127,6 +187,8 @@ pub(super) fn accept(
         public_ms: found.public_ms,
         // A mirror is asked about a tag only while upstream is unreachable.
         stale: found.stale || !is_seed && digest_of(target).is_none(),
+        outage: None,
+        unchallenged: found.unchallenged,
     }))
 }
 
@@ -144,6 +206,7 @@ mod tests {
             public_ms: 6,
             stale: false,
             fresh_by_default: true,
+            unchallenged: true,
             content: content.to_vec(),
         })
     }

@@ -4,22 +4,114 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
-use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::name::{Reference, Repository};
+use darner_proto::peer::{
+    FailureCause, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
+};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
+use darner_service::shutdown::ProcessShutdown;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use super::answer::{LookupAnswer, PublicContent, accept, digest_of};
-use super::plan;
-use super::records::StalenessLimit;
-use super::{Resolver, freshness};
+use super::answer::{LookupAnswer, PublicContent, RefusalKind, accept, digest_of};
+use super::outage_probe::OutageProbe;
+use super::records::{Records, StalenessLimit};
+use super::{freshness, owners};
 use crate::content::downloads::ServedFrom;
+use crate::sources::swarm::{Peers, SwarmHandle};
 
-impl Resolver {
+/// Clones share the state.
+#[derive(Debug, Clone)]
+pub(super) struct OtherNodes {
+    pub(super) records: Records,
+    pub(super) outages: OutageProbe,
+    pub(super) swarm: SwarmHandle,
+    pub(super) peers: Peers,
+    pub(super) shutdown: ProcessShutdown,
+}
+
+impl OtherNodes {
+    /// The nodes that this one trusts to ask upstream about `target`, in order.
+    pub(super) fn owners(&self, repository: &Repository, target: &ResolveTarget) -> Vec<Host> {
+        let trusted = owners::trusted(target, self.swarm.owners());
+        owners::owners(repository, &trusted, &self.swarm.me().id)
+    }
+
+    /// The answer of an owner. When it is slow, all owners are pinged, so that two silent ones cost one wait.
+    pub(super) async fn ask_owner(
+        &self,
+        owner: &Host,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<LookupAnswer> {
+        let request = self.request(repository, target, ResolveMode::Owner);
+        let ping_owners = async {
+            let owners = self.owners(repository, target);
+            join_all(
+                owners
+                    .iter()
+                    .map(|owner| self.peers.reachability().until_silent(owner)),
+            )
+            .await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            answer = self.ask_node(owner, &request, RESOLVE_TIMEOUT) => answer,
+            never = ping_owners => never,
+        }
+    }
+
+    /// Whether another node says that it could answer in an outage. Its answer is not used.
+    pub(super) async fn have_record(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> bool {
+        let mut hosts = self.owners(repository, target);
+        // Schedulers get the hash of a name only if it is public.
+        if !self.has_seeds() && self.records.store.public_since(repository).is_some() {
+            let of_records = self.swarm.find(&repository_key(repository)).await;
+            hosts = owners::holders(Vec::new(), of_records, &self.swarm.me().id);
+        }
+        let request = self.request(repository, target, ResolveMode::Held);
+        let replies = hosts
+            .iter()
+            .map(|host| self.exchange(host, &request, timeouts::HELD_RECORD.get()));
+        let mut replies: FuturesUnordered<_> = replies.collect();
+        while let Some(reply) = replies.next().await {
+            if let Some(ResolveReply::Found(_)) = reply {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Has the other owners look `target` up again, because upstream has withdrawn it.
+    pub(super) async fn announce_withdrawal(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) {
+        let swarm = &self.swarm;
+        let request = self.request(repository, target, ResolveMode::Recheck);
+        if swarm.me().role != Role::Seed {
+            let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
+            let asked = owners
+                .iter()
+                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get()));
+            join_all(asked).await;
+        } else if let Some(seed) = owners::next_seed(repository, &swarm.owners(), &swarm.me().id) {
+            // That seed may ask this one, and would wait for the look-up that is still running here.
+            let nodes = self.clone();
+            self.shutdown.spawn(async move {
+                nodes.exchange(&seed, &request, RESOLVE_TIMEOUT).await;
+            });
+        }
+    }
+
     /// The last known answer, from this node or another.
     pub(super) async fn last_known(
         &self,
@@ -28,8 +120,8 @@ impl Resolver {
     ) -> Option<PublicContent> {
         if digest_of(target).is_none() && !self.has_seeds() {
             // No owner was asked about the tag, and one may know that it is withdrawn.
-            let swarm = &self.inner.swarm;
-            let owners = plan::owners(repository, &swarm.owners(), &swarm.me().id);
+            let swarm = &self.swarm;
+            let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
             let request = self.request(repository, target, ResolveMode::Held);
             join_all(
                 owners
@@ -39,6 +131,7 @@ impl Resolver {
             .await;
         }
         match self
+            .records
             .held(repository, target, StalenessLimit::Stretched)
             .await
         {
@@ -56,11 +149,14 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
-        let upstream = self.inner.upstreams.get(&repository.registry)?;
+        let upstream = self.records.upstream(repository)?;
         if upstream.keep_removed().is_zero() {
             return None;
         }
-        let held = self.held(repository, target, StalenessLimit::Removed).await;
+        let held = self
+            .records
+            .held(repository, target, StalenessLimit::Removed)
+            .await;
         if held.is_some() && digest_of(target).is_some() {
             return held;
         }
@@ -80,8 +176,8 @@ impl Resolver {
         repository: &Repository,
         digest: &Digest,
     ) -> Option<PublicContent> {
-        let swarm = &self.inner.swarm;
-        let owners = plan::owners(repository, &swarm.owners(), &swarm.me().id);
+        let swarm = &self.swarm;
+        let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         let request = self.request(repository, &target, ResolveMode::Owner);
@@ -96,19 +192,19 @@ impl Resolver {
 
     /// Asks the next seed to learn the tag too, so that it stays known if this seed fails.
     pub(super) fn replicate_to_next_seed(&self, repository: &Repository, target: &ResolveTarget) {
-        let swarm = &self.inner.swarm;
+        let swarm = &self.swarm;
         if swarm.me().role != Role::Seed {
             return;
         }
-        let Some(seed) = plan::next_seed(repository, &swarm.owners(), &swarm.me().id) else {
+        let Some(seed) = owners::next_seed(repository, &swarm.owners(), &swarm.me().id) else {
             return;
         };
-        let (resolver, request) = (
+        let (nodes, request) = (
             self.clone(),
             self.request(repository, target, ResolveMode::Learn),
         );
-        self.inner.shutdown.spawn(async move {
-            resolver
+        self.shutdown.spawn(async move {
+            nodes
                 .ask_node(&seed, &request, timeouts::HELD_RECORD.get())
                 .await;
         });
@@ -120,8 +216,8 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
     ) -> LookupAnswer {
-        let swarm = &self.inner.swarm;
-        let seed = plan::next_seed(repository, &swarm.owners(), &swarm.me().id);
+        let swarm = &self.swarm;
+        let seed = owners::next_seed(repository, &swarm.owners(), &swarm.me().id);
         let copy = self.newest(
             seed.as_slice(),
             repository,
@@ -142,7 +238,7 @@ impl Resolver {
         let ResolveRequest {
             repository, target, ..
         } = request;
-        let reply = match timeout(time_limit, self.inner.peers.resolve(host, request)).await {
+        let reply = match timeout(time_limit, self.peers.resolve(host, request)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => {
                 tracing::debug!(host = %host.id, source = %repository, %error, "a look-up at another node failed");
@@ -160,12 +256,14 @@ impl Resolver {
         } = &reply
         {
             let is_seed = host.role == Role::Seed;
-            if is_seed && let Some(upstream) = self.inner.upstreams.get(&repository.registry) {
+            if is_seed && let Some(upstream) = self.records.upstream(repository) {
                 // The registry's rate limit applies to the whole cluster.
-                upstream.record_peer_rate_limit(*backoff);
+                upstream.record_peer_rate_limit(&repository.name, *backoff);
             }
             if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds()) {
-                self.record_withdrawal(repository, target, withdrawal).await;
+                self.records
+                    .record_withdrawal(repository, target, withdrawal)
+                    .await;
             }
         }
         Some(reply)
@@ -194,7 +292,7 @@ impl Resolver {
             }
             LookupAnswer::Found(found) => {
                 let is_tag = digest_of(target).is_none();
-                let was_held = is_tag && self.inner.records.holds_manifest(&found.digest);
+                let was_held = is_tag && self.records.holds_manifest(&found.digest);
                 self.record_answer(request, found, requested_ms).await;
                 // The check of a tag is no cache miss.
                 if was_held {
@@ -202,17 +300,17 @@ impl Resolver {
                 }
             }
             // A mirror's refusal cannot be verified, so upstream is asked.
-            LookupAnswer::NotPublic | LookupAnswer::TargetRefused | LookupAnswer::NotFound
-                if host.role != Role::Seed =>
-            {
-                return None;
-            }
-            // The seed may not know that the repository was public, so this node checks for an outage itself.
-            LookupAnswer::NotPublic => {
-                return Some(self.denied(repository, target, requested_ms).await.0);
-            }
-            LookupAnswer::NotFound | LookupAnswer::TargetRefused => {
-                self.withdraw(repository, target, requested_ms).await;
+            LookupAnswer::Refused(_) if host.role != Role::Seed => return None,
+            LookupAnswer::Refused(refusal) => {
+                // The seed may not know that the repository was public, so this node checks for an outage itself.
+                if refusal.kind != RefusalKind::NotFound
+                    && self.outages.refuses_all(repository).await
+                {
+                    return Some(FailureCause::RefusesAll.into());
+                }
+                self.records
+                    .record_refusal(repository, target, refusal.kind, requested_ms)
+                    .await;
             }
             LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => {}
         }
@@ -237,10 +335,10 @@ impl Resolver {
             && digest_of(&request.target).is_none()
             && !found.fresh_by_default
             && !found.stale
-            && age_at_request > self.fresh_for_ms(&request.repository)
+            && age_at_request > self.records.fresh_for_ms(&request.repository)
     }
 
-    /// Whether another node's answer may be older than a withdrawal that this node knows of. A fresh answer of a seed
+    /// Whether another node's answer may be older than a withdrawal or a digest that this node knows of. A fresh answer of a seed
     /// that asks upstream for the cluster never is.
     fn is_outdated(
         &self,
@@ -257,13 +355,25 @@ impl Resolver {
         if *mode == ResolveMode::Owner && found.from == ServedFrom::Seed && !found.stale {
             return false;
         }
-        let refused = self.inner.records.store.withdrawn_at(repository, None);
+        let refused = self.records.store.withdrawn_at(repository, None);
         // The age of an answer about a digest is that of the repository, which may have lost just this content.
         let checked_ms = digest_of(target)
             .is_none()
             .then(|| requested_ms.saturating_sub(found.age_ms));
-        refused.is_some_and(|refused| public_since(*mode, found, requested_ms) <= refused)
-            || self.is_withdrawn(repository, target, &found.digest, checked_ms)
+        let known = match target {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => self.records.store.tag(repository, tag),
+            _ => None,
+        };
+        // Upstream has since named another digest, whose manifest this node lacks.
+        let is_overtaken = known.zip(checked_ms).is_some_and(|(known, checked_ms)| {
+            known.digest != found.digest
+                && !freshness::replaces(checked_ms, known.checked_ms, now_ms())
+        });
+        is_overtaken
+            || refused.is_some_and(|refused| public_since(*mode, found, requested_ms) <= refused)
+            || self
+                .records
+                .is_withdrawn(repository, target, &found.digest, checked_ms)
     }
 
     /// Records another node's answer. Ages count from before the request, so that it never seems fresher than it is.
@@ -273,22 +383,36 @@ impl Resolver {
         found: &PublicContent,
         requested_ms: u64,
     ) {
-        let records = &self.inner.records;
+        let records = &self.records;
         let repository = &request.repository;
-        self.reinstate(repository, &request.target, &found.digest, requested_ms);
-        self.keep_public(repository, public_since(request.mode, found, requested_ms));
+        self.records
+            .reinstate(repository, &request.target, &found.digest, requested_ms);
+        self.records
+            .keep_public(repository, public_since(request.mode, found, requested_ms));
         match &request.target {
             ResolveTarget::Blob(digest) => records.keep_blob(repository, digest, found.size),
             ResolveTarget::Manifest(reference) => {
                 records
                     .keep_manifest(repository, &found.digest, &found.media_type, &found.content)
                     .await;
+                let head_confirms = records
+                    .upstream(repository)
+                    .is_some_and(|upstream| upstream.is_same_for_all());
+                if request.mode == ResolveMode::Owner
+                    && !found.stale
+                    && (head_confirms || digest_of(&request.target).is_some())
+                {
+                    records
+                        .confirm(repository, found.digest, found.age_ms)
+                        .await;
+                }
                 if let Reference::Tag(tag) = reference {
                     let mut checked = requested_ms.saturating_sub(found.age_ms);
                     if found.from != ServedFrom::Seed {
                         // Mirrors pass tags on to each other during an outage; such a tag must never be fresh.
-                        checked =
-                            checked.min(requested_ms.saturating_sub(self.fresh_for_ms(repository)));
+                        checked = checked.min(
+                            requested_ms.saturating_sub(self.records.fresh_for_ms(repository)),
+                        );
                     }
                     records.keep_tag(repository, tag, found.digest, checked);
                 }
@@ -296,38 +420,29 @@ impl Resolver {
         }
     }
 
-    /// Handles the manager's report that a tag now means `digest`. Only upstream and seeds are trusted with tags, so a
-    /// differing record is just marked stale, and the next look-up asks them.
-    pub fn mark_tag_stale(&self, repository: &Repository, tag: &Tag, digest: &Digest) {
-        let latest = now_ms().saturating_sub(self.fresh_for_ms(repository));
-        self.inner.records.age_tag(repository, tag, digest, latest);
-    }
-
-    pub(super) fn fresh_for_ms(&self, repository: &Repository) -> u64 {
-        let upstream = self.inner.upstreams.get(&repository.registry);
-        let fresh = upstream.map_or(Duration::ZERO, |upstream| upstream.tag_ttl());
-        u64::try_from(fresh.as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn has_seeds(&self) -> bool {
-        let swarm = &self.inner.swarm;
+    pub(super) fn has_seeds(&self) -> bool {
+        let swarm = &self.swarm;
         let is_seed = |host: &Host| host.role == Role::Seed;
         is_seed(swarm.me()) || swarm.owners().iter().any(is_seed)
     }
 
     /// Whether there is no seed and upstream is unreachable. Only then is a mirror's answer about a tag used.
     fn is_left_to_mirrors(&self, repository: &Repository) -> bool {
-        !self.has_seeds() && self.all_endpoints_down(repository)
+        !self.has_seeds()
+            && self
+                .records
+                .upstream(repository)
+                .is_some_and(|upstream| upstream.all_endpoints_down())
     }
 
     /// Asks nodes that hold the repository's records or the content.
-    async fn ask_holders(
+    pub(super) async fn ask_holders(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
     ) -> Option<PublicContent> {
-        let swarm = &self.inner.swarm;
+        let swarm = &self.swarm;
         let mut of_records = swarm.find(&repository_key(repository)).await;
         // No node has seen the repository public. It may be private, and then schedulers must not learn its digests.
         if of_records.is_empty() {
@@ -338,9 +453,9 @@ impl Resolver {
             None => Vec::new(),
         };
         if !self.is_left_to_mirrors(repository) {
-            of_records = plan::trusted(target, of_records);
+            of_records = owners::trusted(target, of_records);
         }
-        let holders = plan::holders(of_content, of_records, &swarm.me().id);
+        let holders = owners::holders(of_content, of_records, &swarm.me().id);
         self.newest(&holders, repository, target, limit).await
     }
 
@@ -385,12 +500,14 @@ impl Resolver {
         target: &ResolveTarget,
         mode: ResolveMode,
     ) -> ResolveRequest {
-        let upstream = self.inner.upstreams.get(&repository.registry);
+        let upstream = self.records.upstream(repository);
         ResolveRequest {
             repository: repository.clone(),
             target: target.clone(),
             mode,
-            backoff: upstream.map_or(Duration::ZERO, |upstream| upstream.rate_limit_left()),
+            backoff: upstream.map_or(Duration::ZERO, |upstream| {
+                upstream.rate_limit_left(&repository.name)
+            }),
         }
     }
 }

@@ -4,13 +4,15 @@
 //! The mirror probes another public repository. It believes the refusal only if the probe succeeds, or if there is no
 //! repository to probe.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::name::{RegistryName, Repository};
 use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
-use super::{Resolver, freshness, public_stale_for};
+use super::freshness;
+use super::records::{Records, public_stale_for};
 use crate::cache::LazyCache;
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
@@ -20,22 +22,30 @@ const OUTAGE_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of cached failed probes.
 const MAX_OUTAGES: u64 = 1000;
 
-/// Registries that refuse anonymous access to all public repositories.
-pub(super) type RegistryOutages = LazyCache<RegistryName, ()>;
-
-pub(super) fn outages() -> RegistryOutages {
-    LazyCache::expiring(MAX_OUTAGES, OUTAGE_TTL)
+/// Clones share the state.
+#[derive(Debug, Clone)]
+pub(super) struct OutageProbe {
+    records: Records,
+    /// Registries that refuse anonymous access to all public repositories.
+    outages: Arc<LazyCache<RegistryName, ()>>,
 }
 
-impl Resolver {
+impl OutageProbe {
+    pub(super) fn new(records: &Records) -> Self {
+        Self {
+            records: records.clone(),
+            outages: Arc::new(LazyCache::expiring(MAX_OUTAGES, OUTAGE_TTL)),
+        }
+    }
+
     pub(super) async fn refuses_all(&self, repository: &Repository) -> bool {
         let registry = &repository.registry;
-        let upstream = self.inner.upstreams.get(registry);
+        let upstream = self.records.upstream(repository);
         let Some(upstream) = upstream.filter(|upstream| upstream.is_public()) else {
             return false;
         };
         let lasts = public_stale_for(&upstream).max(upstream.keep_removed());
-        let mut known = self.inner.records.public(registry);
+        let mut known = self.records.public(registry);
         let now = now_ms();
         known.retain(|(_, since)| now.saturating_sub(*since) < freshness::millis(lasts));
         let Some(witness) = probe_target(repository, &known) else {
@@ -49,8 +59,7 @@ impl Resolver {
             tracing::warn!(%registry, source = %repository, %witness, "the registry refuses access to public repositories; treating it as an outage");
             Ok(())
         };
-        let outages = &self.inner.outages;
-        let refused = outages.try_get_with(registry.clone(), refused);
+        let refused = self.outages.try_get_with(registry.clone(), refused);
         refused.await.is_ok()
     }
 }

@@ -1,28 +1,34 @@
 //! What this node knows of repositories: reads and writes the store's records of them.
 //!
 //! A record is used only if it is within the [`StalenessLimit`] and its repository is still public. A manifest's record also
-//! needs the manifest's bytes.
+//! needs the manifest's bytes. By digest it is fresh only for a few minutes after upstream confirmed that very manifest: the
+//! registry may block or delete one image of a repository.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
+use darner_proto::id::repository_key;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
 use darner_proto::peer::ResolveTarget;
 use darner_service::clock::now_ms;
 use tokio::time::Instant;
 
 use super::answer::PublicContent;
-use super::freshness::{self, RecordAge, RecordFreshness};
+use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordAge, RecordFreshness};
 use super::{MAX_MANIFEST, children};
 use crate::cache::LazyCache;
+use crate::content::access::grants::GRANT_LIFETIME;
 use crate::content::downloads::ServedFrom;
 use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
-use crate::sources::upstream::declared_media_type;
+use crate::sources::swarm::SwarmHandle;
+use crate::sources::upstream::{Upstream, Upstreams, declared_media_type};
 
 /// The limit on remembered times of records from the future.
 const MAX_FUTURE_TIMES: u64 = 10_000;
+/// The limit on remembered confirmations. Upstream is asked again for the others.
+const MAX_CONFIRMED: u64 = 10_000;
 
 /// How old an answer may be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,10 +43,10 @@ pub(super) enum StalenessLimit {
 
 /// Lifetimes of records, each as a pair: how long it is fresh, and when it expires.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RecordLifetimes {
-    pub(super) tag: (Duration, Duration),
+struct RecordLifetimes {
+    tag: (Duration, Duration),
     /// For the verdict that the repository is public.
-    pub(super) public: (Duration, Duration),
+    public: (Duration, Duration),
 }
 
 impl StalenessLimit {
@@ -56,17 +62,113 @@ impl StalenessLimit {
 #[derive(Debug, Clone)]
 pub(super) struct Records {
     pub(super) store: ContentStore,
+    pub(super) upstreams: Upstreams,
+    swarm: SwarmHandle,
     /// When each time in the future was first found in a record. The monotonic clock measures from there.
     future_times: Arc<LazyCache<u64, Instant>>,
+    /// When upstream last confirmed each manifest to an anonymous client.
+    pub(super) confirmed: Arc<LazyCache<(Repository, Digest), Instant>>,
+}
+
+/// How long a repository counts as public while upstream is unreachable.
+pub(super) fn public_stale_for(upstream: &Upstream) -> Duration {
+    MAX_STALE_AGE.max(upstream.tag_stale())
 }
 
 impl Records {
-    pub(super) fn new(store: ContentStore) -> Self {
-        let future_times = Arc::new(LazyCache::sized(MAX_FUTURE_TIMES, |_, _| 1, None));
+    pub(super) fn new(store: &ContentStore, upstreams: &Upstreams, swarm: &SwarmHandle) -> Self {
         Self {
-            store,
-            future_times,
+            store: store.clone(),
+            upstreams: upstreams.clone(),
+            swarm: swarm.clone(),
+            future_times: Arc::new(LazyCache::sized(MAX_FUTURE_TIMES, |_, _| 1, None)),
+            confirmed: Arc::new(LazyCache::recently_used(MAX_CONFIRMED, |_| 1, PUBLIC_FOR)),
         }
+    }
+
+    /// `None` if the registry is not configured on this node.
+    pub(super) fn upstream(&self, repository: &Repository) -> Option<Upstream> {
+        self.upstreams.get(&repository.registry)
+    }
+
+    /// The registry's `tag_ttl`, in milliseconds.
+    pub(super) fn fresh_for_ms(&self, repository: &Repository) -> u64 {
+        self.upstream(repository)
+            .map_or(0, |upstream| freshness::millis(upstream.tag_ttl()))
+    }
+
+    /// Answers from the records, if possible.
+    pub(super) async fn held(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        limit: StalenessLimit,
+    ) -> Option<PublicContent> {
+        let upstream = self.upstream(repository)?;
+        let (tag, public) = match limit {
+            StalenessLimit::Removed => (upstream.keep_removed(), upstream.keep_removed()),
+            StalenessLimit::Fresh | StalenessLimit::Stretched => {
+                (upstream.tag_stale(), public_stale_for(&upstream))
+            }
+        };
+        let lifetimes = RecordLifetimes {
+            tag: (upstream.tag_ttl(), tag),
+            public: (PUBLIC_FOR, public),
+        };
+        let confirmed_for = match (target, limit) {
+            (ResolveTarget::Manifest(Reference::Digest(digest)), StalenessLimit::Fresh) => {
+                Some(self.confirmed_for(repository, digest).await?)
+            }
+            _ => None,
+        };
+        let mut found = self
+            .look_up_record(repository, target, limit, lifetimes)
+            .await?;
+        if self.is_withdrawn(repository, target, &found.digest, None) {
+            return None;
+        }
+        found.age_ms = confirmed_for.map_or(found.age_ms, freshness::millis);
+        found.unchallenged =
+            !found.content.is_empty() && !upstream.challenges(&repository.name).await;
+        Some(found)
+    }
+
+    /// The time since upstream confirmed a manifest; `None` if that is too long ago.
+    pub(super) async fn confirmed_for(
+        &self,
+        repository: &Repository,
+        digest: &Digest,
+    ) -> Option<Duration> {
+        let age = self
+            .confirmed
+            .get(&(repository.clone(), *digest))
+            .await?
+            .elapsed();
+        (age < GRANT_LIFETIME.max(self.upstream(repository)?.tag_ttl())).then_some(age)
+    }
+
+    /// Records that upstream confirmed a manifest `age_ms` ago.
+    pub(super) async fn confirm(&self, repository: &Repository, digest: Digest, age_ms: u64) {
+        if let Some(at) = Instant::now().checked_sub(Duration::from_millis(age_ms)) {
+            self.confirmed
+                .insert((repository.clone(), digest), at)
+                .await;
+        }
+    }
+
+    /// Whether a record says that `target` was public, however long ago.
+    pub(super) fn has_record(&self, repository: &Repository, target: &ResolveTarget) -> bool {
+        let is_recorded = match target {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => {
+                self.store.tag(repository, tag).is_some()
+            }
+            ResolveTarget::Manifest(Reference::Digest(digest)) | ResolveTarget::Blob(digest) => {
+                self.store.link(repository, digest).is_some()
+            }
+        };
+        is_recorded
+            && self.store.public_since(repository).is_some()
+            && self.withdrawn_at(repository, Some(target)).is_none()
     }
 
     async fn age(&self, answered_ms: u64, lifetimes: (Duration, Duration)) -> RecordAge {
@@ -81,8 +183,7 @@ impl Records {
         freshness::classify(answered_ms, now, known_for, lifetimes)
     }
 
-    /// Answers from the records, if possible.
-    pub(super) async fn look_up_record(
+    async fn look_up_record(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
@@ -113,7 +214,7 @@ impl Records {
                 // A manifest may be wrong about a size; the size of held content is certain.
                 let size = self.store.size_of(digest).unwrap_or(link.size);
                 let known = !link.manifest;
-                known.then(|| found(*digest, String::new(), size, public, public))
+                known.then(|| found(*digest, size, public, public))
             }
         }
     }
@@ -130,13 +231,11 @@ impl Records {
             return None;
         }
         let content = self.bytes(digest).await?;
-        let size = content.len() as u64;
         let media_type = match link.media_type.is_empty() {
             true => declared_media_type(&content)?,
             false => link.media_type,
         };
-        let found = found(*digest, media_type, size, record_age, public);
-        Some(PublicContent { content, ..found })
+        Some(found(*digest, 0, record_age, public).with_manifest(media_type, content))
     }
 
     /// Whether content of this digest is held that could be a manifest.
@@ -270,20 +369,18 @@ impl Records {
         }
     }
 
-    /// Records that the repository was public at `since_ms`. Returns whether that is the first such record.
-    pub(super) fn keep_public(&self, repository: &Repository, since_ms: u64) -> bool {
+    /// Records that the repository was public at `since_ms`, unless upstream has refused it since.
+    pub(super) fn keep_public(&self, repository: &Repository, since_ms: u64) {
+        if !self.store.reinstate(repository, None, since_ms) {
+            return;
+        }
         let (known, now) = (self.store.public_since(repository), now_ms());
         if known.is_none_or(|known| freshness::replaces(since_ms, known, now)) {
             log_failure(repository, self.store.set_public(repository, since_ms));
         }
-        known.is_none()
-    }
-
-    /// For how many more milliseconds the verdict that the repository is public stays fresh.
-    pub(super) fn public_left(&self, repository: &Repository) -> u64 {
-        let since = self.store.public_since(repository).unwrap_or(0);
-        let age = now_ms().saturating_sub(since);
-        freshness::public_left(age, false)
+        if known.is_none() {
+            self.swarm.announce(vec![repository_key(repository)]);
+        }
     }
 
     /// The registry's public repositories, and when each was last confirmed as public.
@@ -292,24 +389,13 @@ impl Records {
     }
 }
 
-fn found(
-    digest: Digest,
-    media_type: String,
-    size: u64,
-    record_age: RecordAge,
-    public: RecordAge,
-) -> PublicContent {
+fn found(digest: Digest, size: u64, record_age: RecordAge, public: RecordAge) -> PublicContent {
     let stale =
         record_age.state != RecordFreshness::Fresh || public.state != RecordFreshness::Fresh;
     PublicContent {
-        digest,
-        media_type,
-        size,
-        content: Bytes::new(),
-        from: ServedFrom::Store,
-        age_ms: record_age.age_ms,
         public_ms: freshness::public_left(public.age_ms, stale),
         stale,
+        ..PublicContent::new(digest, size, ServedFrom::Store, record_age.age_ms)
     }
 }
 

@@ -24,7 +24,6 @@ use darner_proto::peer::{
     PATH_PREFIX, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
 };
 use darner_proto::wire;
-use darner_service::clock::now_ms;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
@@ -152,12 +151,16 @@ impl ResolverTestNode {
 impl Resolver {
     async fn manifest(&self, repository: &Repository, reference: &Reference) -> ResolveReply {
         let target = ResolveTarget::Manifest(reference.clone());
-        self.look_up(repository, target).await.into()
+        self.look_up(repository, &target, Asker::Client)
+            .await
+            .into()
     }
 
     async fn blob(&self, repository: &Repository, digest: &Digest) -> ResolveReply {
         let target = ResolveTarget::Blob(*digest);
-        self.look_up(repository, target).await.into()
+        self.look_up(repository, &target, Asker::Client)
+            .await
+            .into()
     }
 }
 
@@ -433,6 +436,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     let holders = [older.host.clone(), younger.host.clone()];
     let answer = node
         .resolver
+        .nodes
         .newest(
             &holders,
             &repository_named("a"),
@@ -445,6 +449,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     let layer = ResolveTarget::Blob(image.layer);
     let answer = node
         .resolver
+        .nodes
         .newest(
             &holders,
             &repository_named("a"),

@@ -9,24 +9,80 @@
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
-use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository};
-use darner_proto::peer::{RESOLVE_TIMEOUT, ResolveMode, ResolveTarget, Withdrawal};
-use darner_proto::timeouts;
+use darner_proto::peer::{ResolveTarget, Withdrawal};
 use darner_service::clock::now_ms;
-use futures_util::future::join_all;
 
-use super::answer::digest_of;
-use super::{Resolver, freshness, plan};
+use super::answer::{RefusalKind, digest_of};
+use super::check::RefusedName;
+use super::freshness;
+use super::records::Records;
 
-impl Resolver {
+impl Records {
+    pub(super) fn refused_name(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> RefusedName {
+        let was_served = self.has_record(repository, target);
+        RefusedName {
+            was_served,
+            stands_for_repository: Revision::of_repository(repository).is_some()
+                || self.store.withdrawn_at(repository, None).is_some()
+                || was_served && self.keeps_removed(repository),
+        }
+    }
+
+    /// Records that upstream refused `target` at `at_ms`. Returns whether that outdates a record of this node.
+    pub(super) async fn record_refusal(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        kind: RefusalKind,
+        at_ms: u64,
+    ) -> bool {
+        let was_public = self.store.public_since(repository).is_some();
+        let is_public_registry = self
+            .upstream(repository)
+            .is_some_and(|upstream| upstream.is_public());
+        // Without a record there was no probe for an outage, so the refusal must not outrank the records of other nodes.
+        if kind != RefusalKind::NotFound && !was_public && is_public_registry {
+            return false;
+        }
+        let tagged = match target {
+            ResolveTarget::Manifest(Reference::Tag(tag)) => self.store.tag(repository, tag),
+            _ => None,
+        };
+        // The manifest may be deleted or blocked too. It is served again when upstream has confirmed it.
+        if let Some(digest) = tagged.map(|record| record.digest) {
+            self.confirmed
+                .invalidate(&(repository.clone(), digest))
+                .await;
+            if kind != RefusalKind::NotFound && self.has_record(repository, target) {
+                self.withdraw(repository, &target.by_digest(digest), at_ms)
+                    .await;
+            }
+        }
+        match kind {
+            RefusalKind::NotFound | RefusalKind::Target => {
+                self.withdraw(repository, target, at_ms).await
+            }
+            RefusalKind::Repository => {
+                if was_public {
+                    self.withdraw(repository, target, at_ms).await;
+                }
+                self.withdraw_repository(repository, at_ms).await
+            }
+        }
+    }
+
     /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
-    pub fn withdrawn_at(
+    pub(super) fn withdrawn_at(
         &self,
         repository: &Repository,
         target: Option<&ResolveTarget>,
     ) -> Option<u64> {
-        let at_ms = self.inner.records.store.withdrawn_at(repository, target);
+        let at_ms = self.store.withdrawn_at(repository, target);
         at_ms.filter(|_| target.is_none() || !self.keeps_removed(repository))
     }
 
@@ -38,7 +94,7 @@ impl Resolver {
         target: &ResolveTarget,
         at_ms: u64,
     ) -> bool {
-        let store = &self.inner.records.store;
+        let store = &self.store;
         let confirmed = match target {
             ResolveTarget::Manifest(Reference::Tag(tag)) => store.tag(repository, tag),
             _ => None,
@@ -49,14 +105,14 @@ impl Resolver {
         if outdates && digest_of(target).is_some() && fresh_for_ms > 0 {
             // Registries remove the parts of an image when its tag has moved, so cached tags are checked again.
             let latest_ms = now_ms().saturating_sub(fresh_for_ms);
-            self.inner.records.age_tags(repository, latest_ms);
+            self.age_tags(repository, latest_ms);
         }
         outdates
     }
 
-    /// As [`Resolver::withdraw`], for a repository that is no longer public.
-    pub(super) async fn withdraw_repository(&self, repository: &Repository, at_ms: u64) -> bool {
-        let store = &self.inner.records.store;
+    /// As [`Records::withdraw`], for a repository that is no longer public.
+    async fn withdraw_repository(&self, repository: &Repository, at_ms: u64) -> bool {
+        let store = &self.store;
         let mut refused = vec![repository.clone()];
         if let Some(revision) = Revision::of_repository(repository) {
             let public = store.public_repositories(&repository.registry).into_iter();
@@ -82,7 +138,7 @@ impl Resolver {
         digest: &Digest,
         at_ms: u64,
     ) {
-        let store = &self.inner.records.store;
+        let store = &self.store;
         store.reinstate(repository, None, at_ms);
         store.reinstate(repository, Some(target), at_ms);
         store.reinstate(repository, Some(&target.by_digest(*digest)), at_ms);
@@ -111,7 +167,7 @@ impl Resolver {
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<Withdrawal> {
-        let store = &self.inner.records.store;
+        let store = &self.store;
         [None, Some(target)].into_iter().find_map(|target| {
             Some(Withdrawal {
                 whole_repository: target.is_none(),
@@ -134,31 +190,8 @@ impl Resolver {
         };
     }
 
-    /// Has the other owners look `target` up again.
-    pub(super) async fn announce_withdrawal(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) {
-        let swarm = &self.inner.swarm;
-        let request = self.request(repository, target, ResolveMode::Recheck);
-        if swarm.me().role != Role::Seed {
-            let owners = plan::owners(repository, &swarm.owners(), &swarm.me().id);
-            let asked = owners
-                .iter()
-                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get()));
-            join_all(asked).await;
-        } else if let Some(seed) = plan::next_seed(repository, &swarm.owners(), &swarm.me().id) {
-            // That seed may ask this one, and would wait for the look-up that is still running here.
-            let resolver = self.clone();
-            self.inner.shutdown.spawn(async move {
-                resolver.exchange(&seed, &request, RESOLVE_TIMEOUT).await;
-            });
-        }
-    }
-
     pub(super) fn keeps_removed(&self, repository: &Repository) -> bool {
-        let upstream = self.inner.upstreams.get(&repository.registry);
+        let upstream = self.upstream(repository);
         upstream.is_some_and(|upstream| !upstream.keep_removed().is_zero())
     }
 }

@@ -18,11 +18,12 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
-use futures_util::stream::{self, BoxStream, StreamExt as _};
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
 use super::pass_through::{self, PassThroughStream};
 use super::{ContentBlocked, ContentService, Descriptor, FetchError};
+use crate::content::access::checker::{AccessRequest, OwnAnswer};
 use crate::content::downloads::integrity::StoredReader;
 use crate::content::downloads::{
     ClientKind, DownloadError, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom,
@@ -108,6 +109,15 @@ impl ContentService {
         deadline: Instant,
     ) -> Result<(ContentBody, ServedFrom), OpenError> {
         self.check(content)?;
+        if let Some(request) = content.unchecked.clone() {
+            let spans = self
+                .clone()
+                .open_when_checked(content.clone(), *request, ranges, client);
+            return Ok((
+                ContentBody::Spans(stream::once(spans).try_flatten().boxed()),
+                ServedFrom::Upstream,
+            ));
+        }
         let is_whole = ranges == [0..content.size];
         let is_rest = ranges.iter().any(|range| range.end == content.size);
         let opened = timeout_at(deadline, async {
@@ -148,6 +158,32 @@ impl ContentService {
             Some(since) if since < refuse_for => Err(OpenError::CannotResume),
             _ => opened,
         }
+    }
+
+    /// Waits for upstream's answer to the check of a blob. A refusal cuts the response, and the client's retry gets it.
+    async fn open_when_checked(
+        self,
+        blob: Descriptor,
+        request: AccessRequest,
+        ranges: Vec<Range<u64>>,
+        client: ClientKind,
+    ) -> io::Result<BoxStream<'static, io::Result<FileSpan>>> {
+        let private = self
+            .private_of(&blob)
+            .ok_or(io::ErrorKind::PermissionDenied)?;
+        match private.checker.ask(request).await {
+            OwnAnswer::Granted(granted) if granted.known.link.size == blob.size => {}
+            _ => {
+                return Err(io::Error::other(
+                    "the registry has not given this client the blob",
+                ));
+            }
+        }
+        let (spans, _) = self
+            .open_spans(&blob, ranges, client)
+            .await
+            .map_err(io::Error::other)?;
+        Ok(spans)
     }
 
     /// The body of a manifest. A large one is sent from its file if it is held, so that slow clients keep none in memory.

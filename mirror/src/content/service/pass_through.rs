@@ -149,7 +149,8 @@ impl PassThroughStream {
             None => {
                 self.meter.set_activity(DownloadActivity::ReadingUpstream);
                 let (parts, range) = (self.downloads.parts(), self.left.clone());
-                let (credentials, part) = (parts.credentials.as_ref(), (range.clone(), self.size));
+                let (credentials, part) =
+                    (parts.kind.client_credentials(), (range.clone(), self.size));
                 let body = read::open_origin(
                     &parts.upstreams,
                     credentials,

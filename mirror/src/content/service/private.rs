@@ -4,7 +4,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 
-use super::{ContentService, Descriptor};
+use super::{Caller, ContentService, Descriptor};
 use crate::content::access::checker::AccessChecker;
 use crate::content::downloads::{DownloadScope, Downloads};
 use crate::content::sharing::PrivateSharing;
@@ -30,7 +30,7 @@ impl ContentService {
         is_wanted: impl Fn(&SwarmKey) -> bool,
     ) -> Option<()> {
         let target = ResolveTarget::Blob(digest);
-        let blob = self.resolve(repository, &target, self.operator(repository));
+        let blob = self.resolve(repository, &target, Caller::operator());
         let blob = blob.await.ok()?;
         match self.scope_of(&blob).await {
             DownloadScope::Private(key) if is_wanted(&key) => {

@@ -1,33 +1,41 @@
-//! Turns a name into a [`Descriptor`]: anonymously first, then with the caller's credentials.
+//! Turns a name into a [`Descriptor`]. [`super::resolution`] decides which answer of the registry the caller gets; this file
+//! applies the operator's blocks and open repositories to it.
 //!
 //! For private content upstream is asked first, whether the content is held or not, so that a refusal tells nothing
 //! about the store.
 
+use std::time::Duration;
+
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::oci::manifest_digest;
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::metrics::MetricsRegistry;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, ready};
-use http::{HeaderMap, header};
+use http::{HeaderMap, StatusCode, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::time::{Instant, timeout_at};
 
+use super::resolution::Resolved;
+use super::resolve_call::{CallOutcome, ResolveCall};
 use super::{ContentService, Descriptor, Freshness, ManifestBytes};
-use crate::content::access::checker::{AccessDecision, AccessRequest};
-use crate::content::access::grants::AccessStep;
-use crate::content::access::manifests::ManifestError;
-use crate::content::names::{LookupAnswer, PublicContent};
+use crate::content::access::checker::{GrantedContent, OwnAnswer};
+use crate::content::names::{LookupAnswer, PublicContent, digest_of};
+use crate::sources::upstream::UpstreamRefusal;
 use crate::sources::upstream::hub::listing::present_name;
+
+/// No client waits for the operator's requests, so registries get more time.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The program that asks for content.
 pub(crate) struct Caller<'a> {
     pub(crate) kind: CallerKind,
-    /// Its `Accept` and `Authorization` for upstream. Awaited only for private content, since a token may cost a request.
-    pub(crate) headers: BoxFuture<'a, Result<HeaderMap, ResolveError>>,
+    /// Whether it has sent `HEAD`, which a registry may answer differently from `GET`.
+    pub(crate) is_head: bool,
+    /// Its `Accept` and `Authorization` for upstream. Awaited only if they are sent, since a token may cost a request.
+    pub(crate) headers: BoxFuture<'a, HeaderMap>,
     /// Whether it may use a password: its connection cannot be read by other machines.
     pub(crate) may_send_passwords: bool,
     /// The time by which there must be an answer.
@@ -39,31 +47,41 @@ pub(crate) enum CallerKind {
     Anonymous,
     /// A client that sends credentials. Upstream may have content for it that anonymous clients do not find.
     WithCredentials,
-    /// This node on the operator's order. It needs the current meaning of a tag, and uses its credentials only where
-    /// anonymous requests are refused.
+    /// A client of a repository that the operator has opened. It counts as a client with the operator's credentials, so
+    /// grants, links and the private store apply unchanged.
+    OfOpenRepository,
+    /// This node on the operator's order, with the operator's credentials. It needs the current meaning of a tag.
     Operator,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum ResolveError {
     Blocked,
-    /// Upstream answers "not found" to anonymous clients.
+    /// Upstream answers "not found" to anonymous clients, as another node reports.
     NotFound,
-    /// Anonymous clients are refused, and this node has no store for private content or no credentials.
+    /// Anonymous clients are refused, and there are no credentials or no store for private content.
     NotPublic,
-    /// Upstream did not grant this caller access. Its own response says why.
-    Denied,
+    /// Upstream's own refusal of this caller, or its challenge.
+    Refused(UpstreamRefusal),
     /// Upstream granted access, but did not describe the content.
     Undescribed,
-    /// Like [`ResolveError::Denied`], for content that upstream has removed. If upstream says "not found" to this caller
-    /// too, the caller may have the last public version.
-    Removed(Box<Descriptor>),
     /// Upstream cannot say now whether the caller has access.
     AccessUnknown(Option<FailureCause>),
-    /// The caller has access, but the manifest could not be read.
-    Manifest(ManifestError),
     /// Upstream cannot be asked, and nothing is held.
     Unavailable(LookupFailure),
+}
+
+impl ResolveError {
+    /// Whether other credentials may succeed.
+    pub(crate) fn is_about_credentials(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => matches!(
+                refusal.status,
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            ),
+            error => matches!(error, Self::NotPublic),
+        }
+    }
 }
 
 impl CallerKind {
@@ -80,9 +98,18 @@ impl Caller<'_> {
     pub(crate) fn anonymous(deadline: Instant) -> Self {
         Self {
             kind: CallerKind::Anonymous,
-            headers: ready(Ok(HeaderMap::new())).boxed(),
+            is_head: false,
+            headers: ready(HeaderMap::new()).boxed(),
             may_send_passwords: false,
             deadline,
+        }
+    }
+
+    /// Private images go to the store for private content, and clients get them only if they may read them.
+    pub(crate) fn operator() -> Self {
+        Self {
+            kind: CallerKind::Operator,
+            ..Self::anonymous(Instant::now() + OPERATOR_TIMEOUT)
         }
     }
 }
@@ -96,10 +123,10 @@ impl ContentService {
         caller: Caller<'_>,
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
-        let is_anonymous = caller.kind == CallerKind::Anonymous;
-        let must_log_in = is_anonymous && self.opening_upstream(repository).is_none();
-        let resolve = |caller| self.resolve_public_or_private(repository, target, caller);
-        let resolved = self.resolve_opened(repository, caller, resolve).await;
+        let call = ResolveCall::new(self, (repository, target), caller, false)?;
+        let must_log_in =
+            call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
+        let resolved = self.resolve_opened(call).await;
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
             return resolved;
         };
@@ -108,47 +135,12 @@ impl ContentService {
         {
             self.0.blocked.record_rename(repository, present);
         }
-        match resolved {
+        match &resolved {
             // The client is to log in, so that this node learns which digest to refuse after the tag.
-            Err(ResolveError::NotPublic | ResolveError::Denied) if must_log_in => resolved,
+            Err(error) if must_log_in && error.is_about_credentials() => resolved,
             _ if self.0.blocked.tag(repository, tag) => Err(ResolveError::Blocked),
             _ => resolved,
         }
-    }
-
-    async fn resolve_public_or_private(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        caller: Caller<'_>,
-    ) -> Result<Descriptor, ResolveError> {
-        let has_credentials = caller.kind == CallerKind::WithCredentials;
-        if has_credentials && self.is_known_private(repository) {
-            return self.resolve_private(repository, target, caller).await;
-        }
-        let failure = match self
-            .look_up_anonymously(repository, target, caller.kind, caller.deadline)
-            .await
-        {
-            LookupAnswer::Found(found) => return self.public(repository, target, found),
-            LookupAnswer::Removed(found) => {
-                let last = self.public(repository, target, found)?;
-                return self.resolve_removed(repository, target, caller, last).await;
-            }
-            LookupAnswer::NotPublic => {
-                self.remember_private(repository, caller.kind).await;
-                return self.resolve_private(repository, target, caller).await;
-            }
-            LookupAnswer::TargetRefused => {
-                return self.resolve_private(repository, target, caller).await;
-            }
-            // The content may exist for this client; and if upstream cannot be reached, the client may have an earlier
-            // grant.
-            _ if has_credentials => return self.resolve_private(repository, target, caller).await,
-            LookupAnswer::NotFound => return Err(ResolveError::NotFound),
-            LookupAnswer::Unavailable(failure) => failure,
-        };
-        Err(ResolveError::Unavailable(failure))
     }
 
     /// Like [`ContentService::resolve`], for content that `manifest` lists. It goes to the same store.
@@ -163,8 +155,60 @@ impl ContentService {
             return self.resolve(repository, target, caller).await;
         }
         self.refuse_blocked(repository, target)?;
-        let resolve = |caller| self.resolve_private(repository, target, caller);
-        self.resolve_opened(repository, caller, resolve).await
+        self.resolve_opened(ResolveCall::new(self, (repository, target), caller, true)?)
+            .await
+    }
+
+    /// In an open repository the operator's credentials come first. A client's own still count where those fail.
+    async fn resolve_opened(&self, mut call: ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
+        let own_kind = call.kind;
+        if own_kind != CallerKind::Operator && call.upstream.opens(&call.repository.name) {
+            call.kind = CallerKind::OfOpenRepository;
+            match Box::pin(self.describe(&call)).await {
+                Err(ResolveError::Blocked) => return Err(ResolveError::Blocked),
+                Err(error)
+                    if own_kind == CallerKind::WithCredentials || error.is_about_credentials() =>
+                {
+                    call.kind = own_kind
+                }
+                resolved => return resolved,
+            }
+        }
+        self.describe(&call).await
+    }
+
+    async fn describe(&self, call: &ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
+        let (repository, target) = (call.repository, call.target);
+        let resolved = match call.run().await {
+            CallOutcome::Resolved(resolved) => resolved,
+            CallOutcome::Unchecked(request, size) => {
+                let digest = *digest_of(target).ok_or(ResolveError::Undescribed)?;
+                let blob = Descriptor::public(digest, size, Some(repository.clone().into()))
+                    .into_private();
+                return Ok(Descriptor {
+                    unchecked: Some(request),
+                    ..blob
+                });
+            }
+        };
+        if call.kind != CallerKind::Operator {
+            self.0.decisions.count(&resolved);
+        }
+        let content = match resolved {
+            Resolved::Public(found) => self.public(repository, target, found),
+            Resolved::Removed(last) => Descriptor {
+                freshness: Freshness::Removed,
+                ..self.public(repository, target, last)
+            },
+            Resolved::Private(granted) => Box::pin(self.private(call, granted)).await?,
+            Resolved::PrivateInOutage(granted) => Descriptor {
+                freshness: freshness(target, true),
+                ..Box::pin(self.private(call, granted)).await?
+            },
+            Resolved::Failed(error) => return Err(error),
+        };
+        self.refuse_resolved(repository, target, &content.registry_digest())?;
+        Ok(content)
     }
 
     /// The manager has resolved `tag` to `digest`. Drops another meaning that this node remembers, and learns the tag,
@@ -177,8 +221,7 @@ impl ContentService {
     ) -> Result<(), ResolveError> {
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         self.refuse_resolved(repository, &target, digest)?;
-        self.0.resolver.mark_tag_stale(repository, tag, digest);
-        self.0.resolver.learn(repository, tag);
+        self.0.resolver.expect_tag(repository, tag, digest);
         Ok(())
     }
 
@@ -195,9 +238,9 @@ impl ContentService {
             .filter(|_| !is_certain)
             .ok_or(None)?
             .clone();
-        let (resolver, digest) = (self.0.resolver.clone(), blob.digest);
+        let (resolver, target) = (self.0.resolver.clone(), ResolveTarget::Blob(blob.digest));
         let shutdown = &self.0.public.parts().shutdown;
-        let measured = shutdown.spawn(async move { resolver.measure(&repository, &digest).await });
+        let measured = shutdown.spawn(async move { resolver.check(&repository, &target).await });
         match timeout_at(deadline, measured).await {
             Ok(Ok(LookupAnswer::Found(PublicContent { size, .. }))) if size != blob.size => {
                 Ok(Descriptor {
@@ -258,128 +301,65 @@ impl ContentService {
         }
     }
 
-    async fn look_up_anonymously(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        caller: CallerKind,
-        deadline: Instant,
-    ) -> LookupAnswer {
-        let resolver = &self.0.resolver;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let answer = match (caller, target) {
-            (CallerKind::Operator, ResolveTarget::Manifest(Reference::Tag(tag))) => {
-                timeout_at(deadline, resolver.manifest_now(repository, tag)).await
-            }
-            // Leaves time to check the credentials, or an earlier grant.
-            (CallerKind::WithCredentials, _) => {
-                timeout_at(
-                    deadline - left / 4,
-                    resolver.look_up(repository, target.clone()),
-                )
-                .await
-            }
-            _ => timeout_at(deadline, resolver.look_up(repository, target.clone())).await,
-        };
-        answer.unwrap_or_else(|_| FailureCause::Pending.into())
-    }
-
     fn public(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
         found: PublicContent,
-    ) -> Result<Descriptor, ResolveError> {
-        let digest = manifest_digest(found.digest, &found.media_type, &found.content);
-        self.refuse_resolved(repository, target, &digest)?;
+    ) -> Descriptor {
+        if let Some(private) = self.0.private.as_ref().filter(|_| !found.stale) {
+            private
+                .checker
+                .tag_is_public(repository, target, found.digest);
+        }
         let manifest = ManifestBytes {
             media_type: found.media_type,
             bytes: found.content,
             from: found.from,
         };
-        Ok(Descriptor {
+        Descriptor {
             manifest: matches!(target, ResolveTarget::Manifest(_)).then_some(manifest),
             freshness: freshness(target, found.stale),
             ..Descriptor::public(found.digest, found.size, Some(repository.clone().into()))
-        })
-    }
-
-    /// Upstream may still have it for this client, whose own access takes precedence over the `last` public version.
-    async fn resolve_removed(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        caller: Caller<'_>,
-        mut last: Descriptor,
-    ) -> Result<Descriptor, ResolveError> {
-        last.freshness = Freshness::Removed;
-        if caller.kind != CallerKind::WithCredentials {
-            return Ok(last);
-        }
-        match self.resolve_private(repository, target, caller).await {
-            Err(ResolveError::NotPublic | ResolveError::Denied | ResolveError::Undescribed) => {
-                Err(ResolveError::Removed(Box::new(last)))
-            }
-            own => own,
         }
     }
 
-    async fn resolve_private(
+    async fn private(
         &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        caller: Caller<'_>,
+        call: &ResolveCall<'_>,
+        granted: Box<GrantedContent>,
     ) -> Result<Descriptor, ResolveError> {
         let private = self.0.private.as_ref().ok_or(ResolveError::NotPublic)?;
-        let request = AccessRequest {
-            repository,
-            target,
-            headers: &caller.headers.await?,
-            passwords: caller.may_send_passwords,
-            deadline: caller.deadline,
-        };
-        let AccessDecision {
-            step,
-            known,
-            failure,
-        } = private.checker.decide(&request).await;
-        let is_operator = caller.kind == CallerKind::Operator;
-        if !is_operator {
-            self.0.decisions.count(step);
+        let (repository, digest) = (granted.request.repository.clone(), granted.known.digest);
+        self.refuse_resolved(call.repository, call.target, &digest)?;
+        // Where accounts are shown different content, one private name says nothing about the others.
+        if call.upstream.is_same_for_all() || self.is_known_private(&repository) {
+            self.remember_private(&repository, call.kind).await;
         }
-        let freshness = match step {
-            AccessStep::Serve { stale } => freshness(target, stale),
-            AccessStep::Relay | AccessStep::Prove => return Err(ResolveError::Denied),
-            AccessStep::FallBackToRegistry => return Err(ResolveError::AccessUnknown(failure)),
-        };
-        if is_operator && freshness == Freshness::Stale {
-            return Err(ResolveError::AccessUnknown(failure));
+        let blob = Descriptor::public(digest, granted.known.link.size, Some(repository.into()))
+            .into_private();
+        if let ResolveTarget::Blob(_) = call.target {
+            return Ok(blob);
         }
-        self.remember_private(repository, caller.kind).await;
-        let known = known.ok_or(ResolveError::Undescribed)?;
-        self.refuse_resolved(repository, target, &known.digest)?;
-        let manifest = match target {
-            ResolveTarget::Manifest(_) => {
-                let manifest = private.checker.manifest(&request, &known).await;
-                Some(manifest.map_err(ResolveError::Manifest)?)
-            }
-            ResolveTarget::Blob(_) => None,
-        };
-        let size = manifest
-            .as_ref()
-            .map(|manifest| manifest.bytes.len() as u64);
-        Ok(Descriptor {
-            digest: known.digest,
-            size: size.unwrap_or(known.link.size),
-            manifest,
-            freshness,
-            origin: Some(repository.clone().into()),
-            is_private: true,
-        })
+        let manifest = timeout_at(
+            call.deadline,
+            private.checker.private_manifest(&call.upstream, granted),
+        )
+        .await;
+        match manifest.unwrap_or(Err(OwnAnswer::Outage(FailureCause::TimedOut))) {
+            Ok(manifest) => Ok(Descriptor {
+                size: manifest.bytes.len() as u64,
+                manifest: Some(manifest),
+                ..blob
+            }),
+            Err(OwnAnswer::Refused(refusal)) => Err(ResolveError::Refused(refusal)),
+            Err(OwnAnswer::Outage(cause)) => Err(ResolveError::Unavailable(cause.into())),
+            Err(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) => Err(ResolveError::Undescribed),
+        }
     }
 
-    /// Spares later clients with credentials the anonymous look-up.
-    async fn remember_private(&self, repository: &Repository, caller: CallerKind) {
+    /// Spares later clients the anonymous look-up.
+    pub(super) async fn remember_private(&self, repository: &Repository, caller: CallerKind) {
         if caller != CallerKind::Operator {
             self.0.not_public.insert(repository.clone(), ()).await;
         }
@@ -417,12 +397,13 @@ impl DecisionMetrics {
         Self { decisions }
     }
 
-    fn count(&self, step: AccessStep) {
-        let decision = match step {
-            AccessStep::Serve { stale: false } => "served",
-            AccessStep::Serve { stale: true } => "served_stale",
-            AccessStep::Relay | AccessStep::Prove => "upstream",
-            AccessStep::FallBackToRegistry => "aside",
+    fn count(&self, resolved: &Resolved) {
+        let decision = match resolved {
+            Resolved::Private(_) => "served",
+            Resolved::PrivateInOutage(_) => "served_stale",
+            Resolved::Failed(ResolveError::NotPublic | ResolveError::Refused(_)) => "upstream",
+            Resolved::Failed(ResolveError::AccessUnknown(_)) => "aside",
+            Resolved::Public(_) | Resolved::Removed(_) | Resolved::Failed(_) => return,
         };
         self.decisions
             .get_or_create(&DecisionLabel { decision })

@@ -92,19 +92,6 @@ impl ContentStore {
             .collect()
     }
 
-    /// The manifests that upstream has sent for a repository, the most recent first.
-    pub fn recent_manifests(&self, repository: &Repository) -> Vec<Digest> {
-        let records = self.inner.records.lock();
-        let of_repository = records.repositories.get(repository);
-        let links = of_repository.into_iter().flat_map(|records| &records.links);
-        // A manifest that is only listed in an index has no media type.
-        let mut sent: Vec<_> = links
-            .filter(|(_, aged)| aged.record.manifest && !aged.record.media_type.is_empty())
-            .collect();
-        sent.sort_unstable_by_key(|(_, aged)| std::cmp::Reverse(aged.set_at));
-        sent.into_iter().map(|(digest, _)| *digest).collect()
-    }
-
     /// All repositories, the most recently used first.
     pub fn repositories(&self) -> Vec<RepositoryRecords> {
         let mut found = self.inner.records.lock().catalog();

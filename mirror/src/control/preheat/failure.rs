@@ -7,7 +7,6 @@ use darner_proto::oci::Platform;
 use http::StatusCode;
 use httpdate::fmt_http_date;
 
-use crate::content::access::manifests::ManifestError;
 use crate::content::service::{ContentBlocked, FetchError, ResolveError};
 use crate::sources::upstream::UpstreamError;
 
@@ -40,6 +39,8 @@ pub(super) enum PreheatError {
     RegistryUrl,
     #[error("its host answers {0}, and only public files can be preheated")]
     Refused(StatusCode),
+    #[error("the registry refuses it with {0}; a pull from the registry shows the reason")]
+    RefusedImage(StatusCode),
     #[error("its host forbids sharing it (Cache-Control)")]
     NotShared,
     #[error("its host does not send its size")]
@@ -85,6 +86,7 @@ impl PreheatError {
                 | Self::NotShared
                 | Self::NoSize
                 | Self::NoVersion
+                | Self::RefusedImage(_)
         ) || matches!(self, Self::Refused(status) if !is_transient(*status))
     }
 }
@@ -109,18 +111,16 @@ impl From<ResolveError> for PreheatError {
     fn from(error: ResolveError) -> Self {
         match error {
             ResolveError::Blocked => Self::Blocked,
-            ResolveError::NotFound | ResolveError::Removed(_) => Self::NotFound(SystemTime::now()),
+            ResolveError::NotFound => Self::NotFound(SystemTime::now()),
             ResolveError::NotPublic => Self::NotPublic,
-            ResolveError::Denied => Self::Denied,
-            ResolveError::AccessUnknown(Some(cause))
-            | ResolveError::Manifest(ManifestError::Failed(cause)) => {
-                Self::Unavailable(cause.to_string())
+            ResolveError::Refused(refusal) if refusal.is_not_found() => {
+                Self::NotFound(SystemTime::now())
             }
+            ResolveError::Refused(_) if error.is_about_credentials() => Self::Denied,
+            ResolveError::Refused(refusal) => Self::RefusedImage(refusal.status),
+            ResolveError::AccessUnknown(Some(cause)) => Self::Unavailable(cause.to_string()),
             ResolveError::Undescribed | ResolveError::AccessUnknown(None) => {
                 Self::Unavailable("the registry does not describe the image".to_owned())
-            }
-            ResolveError::Manifest(_) => {
-                Self::Unavailable("the manifest was not received".to_owned())
             }
             ResolveError::Unavailable(failure) => Self::Unavailable(failure.detail),
         }

@@ -7,7 +7,7 @@ use darner_proto::digest::Digest;
 use darner_proto::file::FileUrl;
 use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
-use darner_proto::name::{Reference, Repository, Tag};
+use darner_proto::name::{Reference, Tag};
 use darner_proto::oci::{ImageName, IndexWalk, Manifest, Platform};
 use darner_proto::peer::ResolveTarget;
 use darner_proto::preheat::{BlobInTransfer, MAX_IN_TRANSFER, OrderProgress, OrderStage};
@@ -17,7 +17,7 @@ use http::{HeaderMap, Method, StatusCode};
 use super::Preheater;
 use super::failure::PreheatError;
 use crate::content::service::files::FileVersion;
-use crate::content::service::{ContentService, Descriptor};
+use crate::content::service::{Caller, ContentService, Descriptor};
 use crate::sources::bandwidth::BandwidthLimit;
 use crate::sources::upstream::hub::listing::{HubEntry, HubListing};
 
@@ -48,7 +48,7 @@ impl Preheater {
         let target = ResolveTarget::Manifest(image.reference.clone());
         let mut found = self
             .content
-            .resolve(repository, &target, self.content.operator(repository))
+            .resolve(repository, &target, Caller::operator())
             .await?;
         let branch = Revision::of_repository(repository);
         let commit = branch.and_then(|branch| branch.commit_in(&found.manifest_bytes()));
@@ -61,7 +61,7 @@ impl Preheater {
         let mut manifests = vec![found.clone()];
         let mut manifest = Manifest::parse(&found.manifest_bytes())?;
         if manifest.is_index && Revision::of_repository(repository).is_some() {
-            return self.long_list(repository, found, &manifest).await;
+            return self.long_list(found, &manifest).await;
         }
         let wanted = platform.cloned().unwrap_or_else(Platform::host);
         let mut walk = IndexWalk::for_platform(wanted.clone());
@@ -72,9 +72,9 @@ impl Preheater {
                 available: walk.offered().unwrap_or_else(|| "no platform".to_owned()),
             })?;
             let listed = ResolveTarget::Manifest(Reference::Digest(entry.digest));
-            let listed =
-                self.content
-                    .resolve_listed(&found, &listed, self.content.operator(repository));
+            let listed = self
+                .content
+                .resolve_listed(&found, &listed, Caller::operator());
             found = listed.await?;
             manifests.push(found.clone());
             manifest = Manifest::parse(&found.manifest_bytes())?;
@@ -102,14 +102,13 @@ impl Preheater {
     /// Resolves a commit of the hub whose files are listed in the parts of an index.
     async fn long_list(
         &self,
-        repository: &Repository,
         index: Descriptor,
         parts: &Manifest,
     ) -> Result<PreheatContent, PreheatError> {
         let mut wanted = PreheatContent::default();
         for part in &parts.entries {
             let target = ResolveTarget::Manifest(Reference::Digest(part.digest));
-            let operator = self.content.operator(repository);
+            let operator = Caller::operator();
             let part = self
                 .content
                 .resolve_listed(&index, &target, operator)
@@ -166,11 +165,11 @@ impl Preheater {
         limit: Option<BandwidthLimit>,
     ) -> Result<Digest, PreheatError> {
         // Upstream confirms each private blob. That is asked only now, so that the node's token is fresh.
-        if let Some(repository) = blob.repository().filter(|_| blob.is_private()) {
+        if blob.repository().is_some() && blob.is_private() {
             let target = ResolveTarget::Blob(blob.digest);
             blob = self
                 .content
-                .resolve_listed(&blob, &target, self.content.operator(repository))
+                .resolve_listed(&blob, &target, Caller::operator())
                 .await?;
         }
         self.content.fetch(&blob, limit).await?;

@@ -208,7 +208,6 @@ impl ModelCall<'_> {
         }
         match resolved {
             Ok(manifest) => Ok(manifest),
-            Err(ResolveError::Removed(last)) => Ok(*last),
             Err(ResolveError::Blocked) => Err(NotShared::Blocked),
             Err(error) => {
                 tracing::debug!(source = %repository, ?error, "cannot list the files of a revision");

@@ -24,7 +24,7 @@ use super::uploads::{Holding, UploadChildId};
 use super::{PeerServerState, PieceRefusal, child, complete_content};
 use crate::content::downloads::OpenedContent;
 use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
-use crate::content::names::LookupAnswer;
+use crate::content::names::{Asker, LookupAnswer};
 use crate::sources::swarm::peers::encode_frame;
 
 /// A child gets a frame at least this often, so that it knows that bytes are still arriving.
@@ -99,9 +99,10 @@ async fn public(
 ) -> Result<(u64, ContentOrigin), PieceRefusal> {
     let (size, repository) = parse_query(query)?;
     serving.check_repository(&repository)?;
+    let target = ResolveTarget::Blob(*digest);
     let blob = serving
         .resolver
-        .look_up(&repository, ResolveTarget::Blob(*digest));
+        .look_up(&repository, &target, Asker::Client);
     // Boxed, since few streams need its state.
     let LookupAnswer::Found(found) = Box::pin(blob).await else {
         return Err(PieceRefusal::NotHeld);

@@ -1,4 +1,5 @@
-//! Demands a password on behalf of an unreachable registry, so that clients with an earlier grant can continue.
+//! Repeats a registry's challenge without a request to it: a demand for a token while it answers, and one for a password
+//! while it is unreachable, so that clients with an earlier grant can continue.
 
 use axum::http::{StatusCode, header};
 use darner_proto::name::RegistryName;
@@ -7,17 +8,28 @@ use super::RegistryFront;
 use super::refusal::{OciErrorCode, RegistryRefusal};
 use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::Relayed;
+use crate::sources::upstream::UpstreamRefusal;
 
 impl RegistryFront {
     /// Remembers how a registry demands credentials.
-    pub(super) fn record_challenge(&self, registry: &RegistryName, refusal: &Relayed) {
+    pub(super) fn record_challenge(&self, registry: &RegistryName, refusal: &UpstreamRefusal) {
         let Some(challenges) = self.content.challenges() else {
             return;
         };
-        for challenge in refusal.headers.get_all(header::WWW_AUTHENTICATE) {
+        for challenge in &refusal.challenges {
             challenges.record(registry, challenge);
         }
+    }
+
+    /// What the registry would answer a client without credentials, if that is known.
+    pub(super) async fn known_challenge(&self, call: &RegistryCall<'_>) -> Option<Reply> {
+        let repository = &call.request.repository;
+        let upstream = self.upstreams.get(&repository.registry)?;
+        if upstream.is_unreachable() || call.headers.contains_key(header::AUTHORIZATION) {
+            return self.challenge(call);
+        }
+        self.pass_refusal(call, upstream.token_challenge(&repository.name).await?)
+            .ok()
     }
 
     /// The registry's usual challenge, if it is unreachable and the client has sent no credentials.

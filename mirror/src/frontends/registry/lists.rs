@@ -15,12 +15,12 @@ use tokio::time::{Instant, timeout_at};
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::request::RequestedObject;
-use super::serve::{RegistryCall, STALE};
+use super::serve::RegistryCall;
 use super::{RegistryFront, link};
 use crate::cache::LazyCache;
 use crate::frontends::respond::Reply;
 use crate::sources::upstream::gzip::unpacked;
-use crate::sources::upstream::{Relayed, RelayedList, Upstream};
+use crate::sources::upstream::{Relayed, RelayedList, STALE_WARNING, Upstream};
 
 /// Memory for all lists together.
 const MAX_CACHED_BYTES: u64 = 32 << 20;
@@ -170,7 +170,7 @@ impl RegistryFront {
         };
         let mut response = Response::new(Body::from(list));
         *response.headers_mut() = cached.headers;
-        let stale = HeaderValue::from_static(STALE);
+        let stale = HeaderValue::from_static(STALE_WARNING);
         response.headers_mut().insert(header::WARNING, stale);
         Some(Reply {
             response,
@@ -244,5 +244,5 @@ impl RegistryFront {
 
 fn is_stale(reply: &Reply) -> bool {
     let warning = reply.response.headers().get(header::WARNING);
-    warning.is_some_and(|warning| warning == STALE)
+    warning.is_some_and(|warning| warning == STALE_WARNING)
 }

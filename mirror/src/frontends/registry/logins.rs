@@ -5,8 +5,7 @@
 //! the mirror's host, and send none before `/v2/` demands them. So `/v2/` demands a token of this
 //! process, and `/token` issues one to any client. If the client sends an account and requests
 //! access to one of the configured registries, the encrypted token contains that account. The
-//! account is used only for that registry, and only after the registry refused an anonymous
-//! request.
+//! account is used only for that registry.
 
 use std::time::Duration;
 
@@ -255,7 +254,7 @@ impl Logins {
         };
         match timeout_at(deadline, upstream.sign_in(None, &read)).await {
             Ok(Ok(_)) => Ok(TokenHolder::Account(registry.clone(), account.clone())),
-            Ok(Err(error)) if error.kind() == UpstreamErrorKind::Denied => {
+            Ok(Err(error)) if error.is_about_credentials() => {
                 let message = format!("{registry} does not accept this user name and password");
                 let status = StatusCode::UNAUTHORIZED;
                 Err(RegistryRefusal::new(

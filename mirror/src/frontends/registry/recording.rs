@@ -58,9 +58,9 @@ impl RegistryFront {
             return;
         };
         pull.resolved(found);
-        let (parts, registry) = (self.downloads.parts(), &call.request.repository.registry);
+        let (cluster, registry) = (&self.cluster, &call.request.repository.registry);
         if took >= COSTLY_WAIT
-            && parts.swarm.condition(&parts.peers, Some(registry)) != ClusterCondition::Working
+            && cluster.swarm.condition(&cluster.peers, Some(registry)) != ClusterCondition::Working
         {
             pull.has_waited_for(Bottleneck::Peer);
         }

@@ -13,8 +13,9 @@ use serde_json::Value;
 use super::RegistryFront;
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
-use super::serve::{CONTENT_DIGEST, RegistryCall, STALE};
+use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::frontends::respond::Reply;
+use crate::sources::upstream::STALE_WARNING;
 use crate::sources::upstream::{MAX_MANIFEST, RelayedList};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
@@ -88,7 +89,7 @@ impl RegistryFront {
                 if let Some(cached) = self.cached_list(call).await {
                     return Ok(cached);
                 }
-                headers.insert(header::WARNING, HeaderValue::from_static(STALE));
+                headers.insert(header::WARNING, HeaderValue::from_static(STALE_WARNING));
             }
         }
         call.list(list, headers, None)

@@ -20,24 +20,6 @@ pub(super) enum OciErrorCode {
     Unsupported,
 }
 
-/// The codes that the mirror passes on from upstream: all of the specification, except the one that
-/// makes clients retry rapidly.
-const SPECIFIED: [&str; 13] = [
-    "BLOB_UNKNOWN",
-    "BLOB_UPLOAD_INVALID",
-    "BLOB_UPLOAD_UNKNOWN",
-    "DIGEST_INVALID",
-    "MANIFEST_BLOB_UNKNOWN",
-    "MANIFEST_INVALID",
-    "MANIFEST_UNKNOWN",
-    "NAME_INVALID",
-    "NAME_UNKNOWN",
-    "SIZE_INVALID",
-    "UNAUTHORIZED",
-    "DENIED",
-    "UNSUPPORTED",
-];
-
 impl OciErrorCode {
     fn as_str(self) -> &'static str {
         match self {
@@ -145,13 +127,17 @@ pub(super) fn json_response(status: StatusCode, body: Bytes) -> Response<Body> {
     response
 }
 
-/// Whether a body has the form and the codes of the specification.
+/// Whether a body has the form of the specification. Registries add codes of their own, such as Harbor's for a policy. Only
+/// the one that makes clients retry rapidly is not passed on.
 pub(super) fn is_oci_error_body(body: &[u8]) -> bool {
     let Ok(parsed) = serde_json::from_slice::<ErrorBody>(body) else {
         return false;
     };
-    let specified = |error: &ErrorEntry| SPECIFIED.contains(&error.code.as_str());
-    !parsed.errors.is_empty() && parsed.errors.iter().all(specified)
+    !parsed.errors.is_empty()
+        && parsed
+            .errors
+            .iter()
+            .all(|error| error.code != "TOOMANYREQUESTS")
 }
 
 #[derive(Deserialize)]

@@ -2,7 +2,7 @@
 //! content that the registry refuses or does not describe, and for lists, which are cached only for times when upstream is unreachable.
 //!
 //! Refusals are passed on with upstream's challenge. Their body is passed on only if it has the
-//! form and the codes of the specification; anything else, such as a proxy's error page, is
+//! form of the specification; anything else, such as a proxy's error page, is
 //! replaced by a refusal with the same status.
 
 use std::io;
@@ -20,7 +20,6 @@ use super::RegistryFront;
 use super::refusal::{OciErrorCode, RegistryRefusal, is_oci_error_body, json_response};
 use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
-use crate::content::access::checker::read_body;
 use crate::content::access::is_basic;
 use crate::content::downloads::ServedFrom;
 use crate::content::service::pass_through;
@@ -28,7 +27,7 @@ use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::Reply;
 use crate::frontends::respond::describe_part;
 use crate::frontends::respond::range::{WantedRange, wanted};
-use crate::sources::upstream::{Relay, Relayed, Upstream, UpstreamError};
+use crate::sources::upstream::{Relay, Relayed, Upstream, UpstreamError, UpstreamRefusal};
 
 /// The headers that clients need from upstream's response.
 const PASSED_ON: [HeaderName; 9] = [
@@ -42,8 +41,6 @@ const PASSED_ON: [HeaderName; 9] = [
     CONTENT_DIGEST,
     HeaderName::from_static("oci-filters-applied"),
 ];
-/// Longer refusals are not read.
-const MAX_REFUSAL: usize = 64 << 10;
 
 /// A request to upstream on a client's behalf.
 #[derive(Debug)]
@@ -80,16 +77,49 @@ impl RegistryFront {
         relayed: Relayed,
     ) -> Result<Reply, RegistryRefusal> {
         let status = relayed.status();
-        if !call.passes(status) {
-            self.failed(RequestFailure::Relay);
-            return Err(call.unavailable(&FailureCause::Status(status.as_u16()).to_string()));
-        }
         if status.is_success() {
             call.record_problem(PullProblem::PassedOn, "");
             return Ok(call.reply(status, relayed));
         }
-        self.record_challenge(&call.request.repository.registry, &relayed);
-        Ok(call.refusal(status, relayed, self.is_confidential).await)
+        let range = relayed.headers.get(header::CONTENT_RANGE).cloned();
+        let mut reply =
+            self.pass_refusal(call, UpstreamRefusal::read(relayed, call.deadline).await)?;
+        reply
+            .response
+            .headers_mut()
+            .extend(range.map(|range| (header::CONTENT_RANGE, range)));
+        Ok(reply)
+    }
+
+    /// Upstream's refusal with its challenge, and with its body if that has the form of the specification.
+    pub(super) fn pass_refusal(
+        &self,
+        call: &RegistryCall<'_>,
+        refusal: UpstreamRefusal,
+    ) -> Result<Reply, RegistryRefusal> {
+        if !call.passes(refusal.status) {
+            self.failed(RequestFailure::Relay);
+            return Err(
+                call.unavailable(&FailureCause::Status(refusal.status.as_u16()).to_string())
+            );
+        }
+        self.record_challenge(&call.request.repository.registry, &refusal);
+        let mut response = if is_oci_error_body(&refusal.body) {
+            json_response(refusal.status, refusal.body)
+        } else {
+            call.plain_refusal(refusal.status).into_response()
+        };
+        // Clients are asked for passwords only on connections that cannot be read by other machines.
+        for challenge in refusal
+            .challenges
+            .into_iter()
+            .filter(|one| self.is_confidential || !is_basic(one))
+        {
+            response
+                .headers_mut()
+                .append(header::WWW_AUTHENTICATE, challenge);
+        }
+        Ok(response.into())
     }
 
     /// Adds the registry's warning to users of this repository, if it has one.
@@ -178,12 +208,6 @@ fn forwarded_headers(client: &HeaderMap) -> HeaderMap {
     headers
 }
 
-impl Relayed {
-    pub(super) fn status(&self) -> StatusCode {
-        StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY)
-    }
-}
-
 impl RegistryCall<'_> {
     fn is_list(&self) -> bool {
         matches!(
@@ -196,12 +220,9 @@ impl RegistryCall<'_> {
         matches!(self.request.object, RequestedObject::Blob(_))
     }
 
-    /// Whether to pass on upstream's response with this status. Other statuses would keep the
+    /// Whether to pass on upstream's refusal with this status. Other statuses would keep the
     /// client from falling back to the registry.
     fn passes(&self, status: StatusCode) -> bool {
-        if status.is_success() {
-            return true;
-        }
         let refused = [
             StatusCode::UNAUTHORIZED,
             StatusCode::FORBIDDEN,
@@ -212,36 +233,6 @@ impl RegistryCall<'_> {
             return refused.contains(&status);
         }
         status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
-    }
-
-    /// Upstream's refusal with its challenge, and with its body if that has the form of the
-    /// specification.
-    async fn refusal(&self, status: StatusCode, relayed: Relayed, is_confidential: bool) -> Reply {
-        let passed_on: Vec<_> = [header::WWW_AUTHENTICATE, header::CONTENT_RANGE]
-            .into_iter()
-            .flat_map(|name| {
-                let values = relayed.headers.get_all(&name).iter().cloned();
-                // Clients are asked for passwords only on connections that cannot be read by
-                // others.
-                let values = values.filter(move |value| is_confidential || !is_basic(value));
-                values
-                    .map(move |value| (name.clone(), value))
-                    .collect::<Vec<_>>()
-            })
-            .collect();
-        let error_body = match self.is_head() {
-            true => None,
-            false => read_body(relayed, MAX_REFUSAL, self.deadline).await,
-        };
-        let mut reply = match error_body.filter(|body| is_oci_error_body(body)) {
-            Some(body) => json_response(status, body),
-            None => self.plain_refusal(status).into_response(),
-        };
-        reply.headers_mut().extend(passed_on);
-        Reply {
-            response: reply,
-            source: None,
-        }
     }
 
     /// Used if upstream's own message cannot be passed on.
@@ -255,10 +246,13 @@ impl RegistryCall<'_> {
                 (OciErrorCode::SizeInvalid, "there is no such range")
             }
             (StatusCode::NOT_FOUND, _) => return self.not_found(),
-            _ => (
-                OciErrorCode::Unsupported,
-                "the registry refuses this request",
-            ),
+            _ => {
+                let message = format!(
+                    "the registry refuses this request with status {}",
+                    status.as_u16()
+                );
+                return RegistryRefusal::new(status, OciErrorCode::Unsupported, message);
+            }
         };
         RegistryRefusal::new(status, code, message)
     }
@@ -330,9 +324,9 @@ mod tests {
     }
 
     #[test]
-    fn only_specified_error_codes_are_passed_on() {
+    fn only_errors_in_the_specifications_form_are_passed_on() {
         let error = |code: &str| format!(r#"{{"errors":[{{"code":"{code}","message":"m"}}]}}"#);
-        for code in ["MANIFEST_UNKNOWN", "DENIED", "UNAUTHORIZED"] {
+        for code in ["MANIFEST_UNKNOWN", "DENIED", "PROJECTPOLICYVIOLATION"] {
             assert!(is_oci_error_body(error(code).as_bytes()), "{code}");
         }
         for body in [
@@ -342,7 +336,6 @@ mod tests {
             r#"{"errors":[]}"#,
             r#"{"errors":[{"message":"m"}]}"#,
             &error("TOOMANYREQUESTS"),
-            &error("PAYMENT_REQUIRED"),
         ] {
             assert!(!is_oci_error_body(body.as_bytes()), "{body}");
         }

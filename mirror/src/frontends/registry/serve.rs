@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
 use super::{RegistryFront, holders, logins};
-use crate::content::access::manifests::ManifestError;
 use crate::content::downloads::ClientKind;
 use crate::content::pulls::PullRequest;
 use crate::content::service::{
@@ -23,13 +22,11 @@ use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::accounting::{BUSY, pulls};
 use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
 use crate::http_server::BodyOutlet;
+use crate::sources::upstream::STALE_WARNING;
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
 const NAMESPACE: HeaderName = HeaderName::from_static("oci-namespace");
-/// The OCI distribution specification has clients ignore all codes but 299.
-pub(super) const STALE: &str =
-    r#"299 - "the registry cannot be reached; this is its last known answer""#;
 const REMOVED: &str = r#"299 - "the registry has removed this; it is the last known version""#;
 
 #[derive(Debug)]
@@ -172,7 +169,8 @@ impl RegistryFront {
     fn caller<'a>(&'a self, call: &'a RegistryCall<'a>) -> Caller<'a> {
         Caller {
             kind: CallerKind::of_client(call.headers),
-            headers: self.upstream_headers(call).map(Ok).boxed(),
+            is_head: call.is_head(),
+            headers: self.upstream_headers(call).boxed(),
             may_send_passwords: self.is_confidential,
             deadline: call.deadline,
         }
@@ -189,7 +187,7 @@ impl RegistryFront {
         };
         let warning = match content.freshness {
             Freshness::Current => None,
-            Freshness::Stale => Some(STALE),
+            Freshness::Stale => Some(STALE_WARNING),
             Freshness::Removed => Some(REMOVED),
         };
         let warning = warning.map(|text| (header::WARNING, HeaderValue::from_static(text)));
@@ -266,29 +264,17 @@ impl RegistryFront {
         match error {
             ResolveError::Blocked => Err(self.block(call)),
             ResolveError::NotFound => Err(call.not_found()),
-            ResolveError::NotPublic | ResolveError::Denied | ResolveError::Undescribed => {
-                // If the registry is unreachable, this needs no request to it.
-                match self.challenge(call) {
+            ResolveError::NotPublic | ResolveError::Undescribed => {
+                match self.known_challenge(call).await {
                     Some(challenge) => Ok(challenge),
                     None => self.relay(call).await,
                 }
             }
-            ResolveError::Removed(last) => match self.relay(call).await? {
-                own if own.response.status() == StatusCode::NOT_FOUND => {
-                    self.send(call, &last).await
-                }
-                own => Ok(own),
-            },
+            ResolveError::Refused(refusal) => self.pass_refusal(call, refusal),
             ResolveError::AccessUnknown(cause) => {
                 self.failed(RequestFailure::Relay);
                 let why = cause.map_or_else(String::new, |cause| format!(": {cause}"));
                 Err(call.unavailable(&format!("access to it cannot be checked now{why}")))
-            }
-            ResolveError::Manifest(ManifestError::Refused(relayed)) => {
-                self.pass(call, *relayed).await
-            }
-            ResolveError::Manifest(ManifestError::Failed(cause)) => {
-                Err(call.unavailable(&cause.to_string()))
             }
             ResolveError::Unavailable(LookupFailure { cause, detail }) => {
                 let ContentRequest {

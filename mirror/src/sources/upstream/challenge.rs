@@ -69,6 +69,19 @@ impl Challenge {
         })
     }
 
+    /// Whether both name the same token service.
+    pub(super) fn has_service_of(&self, other: &Self) -> bool {
+        matches!((self, other), (Self::Bearer(one), Self::Bearer(other)) if (&one.url, &one.service) == (&other.url, &other.service))
+    }
+
+    /// Whether the header names a token service.
+    pub(super) fn is_bearer(value: &HeaderValue) -> bool {
+        let challenges = written(&String::from_utf8_lossy(value.as_bytes()));
+        challenges
+            .iter()
+            .any(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer"))
+    }
+
     /// Checks that a client may see this header: every token service in it must belong to the registry.
     pub(super) fn vet(origin: &RegistryOrigin, value: &HeaderValue) -> Result<(), UpstreamFault> {
         let challenges = known(value, |realm| Ok((origin.token_service(realm)?, true)));

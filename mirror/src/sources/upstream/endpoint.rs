@@ -1,6 +1,7 @@
 //! Manifest and blob requests to one endpoint: a registry, or one of its mirrors.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
@@ -11,10 +12,13 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::error::UpstreamFault;
+use super::error::{UpstreamFault, is_verdict};
 use super::health::EndpointHealth;
 use super::metrics::UpstreamRequestKind;
-use super::requester::{OutgoingRegistryRequest, RegistryRequester, UpstreamResponse};
+use super::relay::{self, RelayedParts};
+use super::requester::{
+    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
+};
 use super::timeouts::UpstreamRetryPolicy;
 use super::validate::{self, blob_range, content_length, content_range};
 use super::{Access, FetchedManifest, ManifestHead};
@@ -22,7 +26,7 @@ use crate::cache::LazyCache;
 use crate::sources::bandwidth::Urgency;
 
 /// Every form of a manifest that a client may want, so that upstream converts nothing.
-const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
+pub const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.docker.distribution.manifest.v2+json, \
@@ -42,7 +46,11 @@ const WARNING_TTL: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug)]
 pub(super) struct Endpoint {
     pub(super) requester: RegistryRequester,
+    /// Whether it is one of the registry's `mirrors`.
+    is_cache: bool,
     health: Mutex<EndpointHealth>,
+    /// Whether its last answer about a tag was marked as stale.
+    has_sent_stale_tags: AtomicBool,
     /// Manifests fetched in place of a `HEAD`.
     known: LazyCache<(RepositoryName, Access, Digest), FetchedManifest>,
     types: LazyCache<Digest, String>,
@@ -54,7 +62,9 @@ impl Endpoint {
     pub(super) fn new(requester: RegistryRequester) -> Self {
         Self {
             requester,
+            is_cache: false,
             health: Mutex::default(),
+            has_sent_stale_tags: AtomicBool::new(false),
             known: LazyCache::sized(
                 MAX_CACHED_BYTES,
                 |_, manifest: &FetchedManifest| manifest.bytes.len(),
@@ -62,6 +72,13 @@ impl Endpoint {
             ),
             types: LazyCache::expiring(MAX_TYPES, MEDIA_TYPE_TTL),
             warnings: LazyCache::expiring(MAX_WARNINGS, WARNING_TTL),
+        }
+    }
+
+    pub(super) fn of_cache(requester: RegistryRequester) -> Self {
+        Self {
+            is_cache: true,
+            ..Self::new(requester)
         }
     }
 
@@ -96,7 +113,8 @@ impl Endpoint {
         }
     }
 
-    /// Resolves a reference with `HEAD`. Falls back to `GET` if `HEAD` is refused or lacks headers.
+    /// Resolves a reference with `HEAD`. Falls back to `GET` if `HEAD` fails or lacks headers. The registry's refusal is final,
+    /// while some caches refuse `HEAD` for what they have not fetched yet.
     pub(super) async fn head_manifest(
         &self,
         repository: &RepositoryName,
@@ -107,10 +125,11 @@ impl Endpoint {
         let ask = self.ask_manifest(repository, reference, access, retry_policy);
         let from_headers = match self.requester.ask(&ask.head()).await {
             Ok(answer) => {
+                self.refuse_stale(reference, &answer.headers, retry_policy)?;
                 self.record_warning(repository, &answer.headers).await;
                 validate::head(reference, &answer.headers)
             }
-            Err(fault) if fault.should_try_get() => None,
+            Err(fault) if fault.should_try_get() && (self.is_cache || !fault.is_verdict()) => None,
             Err(fault) => return Err(fault),
         };
         if let Some(from_headers) = from_headers {
@@ -179,6 +198,7 @@ impl Endpoint {
     ) -> Result<FetchedManifest, UpstreamFault> {
         let ask = self.ask_manifest(repository, reference, access, retry_policy);
         let UpstreamResponse { headers, body, .. } = self.requester.ask(&ask).await?;
+        self.refuse_stale(reference, &headers, retry_policy)?;
         self.record_warning(repository, &headers).await;
         let manifest = validate::manifest(reference, &headers, body).await?;
         if validate::header_manifest_type(&headers).is_none() {
@@ -186,6 +206,51 @@ impl Endpoint {
             self.types.insert(manifest.digest, media_type).await;
         }
         Ok(manifest)
+    }
+
+    /// An anonymous `GET` of a manifest, whose refusal is kept for the client.
+    pub(super) async fn read_for_client(
+        &self,
+        repository: &RepositoryName,
+        reference: &Reference,
+    ) -> Result<Result<FetchedManifest, RelayedParts>, UpstreamFault> {
+        let (requester, access) = (&self.requester, Access::Anonymous);
+        let name = requester.transport.origin.repository(repository);
+        let ask = OutgoingRegistryRequest {
+            identity: RequestCredentials::OwnForClient(requester.tokens.key(&name, access)),
+            ..self.ask_manifest(repository, reference, access, UpstreamRetryPolicy::LAST)
+        };
+        let answer = requester.ask(&ask).await?;
+        match answer.status {
+            status if status.is_success() => {
+                validate::manifest(reference, &answer.headers, answer.body)
+                    .await
+                    .map(Ok)
+            }
+            status if is_verdict(status) => relay::passed(requester, answer).map(Err),
+            status => Err(UpstreamFault::Status(status)),
+        }
+    }
+
+    /// Fails for a tag that a cache has marked as stale, unless the request accepts that.
+    fn refuse_stale(
+        &self,
+        reference: &Reference,
+        headers: &HeaderMap,
+        retry_policy: UpstreamRetryPolicy,
+    ) -> Result<(), UpstreamFault> {
+        if let Reference::Tag(_) = reference {
+            let is_stale = validate::is_stale(headers, self.is_cache);
+            self.has_sent_stale_tags.store(is_stale, Ordering::Relaxed);
+            if is_stale && !retry_policy.accepts_stale {
+                return Err(UpstreamFault::StaleCache);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_sent_stale_tags(&self) -> bool {
+        self.has_sent_stale_tags.load(Ordering::Relaxed)
     }
 
     async fn record_warning(&self, repository: &RepositoryName, headers: &HeaderMap) {
@@ -350,7 +415,7 @@ fn range_header(range: &Range<u64>, size: u64) -> Result<HeaderValue, UpstreamFa
 }
 
 /// A blob's size from an answer to a request for it, or for its first byte.
-pub(super) fn total(answer: &UpstreamResponse) -> Option<u64> {
+fn total(answer: &UpstreamResponse) -> Option<u64> {
     if answer.status != StatusCode::PARTIAL_CONTENT {
         return content_length(&answer.headers);
     }

@@ -31,7 +31,7 @@ pub struct UpstreamError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum UpstreamErrorKind {
-    /// 401 or 403: access is denied.
+    /// A refusal other than "not found", such as 401, 403 or 412.
     Denied,
     /// 404, or a registry that is not configured.
     NotFound,
@@ -114,6 +114,8 @@ pub(super) enum UpstreamFault {
     BodyLimit(usize),
     #[error("sent more than {MAX_HEADERS} headers, or more than 400 KiB of them")]
     HeaderLimit,
+    #[error("has a cache that cannot reach it, and answers with an old tag")]
+    StaleCache,
     #[error("now has a different version of the file")]
     Changed,
     #[error("is not contacted: {0}")]
@@ -165,6 +167,7 @@ impl UpstreamFault {
             | Self::Full
             | Self::Stalled { .. }
             | Self::Short { .. }
+            | Self::StaleCache
             | Self::Stopping => UpstreamErrorKind::Unavailable,
             Self::Token(fault) if fault.is_refusal() => UpstreamErrorKind::Denied,
             Self::Token(fault) => fault.kind(),
@@ -231,6 +234,18 @@ impl UpstreamFault {
         }
     }
 
+    pub(super) fn is_about_credentials(&self) -> bool {
+        match self {
+            Self::Status(status) => matches!(status.as_u16(), 401 | 403),
+            fault => fault.kind() == UpstreamErrorKind::Denied,
+        }
+    }
+
+    /// Whether the registry has said that the caller cannot have the content.
+    pub(super) fn is_verdict(&self) -> bool {
+        matches!(self, Self::Status(status) if is_verdict(*status))
+    }
+
     pub(super) fn is_missing(&self) -> bool {
         self.kind() == UpstreamErrorKind::NotFound
     }
@@ -282,9 +297,11 @@ impl UpstreamFault {
             Self::Token(fault) => fault.cause(),
             Self::Large => FailureCause::TooLarge,
             Self::TimedOut(_) | Self::Stalled { .. } => FailureCause::TimedOut,
-            Self::Network(_) | Self::Ended(..) | Self::Broken(_) | Self::Short { .. } => {
-                FailureCause::Unreachable
-            }
+            Self::Network(_)
+            | Self::Ended(..)
+            | Self::Broken(_)
+            | Self::Short { .. }
+            | Self::StaleCache => FailureCause::Unreachable,
             Self::Redirects(_)
             | Self::Redirect(_)
             | Self::NoToken(_)
@@ -350,13 +367,26 @@ fn is_failure(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
 }
 
+/// Whether a response with this status says that the caller cannot have the content. Other failures are outages.
+pub(super) fn is_verdict(status: StatusCode) -> bool {
+    matches!(
+        kind_of_status(status),
+        UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
+    )
+}
+
 fn kind_of_status(status: StatusCode) -> UpstreamErrorKind {
     match status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => UpstreamErrorKind::Denied,
         StatusCode::NOT_FOUND | StatusCode::GONE => UpstreamErrorKind::NotFound,
         StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
             UpstreamErrorKind::Unavailable
         }
+        // These are about the form of a request, or come from a proxy.
+        StatusCode::METHOD_NOT_ALLOWED
+        | StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        | StatusCode::PAYLOAD_TOO_LARGE
+        | StatusCode::RANGE_NOT_SATISFIABLE => UpstreamErrorKind::Invalid,
+        status if status.is_client_error() => UpstreamErrorKind::Denied,
         status if status.is_server_error() => UpstreamErrorKind::Unavailable,
         _ => UpstreamErrorKind::Invalid,
     }
@@ -389,9 +419,25 @@ impl UpstreamError {
         unavailable && !self.fault.is_timed_out() && !matches!(self.fault, UpstreamFault::Stopping)
     }
 
-    /// Whether this is a rate limit that ends soon enough for a client to wait.
-    pub fn is_short_limit(&self) -> bool {
-        matches!(self.fault, UpstreamFault::Limited(wait) if wait <= MAX_SHORT_RETRY_AFTER)
+    /// The rest of a rate limit that ends soon enough for a client to wait.
+    pub fn short_limit(&self) -> Option<Duration> {
+        match self.fault {
+            UpstreamFault::Limited(wait) if wait <= MAX_SHORT_RETRY_AFTER => Some(wait),
+            _ => None,
+        }
+    }
+
+    /// Whether other credentials may succeed: 401, 403, or a refusal by the token service.
+    pub fn is_about_credentials(&self) -> bool {
+        self.fault.is_about_credentials()
+    }
+
+    /// Whether the registry demands credentials, or its token service refuses the caller. Both hold for a whole repository.
+    pub fn demands_login(&self) -> bool {
+        match &self.fault {
+            UpstreamFault::Token(fault) => fault.is_refusal(),
+            fault => fault.status() == Some(StatusCode::UNAUTHORIZED),
+        }
     }
 
     /// For a registry that is not configured and therefore never contacted.

@@ -5,8 +5,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use darner_proto::digest::Digest;
-use darner_proto::name::{Reference, RepositoryName};
+use darner_proto::name::RepositoryName;
 use darner_service::backoff::Backoff;
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
@@ -15,7 +14,7 @@ use tokio::time::Instant;
 use super::endpoint::Endpoint;
 use super::error::{UpstreamErrorKind, UpstreamFault};
 use super::timeouts::UpstreamRetryPolicy;
-use super::{Access, RegistryClient, Upstream, UpstreamError};
+use super::{RegistryClient, Upstream};
 
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 /// An abandoned request counts as a failure if the registry was silent for this long.
@@ -122,11 +121,11 @@ impl<'a> EndpointFailover<'a> {
     }
 
     fn record_health(&self, endpoint: &Endpoint, fault: &UpstreamFault) {
-        // A mirror may lack content or deny access: that does not count as a failure.
+        // A mirror may lack content, deny access or have an old tag: that does not count as a failure.
         let failed = matches!(
             fault.kind(),
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid
-        );
+        ) && !matches!(fault, UpstreamFault::StaleCache);
         let (registry, mirror) = (
             &self.inner.name,
             endpoint.requester.transport.origin.host_and_port(),
@@ -164,24 +163,6 @@ impl Upstream {
             Ok(status) => !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
             // A 429 means that access was granted.
             Err(error) => error.status() == Some(StatusCode::TOO_MANY_REQUESTS.as_u16()),
-        }
-    }
-
-    /// Whether the registry itself sends a manifest to anonymous clients. This takes a `GET`, since some registries allow
-    /// every `HEAD`.
-    pub async fn sends_anonymously(
-        &self,
-        repository: &RepositoryName,
-        manifest: &Digest,
-    ) -> Result<bool, UpstreamError> {
-        let (registry, reference) = (&self.inner.registry, Reference::Digest(*manifest));
-        let policy = UpstreamRetryPolicy::LAST;
-        let read = Box::pin(registry.read(repository, &reference, Access::Anonymous, policy)).await;
-        registry.record_result(&read);
-        match read {
-            Ok(_) => Ok(true),
-            Err(fault) if fault.is_refusal() => Ok(false),
-            Err(fault) => Err(self.inner.to_error(fault)),
         }
     }
 

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_proto::name::RepositoryName;
 use http::HeaderMap;
 use http::header::RETRY_AFTER;
 use parking_lot::Mutex;
@@ -25,21 +26,21 @@ const MAX_WAIT: Duration = Duration::from_secs(60);
 /// The backoff after a 429 without `Retry-After`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 const MIN_WAIT: Duration = Duration::from_secs(1);
+/// Requests meet further limits at the registry.
+const MAX_LIMITS: usize = 1000;
 
 impl Upstream {
-    /// The remaining time of a rate limit that the registry sent to this node. Excludes reports from other nodes, so
-    /// that they are not passed on.
-    pub fn rate_limit_left(&self) -> Duration {
-        self.inner.registry.requester.transport.rate_limit_left()
+    /// The remaining time of a rate limit that the registry sent to this node for a repository. Excludes reports from other
+    /// nodes, so that they are not passed on.
+    pub fn rate_limit_left(&self, repository: &RepositoryName) -> Duration {
+        let transport = &self.inner.registry.requester.transport;
+        transport.rate_limit_left(&transport.origin.repository(repository))
     }
 
-    /// Backs off briefly, because another node reports a rate limit.
-    pub fn record_peer_rate_limit(&self, wait: Duration) {
-        self.inner
-            .registry
-            .requester
-            .transport
-            .record_reported_limit(wait);
+    /// Backs off briefly from a repository, because another node reports a rate limit.
+    pub fn record_peer_rate_limit(&self, repository: &RepositoryName, wait: Duration) {
+        let transport = &self.inner.registry.requester.transport;
+        transport.record_reported_limit(&transport.origin.repository(repository), wait);
     }
 }
 
@@ -128,45 +129,57 @@ pub(super) struct RateLimitClass {
     pub(super) is_background: bool,
 }
 
-/// When the rate limit of each class of requests ends.
+/// When the rate limit of each class of requests ends, by repository. A 429 does not say whose quota is used up: that of the
+/// address, of the account, or of the repository's owner.
 #[derive(Debug, Default)]
-pub(super) struct UpstreamRateLimits(Mutex<HashMap<RateLimitClass, Instant>>);
+pub(super) struct UpstreamRateLimits(Mutex<HashMap<(String, RateLimitClass), Instant>>);
 
 impl UpstreamRateLimits {
     /// Fails while this class is rate limited.
-    pub(super) fn check(&self, class: RateLimitClass) -> Result<(), UpstreamFault> {
+    pub(super) fn check(
+        &self,
+        repository: &str,
+        class: RateLimitClass,
+    ) -> Result<(), UpstreamFault> {
         let awaited = RateLimitClass {
             is_background: false,
             ..class
         };
-        let limits = self.0.lock();
-        let until = limits.get(&class).max(limits.get(&awaited)).copied();
-        let left = until.map_or(Duration::ZERO, |until| {
-            until.saturating_duration_since(Instant::now())
-        });
-        match left {
+        match self.left_of(repository, |other| other == class || other == awaited) {
             Duration::ZERO => Ok(()),
             left => Err(UpstreamFault::Limited(left)),
         }
     }
 
     /// Backs off from this class for at least `wait`, capped at [`MAX_WAIT`]. Returns the remaining backoff.
-    pub(super) fn back_off(&self, class: RateLimitClass, wait: Duration) -> Duration {
-        let now = Instant::now();
+    pub(super) fn back_off(
+        &self,
+        repository: &str,
+        class: RateLimitClass,
+        wait: Duration,
+    ) -> Duration {
+        let (now, wait) = (Instant::now(), wait.min(MAX_WAIT));
         let mut limits = self.0.lock();
-        let until = limits.entry(class).or_insert(now);
-        *until = (now + wait.min(MAX_WAIT)).max(*until);
+        limits.retain(|_, until| *until > now);
+        if limits.len() >= MAX_LIMITS {
+            return wait;
+        }
+        let until = limits.entry((repository.to_owned(), class)).or_insert(now);
+        *until = (now + wait).max(*until);
         *until - now
     }
 
     /// The remaining backoff for anonymous manifest `GET`s. Registries limit these by address, which nodes share.
-    pub(super) fn left(&self) -> Duration {
-        let now = Instant::now();
-        let limits = self.0.lock();
-        let shared = limits
+    pub(super) fn left(&self, repository: &str) -> Duration {
+        self.left_of(repository, |class| class.is_shared() && !class.is_head)
+    }
+
+    fn left_of(&self, repository: &str, applies: impl Fn(RateLimitClass) -> bool) -> Duration {
+        let (now, limits) = (Instant::now(), self.0.lock());
+        let applying = limits
             .iter()
-            .filter(|(class, _)| class.is_shared() && !class.is_head);
-        let left = shared.map(|(_, until)| until.saturating_duration_since(now));
+            .filter(|((limited, class), _)| limited == repository && applies(*class));
+        let left = applying.map(|(_, until)| until.saturating_duration_since(now));
         left.max().unwrap_or_default()
     }
 }
@@ -239,12 +252,12 @@ mod tests {
                 headers.insert(RETRY_AFTER, text.parse().unwrap());
             }
             let limits = UpstreamRateLimits::default();
-            limits.back_off(MANIFESTS, wait(&headers));
+            limits.back_off("a", MANIFESTS, wait(&headers));
             tokio::time::advance(Duration::from_millis(seconds * 1000 - 1)).await;
-            assert!(limits.check(MANIFESTS).is_err(), "{header:?}");
-            assert!(!limits.left().is_zero());
+            assert!(limits.check("a", MANIFESTS).is_err(), "{header:?}");
+            assert!(!limits.left("a").is_zero());
             tokio::time::advance(Duration::from_millis(1)).await;
-            assert!(limits.check(MANIFESTS).is_ok(), "{header:?}");
+            assert!(limits.check("a", MANIFESTS).is_ok(), "{header:?}");
         }
     }
 
@@ -263,16 +276,16 @@ mod tests {
         };
         for (limited, is_client_stopped) in [(background, false), (MANIFESTS, true)] {
             let limits = UpstreamRateLimits::default();
-            limits.back_off(limited, DEFAULT_WAIT);
-            assert!(limits.check(background).is_err());
-            assert_eq!(limits.check(MANIFESTS).is_err(), is_client_stopped);
+            limits.back_off("a", limited, DEFAULT_WAIT);
+            assert!(limits.check("a", background).is_err());
+            assert_eq!(limits.check("a", MANIFESTS).is_err(), is_client_stopped);
         }
     }
 
     #[tokio::test]
     async fn a_limit_is_for_what_it_counts() {
         let limits = UpstreamRateLimits::default();
-        limits.back_off(MANIFESTS, DEFAULT_WAIT);
+        limits.back_off("a", MANIFESTS, DEFAULT_WAIT);
         for other in [
             RateLimitClass {
                 is_head: true,
@@ -287,8 +300,9 @@ mod tests {
                 ..MANIFESTS
             },
         ] {
-            assert!(limits.check(other).is_ok(), "{other:?}");
+            assert!(limits.check("a", other).is_ok(), "{other:?}");
         }
-        assert!(limits.check(MANIFESTS).is_err());
+        assert!(limits.check("a", MANIFESTS).is_err());
+        assert!(limits.check("b", MANIFESTS).is_ok() && limits.left("b").is_zero());
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::relay::{self, Relay, Relayed};
 use super::timeouts::UpstreamRetryPolicy;
-use super::{Upstream, UpstreamError, UpstreamErrorKind};
+use super::{Upstream, UpstreamError};
 
 /// The registry has this long before its mirrors are asked.
 const HEAD_START: Duration = UpstreamRetryPolicy::FIRST.headers;
@@ -74,7 +74,7 @@ impl Upstream {
             mirror.record_result(&list);
             match list {
                 Ok(list) => return Some(RelayedList::Response(self.relayed(list))),
-                Err(fault) if fault.is_refusal() && fault.kind() != UpstreamErrorKind::Denied => {
+                Err(fault) if fault.is_refusal() && !fault.is_about_credentials() => {
                     answer = Some(RelayedList::NotAtMirrors);
                 }
                 Err(_) => {}

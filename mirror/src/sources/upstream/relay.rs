@@ -8,13 +8,12 @@ use http::header::{
     ACCEPT, ACCEPT_RANGES, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, LINK,
     RANGE, WARNING, WWW_AUTHENTICATE,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use super::Access;
 use super::body::{ByteStream, UpstreamBody};
 use super::challenge::Challenge;
-use super::endpoint::total;
-use super::error::UpstreamFault;
+use super::error::{UpstreamFault, is_verdict};
 use super::metrics::UpstreamRequestKind;
 use super::requester::{
     OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
@@ -83,62 +82,8 @@ pub(super) async fn relay(
     let (ask, reference) = ask(requester, request)?;
     match reference {
         Some(reference) => manifest(requester, ask, &reference).await,
-        None if is_blob_head(requester, &ask) => blob_head(requester, ask).await,
         None => passed(requester, requester.ask(&ask).await?),
     }
-}
-
-/// Whether it is a client's `HEAD` for a blob of a registry. The hub answers `HEAD` reliably, and checks more for it.
-fn is_blob_head(requester: &RegistryRequester, outgoing: &OutgoingRegistryRequest) -> bool {
-    outgoing.kind == UpstreamRequestKind::Blob
-        && outgoing.method == Method::HEAD
-        && matches!(outgoing.identity, RequestCredentials::Client(Some(_)))
-        && !outgoing.headers.contains_key(RANGE)
-        && requester.transport.hub.is_none()
-}
-
-/// Runtimes never send `HEAD` for a blob, so it fails unnoticed at some registries, and at storage that signs URLs for
-/// `GET` alone. A `GET` of the first byte then answers in its place, or else one of the whole blob, which is not read.
-async fn blob_head(
-    requester: &RegistryRequester,
-    mut outgoing: OutgoingRegistryRequest,
-) -> Result<RelayedParts, UpstreamFault> {
-    outgoing.retry_policy = UpstreamRetryPolicy::LAST.once();
-    match requester.ask(&outgoing).await {
-        Ok(answer) if answer.status.is_success() && total(&answer).is_some_and(|size| size > 0) => {
-            return passed(requester, answer);
-        }
-        Err(fault) if !fault.should_try_get() => return Err(fault),
-        Ok(_) | Err(_) => {}
-    }
-    (outgoing.method, outgoing.retry_policy) = (Method::GET, UpstreamRetryPolicy::LAST);
-    outgoing
-        .headers
-        .insert(RANGE, HeaderValue::from_static("bytes=0-0"));
-    let is_final = |answer: &UpstreamResponse| match answer.status.as_u16() {
-        200..300 => total(answer).is_some(),
-        status => matches!(status, 401 | 403 | 404),
-    };
-    let mut answer = match requester.ask(&outgoing).await {
-        Ok(answer) if is_final(&answer) => answer,
-        Err(fault) if !fault.should_try_whole_blob(&(0..1)) => return Err(fault),
-        Ok(_) | Err(_) => {
-            outgoing.headers.remove(RANGE);
-            requester.ask(&outgoing).await?
-        }
-    };
-    if validate::is_web_page(answer.status, &answer.headers) {
-        return Err(UpstreamFault::InvalidResponse("a web page for a blob"));
-    }
-    if let Some(size) = total(&answer).filter(|_| answer.status.is_success()) {
-        answer.status = StatusCode::OK;
-        answer.headers.remove(CONTENT_RANGE);
-        answer
-            .headers
-            .insert(CONTENT_LENGTH, HeaderValue::from(size));
-    }
-    answer.body = UpstreamBody::here(Bytes::new());
-    passed(requester, answer)
 }
 
 /// Sends a client's request without the client's credentials.
@@ -158,7 +103,8 @@ pub(super) async fn anonymously(
     }
 }
 
-/// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` lacks headers.
+/// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` fails or lacks headers, but not
+/// after a refusal.
 async fn manifest(
     requester: &RegistryRequester,
     mut outgoing: OutgoingRegistryRequest,
@@ -173,7 +119,7 @@ async fn manifest(
                     return passed(requester, answer);
                 }
             }
-            Ok(answer) if answer.status == StatusCode::UNAUTHORIZED => {
+            Ok(answer) if is_verdict(answer.status) => {
                 return passed(requester, answer);
             }
             Ok(_) => {}
@@ -206,7 +152,7 @@ async fn manifest(
     passed(requester, answer)
 }
 
-fn passed(
+pub(super) fn passed(
     requester: &RegistryRequester,
     answer: UpstreamResponse,
 ) -> Result<RelayedParts, UpstreamFault> {

@@ -16,12 +16,13 @@ use super::body::UpstreamBody;
 use super::challenge::Challenge;
 use super::clients::GuardedConnectionPool;
 use super::credentials::Keyring;
-use super::error::UpstreamFault;
+use super::error::{UpstreamErrorKind, UpstreamFault};
+use super::known_challenges::KnownChallenges;
 use super::limit::{DownloadRequest, UpstreamSlotPermit};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::setup::UpstreamSetup;
 use super::timeouts::{self, UpstreamRetryPolicy};
-use super::token::{TokenCacheKey, Tokens};
+use super::token::{TokenCacheKey, Tokens, repository_at};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
 use super::validate;
 use crate::sources::bandwidth::Urgency;
@@ -33,6 +34,7 @@ const MAX_REQUEUES: u32 = 4;
 pub(super) struct RegistryRequester {
     pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
+    pub(super) challenges: KnownChallenges,
     stop: CancellationToken,
 }
 
@@ -57,6 +59,8 @@ pub(super) enum RequestCredentials {
     Client(Option<HeaderValue>),
     /// An anonymous client, for which this node fetches an anonymous token.
     AnonymousClient(TokenCacheKey),
+    /// This node's, for a request whose refusal is passed on to a client.
+    OwnForClient(TokenCacheKey),
 }
 
 /// A response whose body has not been read yet.
@@ -80,9 +84,9 @@ impl OutgoingRegistryRequest {
         is_bulk.then(|| DownloadRequest {
             urgency: self.download.clone().unwrap_or_default(),
             account: match &self.identity {
-                RequestCredentials::Own(key) | RequestCredentials::AnonymousClient(key) => {
-                    Some(key.access)
-                }
+                RequestCredentials::Own(key)
+                | RequestCredentials::AnonymousClient(key)
+                | RequestCredentials::OwnForClient(key) => Some(key.access),
                 RequestCredentials::Client(header) => header.is_none().then_some(Access::Anonymous),
             },
         })
@@ -124,6 +128,7 @@ impl RegistryRequester {
         Ok(Self {
             transport,
             tokens: Tokens::new(keyring, stop.clone()),
+            challenges: KnownChallenges::default(),
             stop,
         })
     }
@@ -241,6 +246,9 @@ impl RegistryRequester {
             RequestCredentials::Own(key) => {
                 granted(Box::pin(self.with_own_credentials(outgoing, key)).await?)
             }
+            RequestCredentials::OwnForClient(key) => {
+                passable(Box::pin(self.with_own_credentials(outgoing, key)).await?)
+            }
             RequestCredentials::Client(credential) => {
                 passable(self.as_client(outgoing, credential.clone()).await?)
             }
@@ -258,6 +266,7 @@ impl RegistryRequester {
         let account = credential.is_none().then_some(Access::Anonymous);
         let headers = HostAuthHeaders::home(credential);
         let hop = self.transport.follow(outgoing, &headers, account).await?;
+        self.record_challenge(outgoing, &headers, &hop).await;
         // For preheating and open repositories the client is the operator.
         if let Some(credential) = headers.home.filter(|_| hop.home && is_denied(&hop)) {
             let (tokens, url) = (&self.tokens, &outgoing.url);
@@ -266,6 +275,51 @@ impl RegistryRequester {
                 .await;
         }
         Ok(hop)
+    }
+
+    /// Remembers whether the registry challenges a request for a manifest that has no credentials.
+    async fn record_challenge(
+        &self,
+        outgoing: &OutgoingRegistryRequest,
+        sent: &HostAuthHeaders,
+        hop: &FinalResponse,
+    ) {
+        if outgoing.kind == UpstreamRequestKind::Manifest
+            && sent.home.is_none()
+            && hop.home
+            && let Some(repository) = repository_at(&outgoing.url)
+        {
+            let (status, headers) = (hop.response.status(), hop.response.headers());
+            self.challenges.record(repository, status, headers).await;
+        }
+    }
+
+    /// An anonymous token for the repository's known challenge, which saves a request without credentials.
+    async fn token_for_known_challenge(
+        &self,
+        key: &TokenCacheKey,
+    ) -> Result<Option<(HeaderValue, Challenge)>, UpstreamFault> {
+        let known = self
+            .challenges
+            .get(&key.repository)
+            .await
+            .unwrap_or_default();
+        let challenge = Challenge::of(&self.transport.origin, &known).ok().flatten();
+        let Some(challenge) = challenge.filter(|_| key.access == Access::Anonymous) else {
+            return Ok(None);
+        };
+        let token = self
+            .tokens
+            .answer_challenge(&self.transport, key, &challenge)
+            .await;
+        if token
+            .as_ref()
+            .is_err_and(|fault| fault.kind() != UpstreamErrorKind::Denied)
+        {
+            // The token service may have moved.
+            self.challenges.forget(&key.repository).await;
+        }
+        Ok(token?.map(|token| (token, challenge)))
     }
 
     /// Tries an anonymous token. If that is denied, the client gets the registry's challenge.
@@ -296,6 +350,13 @@ impl RegistryRequester {
             home: cached.map(|(header, _)| header),
             guest: self.tokens.guest(key).await,
         };
+        let mut remembered = None;
+        if auth_headers.home.is_none()
+            && let Some((token, known)) = Box::pin(self.token_for_known_challenge(key)).await?
+        {
+            (auth_headers.home, credential) = (Some(token), SentCredential::Fresh(account));
+            remembered = Some(known);
+        }
         let mut challenge = None;
         // Why the operator's credentials failed.
         let mut credentials_fault = None;
@@ -306,10 +367,19 @@ impl RegistryRequester {
             if !hop.home {
                 return Ok(hop);
             }
+            self.record_challenge(outgoing, &auth_headers, &hop).await;
             let status = hop.response.status();
             if status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN {
                 let received = Challenge::of(&self.transport.origin, hop.response.headers())?;
                 challenge = received.or(challenge);
+            }
+            // The token is from a service that the registry no longer names.
+            if remembered
+                .take()
+                .zip(challenge.as_ref())
+                .is_some_and(|(known, named)| !known.has_service_of(named))
+            {
+                credential = SentCredential::Cached;
             }
             let summary = AuthResponseSummary {
                 status,
@@ -317,6 +387,13 @@ impl RegistryRequester {
             };
             let access = match auth_steps::next(key.access, credential, summary) {
                 RegistryAuthStep::Accept if is_denied(&hop) => {
+                    // Such a token gives no access, and its next refusal would look like an expiry.
+                    if let Some(token) = auth_headers
+                        .home
+                        .filter(|_| status == StatusCode::UNAUTHORIZED)
+                    {
+                        self.tokens.forget(key, &token).await;
+                    }
                     return credentials_fault.map_or(Ok(hop), Err);
                 }
                 RegistryAuthStep::Accept => return Ok(hop),
@@ -447,7 +524,7 @@ fn passable(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
 
 /// Whether a request is for a probe or a sample of a blob, which must not queue behind downloads.
 fn has_short_range(headers: &HeaderMap) -> bool {
-    const SHORT: u64 = 4 << 10;
+    const SHORT: u64 = 32 << 10;
     let length = || {
         let range = headers.get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?;
         let (first, last) = range.split_once('-')?;

@@ -144,21 +144,20 @@ impl RegistryClientFactory {
         pool: Option<&GuardedConnectionPool>,
         counts: PerRegistryMetrics,
     ) -> Result<RegistryClient, UpstreamError> {
-        let endpoint = |setup: &UpstreamSetup| {
+        let requester = |setup: &UpstreamSetup| {
             let (pool, counts) = (pool.cloned(), counts.clone());
             let requester =
                 RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
-            let requester = requester.map_err(|fault| UpstreamError::new(name, fault));
-            requester.map(Endpoint::new)
+            requester.map_err(|fault| UpstreamError::new(name, fault))
         };
         let mirrors = setup.settings.mirrors.iter();
-        let mirrors = mirrors.map(|url| endpoint(&setup.of_mirror(url)));
+        let mirrors = mirrors.map(|url| requester(&setup.of_mirror(url)).map(Endpoint::of_cache));
         Ok(RegistryClient {
             name: name.clone(),
-            registry: endpoint(&setup)?,
+            registry: Endpoint::new(requester(&setup)?),
             mirrors: mirrors.collect::<Result<_, _>>()?,
             public: Default::default(),
-            opening: Default::default(),
+            operator: Default::default(),
             setup,
         })
     }

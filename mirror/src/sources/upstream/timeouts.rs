@@ -10,6 +10,8 @@ pub(super) struct UpstreamRetryPolicy {
     pub(super) headers: Duration,
     /// Tries after the first.
     pub(super) retries: usize,
+    /// Whether a tag that a cache has marked as stale is an answer.
+    pub(super) accepts_stale: bool,
 }
 
 impl UpstreamRetryPolicy {
@@ -17,11 +19,18 @@ impl UpstreamRetryPolicy {
     pub(super) const LAST: Self = Self {
         headers: Duration::from_secs(120),
         retries: 2,
+        accepts_stale: false,
     };
     /// For an endpoint that has a fallback.
     pub(super) const FIRST: Self = Self {
         headers: Duration::from_secs(2),
         retries: 0,
+        accepts_stale: false,
+    };
+    /// For a cache, when nothing else knows a tag.
+    pub(super) const STALE: Self = Self {
+        accepts_stale: true,
+        ..Self::FIRST
     };
 
     /// Disables retries.

@@ -64,6 +64,8 @@ struct CachedAuthHeader {
 pub(super) struct Tokens {
     keyring: Keyring,
     cache: LazyCache<TokenCacheKey, CachedAuthHeader>,
+    /// Coalesces [`Tokens::renew`]; it keeps nothing.
+    renewals: LazyCache<TokenCacheKey, CachedAuthHeader>,
     /// Anonymous tokens for redirect targets, by repository.
     guests: LazyCache<String, RedirectTargetToken>,
     /// Hashes of rejected credentials, by repository.
@@ -77,6 +79,7 @@ impl Tokens {
         Self {
             keyring,
             cache: LazyCache::expiring_by(MAX_TOKENS, |grant: &CachedAuthHeader| grant.life),
+            renewals: LazyCache::expiring(MAX_TOKENS, Duration::ZERO),
             guests: LazyCache::expiring(MAX_TOKENS, DEFAULT_LIFE),
             refused: LazyCache::expiring(MAX_TOKENS, REJECTED_RETRY_AFTER),
             fingerprint_hasher: RandomState::new(),
@@ -216,6 +219,20 @@ impl Tokens {
         }
     }
 
+    /// Fetches a token although one is cached, which stays in use if that fails. Concurrent callers share the request.
+    pub(super) async fn renew(
+        &self,
+        transport: &RegistryTransport,
+        key: &TokenCacheKey,
+        challenge: &Challenge,
+    ) -> Result<(), UpstreamFault> {
+        let grant = self.grant(transport, key, challenge);
+        let renewed = self.renewals.try_get_with(key.clone(), grant).await;
+        let grant = renewed.map_err(UpstreamFault::Token)?;
+        self.cache.insert(key.clone(), grant).await;
+        Ok(())
+    }
+
     async fn grant(
         &self,
         transport: &RegistryTransport,
@@ -340,7 +357,7 @@ impl TokenCacheKey {
 }
 
 /// Which repository a URL is about.
-fn repository_at(url: &Url) -> Option<&str> {
+pub(super) fn repository_at(url: &Url) -> Option<&str> {
     let (_, path) = url.path().split_once("/v2/")?;
     let parts = ["/manifests/", "/blobs/", "/tags/", "/referrers/"];
     parts

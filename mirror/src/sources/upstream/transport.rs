@@ -26,6 +26,7 @@ use super::quota::RateLimitQuota;
 use super::requester::OutgoingRegistryRequest;
 use super::routes::straight;
 use super::setup::{Authorities, UpstreamSetup};
+use super::token::repository_at;
 use crate::limits::upstream::MAX_REDIRECTS;
 
 #[derive(Debug)]
@@ -145,36 +146,43 @@ impl RegistryTransport {
     }
 
     /// Records the rate limit headers, and backs off if the quota is used up.
-    fn record_quota(&self, headers: &HeaderMap, class: Option<RateLimitClass>) {
+    fn record_quota(&self, headers: &HeaderMap, repository: &str, class: Option<RateLimitClass>) {
         let Some(quota) = RateLimitQuota::of(headers) else {
             return;
         };
         self.counts.quota(&quota);
         if let (Some(wait), Some(class)) = (quota.wait(), class) {
-            self.back_off(class, wait);
+            self.back_off(repository, class, wait);
         }
     }
 
     /// Backs off from this class of requests.
-    pub(super) fn back_off(&self, class: RateLimitClass, wait: Duration) {
-        self.counts
-            .rate_limited_for(self.limits.back_off(class, wait));
+    pub(super) fn back_off(&self, repository: &str, class: RateLimitClass, wait: Duration) {
+        let left = self.limits.back_off(self.limited(repository), class, wait);
+        self.counts.rate_limited_for(left);
     }
 
     /// Records a rate limit that another node reports.
-    pub(super) fn record_reported_limit(&self, wait: Duration) {
-        self.reported_limits.record_reported_limit(wait);
+    pub(super) fn record_reported_limit(&self, repository: &str, wait: Duration) {
+        self.reported_limits
+            .record_reported_limit(self.limited(repository), wait);
     }
 
     /// The remaining time of a rate limit that the registry sent to this node and that applies to other nodes too.
-    pub(super) fn rate_limit_left(&self) -> Duration {
-        self.limits.left()
+    pub(super) fn rate_limit_left(&self, repository: &str) -> Duration {
+        self.limits.left(self.limited(repository))
+    }
+
+    /// What a 429 for `repository` pauses. The hub's quotas are those of a caller, for all repositories.
+    fn limited<'a>(&self, repository: &'a str) -> &'a str {
+        if self.hub.is_some() { "" } else { repository }
     }
 
     /// Fails while this class of requests is rate limited.
-    fn check(&self, class: RateLimitClass) -> Result<(), UpstreamFault> {
-        self.limits.check(class)?;
-        match self.reported_limits.left() {
+    fn check(&self, repository: &str, class: RateLimitClass) -> Result<(), UpstreamFault> {
+        let repository = self.limited(repository);
+        self.limits.check(repository, class)?;
+        match self.reported_limits.left(repository) {
             wait if wait > Duration::ZERO && class.is_shared() => Err(UpstreamFault::Limited(wait)),
             _ => Ok(()),
         }
@@ -190,6 +198,7 @@ impl RegistryTransport {
     ) -> Result<FinalResponse, UpstreamFault> {
         let mut url = outgoing.url.clone();
         let mut home = true;
+        let repository = repository_at(&outgoing.url).unwrap_or_default();
         for _ in 0..=MAX_REDIRECTS {
             let mut request = Request::new(outgoing.method.clone(), url.clone());
             request.headers_mut().extend(outgoing.headers.clone());
@@ -201,6 +210,7 @@ impl RegistryTransport {
                 .send(
                     request,
                     (outgoing.kind, account),
+                    repository,
                     home,
                     outgoing.is_background(),
                 )
@@ -225,12 +235,19 @@ impl RegistryTransport {
         mut request: Request,
         labels: (UpstreamRequestKind, Option<Access>),
     ) -> Result<Response, UpstreamFault> {
+        let scope = request
+            .url()
+            .query_pairs()
+            .find(|(name, _)| name == "scope");
+        let scope = scope
+            .map(|(_, scope)| scope.into_owned())
+            .unwrap_or_default();
         for _ in 0..=MAX_REDIRECTS {
             let home = self.origin.owns(request.url());
             let next = request
                 .try_clone()
                 .filter(|_| request.method() == Method::GET);
-            let response = self.send(request, labels, home, false).await?;
+            let response = self.send(request, labels, &scope, home, false).await?;
             let (Some(mut next), Some(location)) = (next, location(&response)) else {
                 return Ok(response);
             };
@@ -248,6 +265,7 @@ impl RegistryTransport {
         &self,
         mut request: Request,
         (kind, account): (UpstreamRequestKind, Option<Access>),
+        repository: &str,
         home: bool,
         is_background: bool,
     ) -> Result<Response, UpstreamFault> {
@@ -263,7 +281,7 @@ impl RegistryTransport {
             account,
             is_background,
         });
-        class.map_or(Ok(()), |class| self.check(class))?;
+        class.map_or(Ok(()), |class| self.check(repository, class))?;
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
@@ -276,7 +294,7 @@ impl RegistryTransport {
         self.counts.request(&method, kind, status);
         let response = answer.map_err(|error| self.failed(error, home))?;
         if self.origin.owns(response.url()) {
-            self.record_quota(response.headers(), class);
+            self.record_quota(response.headers(), repository, class);
         }
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             self.counts.rate_limited();
@@ -284,7 +302,7 @@ impl RegistryTransport {
             let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
             let is_one_too_many = is_download && self.slots.refused(account, wait);
             if let Some(class) = class.filter(|_| !is_one_too_many) {
-                self.back_off(class, wait);
+                self.back_off(repository, class, wait);
             }
             let limited = UpstreamFault::Limited(wait);
             tracing::warn!(registry = %self.registry(), "upstream {limited}");

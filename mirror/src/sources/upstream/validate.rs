@@ -19,13 +19,18 @@ use super::{FetchedManifest, MAX_MANIFEST, ManifestHead};
 /// The digest of a manifest, as a registry states it.
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
+/// Marks an answer that the registry could not confirm. The OCI distribution specification has clients ignore all codes but
+/// 299.
+pub const STALE_WARNING: &str =
+    r#"299 - "the registry cannot be reached; this is its last known answer""#;
+
 /// The prefix of every manifest media type. Static file servers send other types, guessed from the tag's suffix.
 const MANIFEST_TYPES: &str = "application/vnd.";
 /// The specification's limit.
 const MAX_WARNING: usize = 4096;
 
 /// `Content-Length`, if there is a readable one.
-pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
+pub fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
@@ -39,6 +44,15 @@ pub(super) fn warning(headers: &HeaderMap) -> Option<HeaderValue> {
     let mut warnings = headers.get_all(WARNING).iter();
     let warning = warnings.find(|warning| warning.as_bytes().starts_with(b"299 "))?;
     (warning.len() <= MAX_WARNING).then(|| warning.clone())
+}
+
+/// Whether a Darner says that it could not check its answer. At a known cache, 110 and 111 of RFC 7234 say so too.
+pub(super) fn is_stale(headers: &HeaderMap, is_cache: bool) -> bool {
+    headers.get_all(WARNING).iter().any(|warning| {
+        let text = warning.as_bytes();
+        warning == STALE_WARNING
+            || is_cache && (text.starts_with(b"110 ") || text.starts_with(b"111 "))
+    })
 }
 
 /// `Content-Type` without parameters.
@@ -172,7 +186,7 @@ pub(super) fn blob_range(
 
 /// Whether a success is only a page, such as a gateway's login form. It proves no access: a probe has no bytes that
 /// could be checked against the digest.
-pub(super) fn is_web_page(status: StatusCode, headers: &HeaderMap) -> bool {
+pub fn is_web_page(status: StatusCode, headers: &HeaderMap) -> bool {
     status.is_success()
         && media_type(headers).is_some_and(|declared| declared == "text/html")
         && content_digest(headers).is_none()

@@ -67,7 +67,7 @@ async fn not_found_from_before_the_push_is_not_shared() {
         let repository = repository_named("a");
         let look_up = || mirror.resolver.manifest(&repository, &reference);
         let later = async {
-            until_asked(&fake, "GET ", 1).await;
+            until_asked(&fake, "", 1).await;
             let pushed = push(&fake, 1);
             assert_eq!(found(look_up().await).digest, pushed);
         };
@@ -95,7 +95,7 @@ async fn the_copy_at_the_next_seed_causes_no_request() {
     for seed in [&one, &two] {
         seed.membership
             .send_modify(|view| Arc::make_mut(view).seeds = seeds.clone());
-        while seed.resolver.inner.swarm.owners().len() < 2 {
+        while seed.resolver.nodes.swarm.owners().len() < 2 {
             tokio::task::yield_now().await;
         }
     }

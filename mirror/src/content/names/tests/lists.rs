@@ -12,6 +12,8 @@ async fn an_index_does_not_decide_a_manifests_media_type() {
     found(node.tag("a", "v1").await);
     found(node.tag("a", "plain").await);
     // The same manifests in another repository, in an index with wrong media types.
+    fake.image("b", 1000);
+    fake.put("b", MANIFEST, br#"{"schemaVersion":2,"layers":[]}"#);
     let list = |digest: Digest| serde_json::json!({"digest": digest.to_string(), "size": 1, "mediaType": "application/x"});
     let index = serde_json::json!({
         "schemaVersion": 2, "manifests": [list(image.manifest), list(plain)],

@@ -8,7 +8,7 @@ fn latest() -> Tag {
 
 async fn ordered(node: &ResolverTestNode) -> ResolveReply {
     node.resolver
-        .manifest_now(&repository_named("a"), &latest())
+        .look_up_now(&repository_named("a"), &v1(), Asker::Client)
         .await
         .into()
 }
@@ -23,12 +23,13 @@ async fn a_missing_tag_is_coalesced_and_is_there_when_it_is_pushed() {
     for reply in futures_util::future::join_all(crowd).await {
         assert_eq!(reply, ResolveReply::NotFound);
     }
-    // Some registries answer 404 to `HEAD` for content that they serve to `GET`. The node checks the owner's verdict.
-    for method in ["HEAD", "GET"] {
-        let count = fake.asked(&format!("{method} /v2/a/manifests/v1"));
-        // The first look-up, and the one for all that arrived meanwhile.
-        assert!((2..=5).contains(&count), "{count}");
-    }
+    // The first look-up, and the one for all that arrived meanwhile. The node checks the owner's verdict.
+    assert!(
+        (2..=5).contains(&fake.asked("HEAD ")),
+        "{}",
+        fake.asked("HEAD ")
+    );
+    assert_eq!(fake.asked("GET "), 0);
     let image = fake.image("a", 10);
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);
 }
@@ -54,25 +55,21 @@ async fn an_order_refreshes_the_tag_and_so_do_notified_mirrors() {
     assert_eq!(held(&owner).await, after);
     mirror
         .resolver
-        .mark_tag_stale(&repository_named("a"), &latest(), &before.manifest);
+        .expect_tag(&repository_named("a"), &latest(), &before.manifest);
     assert_eq!(held(&mirror).await, before.manifest);
     mirror
         .resolver
-        .mark_tag_stale(&repository_named("a"), &latest(), &after);
+        .expect_tag(&repository_named("a"), &latest(), &after);
     assert_eq!(held(&mirror).await, after);
 }
 
 #[tokio::test]
-async fn an_order_by_tag_fails_while_upstream_is_down() {
+async fn an_order_by_tag_gets_no_fresh_answer_while_upstream_is_down() {
     let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     let node = ResolverTestNode::start("me", &fake, MINUTE, &[]).await;
     found(ordered(&node).await);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
-    let reply = ordered(&node).await;
-    assert!(
-        matches!(reply, ResolveReply::Unavailable { .. }),
-        "{reply:?}"
-    );
+    assert!(found(ordered(&node).await).stale);
     assert_eq!(found(node.tag("a", "v1").await).digest, image.manifest);
 }

@@ -155,10 +155,11 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
         found(node.tag(repository, "v1").await);
     }
     let ask = async || {
-        let request = node
-            .resolver
-            .request(&repository_named("a"), &v1(), ResolveMode::Owner);
-        let answer = node.resolver.ask_node(&seed.host, &request, MINUTE);
+        let request =
+            node.resolver
+                .nodes
+                .request(&repository_named("a"), &v1(), ResolveMode::Owner);
+        let answer = node.resolver.nodes.ask_node(&seed.host, &request, MINUTE);
         answer.await.expect("an answer")
     };
     fake.fail(Some(StatusCode::FORBIDDEN));
@@ -169,7 +170,7 @@ async fn a_refusal_from_a_seed_without_records_keeps_ours() {
 #[tokio::test]
 async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
     for (status, cause) in [
-        (400, FailureCause::Status(400)),
+        (408, FailureCause::Status(408)),
         (429, FailureCause::RateLimited),
         (500, FailureCause::Status(500)),
     ] {
@@ -177,10 +178,16 @@ async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
         fake.fail(StatusCode::from_u16(status).ok());
         let seed = ResolverTestNode::start("seed", &fake, MINUTE, &[]).await;
         let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, &[]).await;
-        let request = node
+        let request =
+            node.resolver
+                .nodes
+                .request(&repository_named("a"), &v1(), ResolveMode::Owner);
+        match node
             .resolver
-            .request(&repository_named("a"), &v1(), ResolveMode::Owner);
-        match node.resolver.ask_node(&seed.host, &request, MINUTE).await {
+            .nodes
+            .ask_node(&seed.host, &request, MINUTE)
+            .await
+        {
             Some(LookupAnswer::Unavailable(failure)) => assert_eq!(failure.cause, cause),
             other => panic!("{other:?}"),
         }

@@ -1,5 +1,7 @@
 //! The refusal of one name is no fact about its repository.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use darner_mock::{InjectedFault, InjectionRule, MockResponse};
 
 use super::*;
@@ -59,7 +61,7 @@ async fn a_blocked_image_is_withdrawn_alone() {
     for name in ["v1".to_owned(), blocked.to_string()] {
         fake.rule(InjectionRule::new(
             format!("/manifests/{name}"),
-            InjectedFault::Status(403),
+            InjectedFault::Status(412),
         ));
     }
     assert_eq!(node.tag("a", "v1").await, ResolveReply::TargetRefused);
@@ -71,14 +73,67 @@ async fn a_blocked_image_is_withdrawn_alone() {
 }
 
 #[tokio::test]
-async fn a_signature_shows_that_a_repository_has_turned_private() {
-    // A `HEAD` by digest proves nothing at this registry.
-    let fake = MockRegistry::with_quirk(|request, normal| {
-        match normal.status == 401 && request.is_head() && request.path.contains("sha256:") {
-            true => MockResponse::typed(200, MANIFEST, "{}"),
-            false => normal,
+async fn a_403_for_a_served_name_withdraws_the_repository_until_it_is_served_again() {
+    let fake = MockRegistry::start();
+    let forbidden = fake.image("a", 10).manifest;
+    let other = fake.put("a", MANIFEST, br#"{"schemaVersion":2}"#);
+    fake.tag("a", "v2", other);
+    let node = node("me", Role::Seed, &fake, &[]).await;
+    for tag in ["v2", "v1"] {
+        found(node.tag("a", tag).await);
+    }
+    fake.rule(InjectionRule::new(
+        "/manifests/v1",
+        InjectedFault::Status(403),
+    ));
+    let is_held = async |digest| {
+        matches!(
+            node.held("a", v1().by_digest(digest)).await,
+            ResolveReply::Found(_)
+        )
+    };
+    assert_eq!(node.tag("a", "v1").await, ResolveReply::NotPublic);
+    assert!(!is_held(other).await);
+    found(node.tag("a", "v2").await);
+    assert_eq!(node.tag("a", "v1").await, ResolveReply::TargetRefused);
+    assert!(is_held(other).await && !is_held(forbidden).await);
+    assert_eq!(fake.asked("GET "), 2, "a refusal costs no GET");
+}
+
+#[tokio::test]
+async fn a_manifest_is_confirmed_by_get_when_its_minutes_are_over() {
+    let is_blocked = Arc::new(AtomicBool::new(false));
+    let blocks = is_blocked.clone();
+    let fake = MockRegistry::with_quirk(move |request, normal| {
+        if !request.is_head() && blocks.load(Ordering::SeqCst) {
+            MockResponse::refusal(412)
+        } else {
+            normal
         }
     });
+    let by_digest = v1().by_digest(fake.image("a", 10).manifest);
+    let node = node("me", Role::Seed, &fake, &[]).await;
+    let get = async |target| {
+        node.resolver
+            .look_up(&repository_named("a"), target, Asker::ClientWithGet)
+            .await
+    };
+    found(node.tag("a", "v1").await);
+    is_blocked.store(true, Ordering::SeqCst);
+    found(get(&by_digest).await.into());
+    node.resolver.nodes.records.confirmed.invalidate_all();
+    let tag = v1();
+    for target in [&tag, &by_digest] {
+        assert_eq!(
+            ResolveReply::from(get(target).await),
+            ResolveReply::TargetRefused
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_signature_shows_that_a_repository_has_turned_private() {
+    let fake = MockRegistry::start();
     let image = fake.image("a", 10);
     let seed = node("seed", Role::Seed, &fake, &[]).await;
     let mirror = node("me", Role::Mirror, &fake, std::slice::from_ref(&seed.host)).await;

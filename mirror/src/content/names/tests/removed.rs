@@ -42,11 +42,21 @@ async fn it_is_served_for_as_long_as_it_is_to_be_kept() {
     for (days, is_kept) in [(29, true), (30, false)] {
         age(&node, &image, days);
         for target in all_of(&image) {
-            let answer = node.resolver.look_up(&repository_named("a"), target).await;
+            let answer = node
+                .resolver
+                .look_up(&repository_named("a"), &target, Asker::Client)
+                .await;
             match answer {
                 LookupAnswer::Removed(found) => assert!(is_kept && found.stale),
                 other => assert!(
-                    !is_kept && matches!(other, LookupAnswer::NotFound),
+                    !is_kept
+                        && matches!(
+                            other,
+                            LookupAnswer::Refused(LookupRefusal {
+                                kind: RefusalKind::NotFound,
+                                ..
+                            })
+                        ),
                     "{other:?}"
                 ),
             }
@@ -70,8 +80,20 @@ async fn it_is_not_served_without_keep_removed_or_if_private() {
     fake.remove("a");
     age(&plain, &image, 1);
     for (node, target) in [(&plain, v1()), (&keeping, v1())] {
-        let answer = node.resolver.look_up(&repository_named("a"), target).await;
-        assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
+        let answer = node
+            .resolver
+            .look_up(&repository_named("a"), &target, Asker::Client)
+            .await;
+        assert!(
+            matches!(
+                answer,
+                LookupAnswer::Refused(LookupRefusal {
+                    kind: RefusalKind::NotFound,
+                    ..
+                })
+            ),
+            "{answer:?}"
+        );
     }
 }
 
@@ -91,14 +113,17 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
     node.store
         .set_public(&repository_named("a"), hour_ago)
         .unwrap();
-    let before = fake.asked("HEAD ");
+    let before = fake.asked("");
     for _ in 0..3 {
         for target in all_of(&image) {
-            let answer = node.resolver.look_up(&repository_named("a"), target).await;
+            let answer = node
+                .resolver
+                .look_up(&repository_named("a"), &target, Asker::Client)
+                .await;
             assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
     }
-    assert_eq!(fake.asked("HEAD ") - before, 3);
+    assert_eq!(fake.asked("") - before, 3);
 }
 
 #[tokio::test]
@@ -113,15 +138,20 @@ async fn passing_it_on_does_not_extend_its_lifetime() {
     let holders = std::slice::from_ref(&holder.host);
     let repository = repository_named("a");
     for target in all_of(&image) {
-        let away = node
-            .resolver
-            .newest(holders, &repository, &target, StalenessLimit::Stretched);
+        let away =
+            node.resolver
+                .nodes
+                .newest(holders, &repository, &target, StalenessLimit::Stretched);
         assert!(away.await.is_none());
-        let removed = node
-            .resolver
-            .newest(holders, &repository, &target, StalenessLimit::Removed);
+        let removed =
+            node.resolver
+                .nodes
+                .newest(holders, &repository, &target, StalenessLimit::Removed);
         assert!(removed.await.is_some());
-        let answer = node.resolver.look_up(&repository_named("a"), target).await;
+        let answer = node
+            .resolver
+            .look_up(&repository_named("a"), &target, Asker::Client)
+            .await;
         assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
     }
     let since = |node: &ResolverTestNode| node.store.public_since(&repository_named("a")).unwrap();

@@ -43,6 +43,7 @@ async fn a_tag_from_a_mirror_is_stale_and_used_only_in_an_outage() {
     let holders = std::slice::from_ref(&holder.host);
     let resolved = node
         .resolver
+        .nodes
         .newest(
             holders,
             &repository_named("a"),
@@ -89,7 +90,7 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
             });
         });
     }
-    let first = plan::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
+    let first = owners::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
     let (owner, next) = match first.id == one.host.id {
         true => (one, two),
         false => (two, one),

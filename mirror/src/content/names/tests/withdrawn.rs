@@ -12,7 +12,7 @@ async fn node(name: &str, role: Role, fake: &MockRegistry, owners: &[Host]) -> R
 async fn is_served(node: &ResolverTestNode, target: &ResolveTarget) -> bool {
     match node
         .resolver
-        .look_up(&repository_named("a"), target.clone())
+        .look_up(&repository_named("a"), target, Asker::Client)
         .await
     {
         LookupAnswer::Found(_) => true,
@@ -45,9 +45,18 @@ async fn a_deleted_name_stays_deleted_and_others_are_still_served() {
         age(&node);
         let answer = node
             .resolver
-            .look_up(&repository_named("a"), targets[deleted].clone())
+            .look_up(&repository_named("a"), &targets[deleted], Asker::Client)
             .await;
-        assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
+        assert!(
+            matches!(
+                answer,
+                LookupAnswer::Refused(LookupRefusal {
+                    kind: RefusalKind::NotFound,
+                    ..
+                })
+            ),
+            "{answer:?}"
+        );
         fake.fail(DOWN);
         for (number, target) in targets.iter().enumerate() {
             // A tag goes with its manifest.
@@ -71,9 +80,18 @@ async fn a_tag_that_is_pushed_again_is_served_in_an_outage() {
     for target in [v1(), layer.clone()] {
         let answer = mirror
             .resolver
-            .look_up(&repository_named("a"), target)
+            .look_up(&repository_named("a"), &target, Asker::Client)
             .await;
-        assert!(matches!(answer, LookupAnswer::NotFound), "{answer:?}");
+        assert!(
+            matches!(
+                answer,
+                LookupAnswer::Refused(LookupRefusal {
+                    kind: RefusalKind::NotFound,
+                    ..
+                })
+            ),
+            "{answer:?}"
+        );
     }
     fake.image("a", 10);
     found(mirror.tag("a", "v1").await);
@@ -136,9 +154,14 @@ async fn an_older_answer_of_another_node_is_not_taken() {
         let node = node("me", Role::Seed, &fake, &[]).await;
         let (holders, repository) = (std::slice::from_ref(&holder.host), repository_named("a"));
         for target in [v1(), ResolveTarget::Blob(image.layer)] {
-            node.resolver.look_up(&repository, target.clone()).await;
+            node.resolver
+                .look_up(&repository, &target, Asker::Client)
+                .await;
             let limit = StalenessLimit::Stretched;
-            let answer = node.resolver.newest(holders, &repository, &target, limit);
+            let answer = node
+                .resolver
+                .nodes
+                .newest(holders, &repository, &target, limit);
             assert!(answer.await.is_none(), "{target:?}");
         }
         assert_eq!(node.store.public_since(&repository), None);
@@ -160,19 +183,35 @@ async fn the_next_seed_drops_its_fresh_copy() {
                 ..ClusterView::default()
             });
         });
-        while seed.resolver.inner.swarm.owners().len() < 2 {
+        while seed.resolver.nodes.swarm.owners().len() < 2 {
             tokio::task::yield_now().await;
         }
     }
-    let first = plan::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
+    let first = owners::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
     let (owner, next) = match first.id == one.host.id {
         true => (one, two),
         false => (two, one),
     };
     fake.remove("a");
     let (repository, tag) = (repository_named("a"), "v1".parse().unwrap());
-    let refusal = owner.resolver.manifest_now(&repository, &tag).await;
-    assert!(matches!(refusal, LookupAnswer::NotFound), "{refusal:?}");
+    let refusal = owner
+        .resolver
+        .look_up_now(
+            &repository,
+            &ResolveTarget::Manifest(Reference::Tag(tag)),
+            Asker::Client,
+        )
+        .await;
+    assert!(
+        matches!(
+            refusal,
+            LookupAnswer::Refused(LookupRefusal {
+                kind: RefusalKind::NotFound,
+                ..
+            })
+        ),
+        "{refusal:?}"
+    );
     let dropped = async {
         while matches!(next.held("a", v1()).await, ResolveReply::Found(_)) {
             tokio::time::sleep(Duration::from_millis(10)).await;

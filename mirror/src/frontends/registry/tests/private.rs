@@ -347,10 +347,11 @@ async fn private_content_is_served_on_the_callers_own_credentials() {
         assert_eq!(served.status(), 200);
         assert_eq!(text(&served, "x-darner-source"), "upstream");
         assert!(!served.bytes().await.unwrap().is_empty());
-        front.until_stored(path, &good).await;
         // The next client cannot read what was downloaded for this one.
         assert_eq!(front.get(path).await.status(), 401);
     }
+    front.until_stored(&paths[1], &good).await;
+    assert_eq!(front.get(&paths[1]).await.status(), 401);
     let part = [good[0], ("range", "bytes=5-9")];
     let part = front.send(reqwest::Method::GET, &paths[1], &part).await;
     assert_eq!(part.status(), 206);
@@ -412,29 +413,58 @@ async fn registry_that_confirms_everything_gives_access_only_to_its_own_content(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forbidden_signature_ends_a_grant_only_if_the_image_is_forbidden_too() {
-    for is_revoked in [false, true] {
-        let fake = MockRegistry::with_quirk(|_, normal| match normal.status {
-            404 => darner_mock::MockResponse::refusal(403),
-            _ => normal,
-        });
-        let image = fake.image("alice/app", 5000);
-        fake.allow("alice/app", &[ALICE.1]);
-        let front = RegistryFront::start(&fake).await;
+async fn a_403_ends_a_grant_only_if_it_is_for_a_known_name() {
+    let signature = format!("sha256-{}.sig", "0".repeat(64));
+    for (forbidden, expected) in [(signature.as_str(), 200), ("v1", 503)] {
+        let (fake, front, [image, _]) = tenants().await;
         pull(&front, "alice/app", &image.layer, ALICE).await;
-        fake.fail(is_revoked.then_some(StatusCode::FORBIDDEN));
-        let signature = format!(
-            "/v2/alice/app/manifests/sha256-{}.sig",
-            image.manifest.hex()
+        fake.fail(Some(StatusCode::FORBIDDEN));
+        let (path, requests) = (
+            format!("/v2/alice/app/manifests/{forbidden}"),
+            fake.asked(""),
         );
         assert_eq!(
-            front.send(Method::GET, &signature, &[ALICE]).await.status(),
+            front.send(Method::HEAD, &path, &[ALICE]).await.status(),
             403
         );
+        assert_eq!(fake.asked(""), requests + 1);
         fake.fail(Some(StatusCode::BAD_GATEWAY));
         let by_tag = front
             .send(Method::GET, "/v2/alice/app/manifests/v1", &[ALICE])
             .await;
-        assert_eq!(by_tag.status(), if is_revoked { 503 } else { 200 });
+        assert_eq!(by_tag.status(), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_successful_head_opens_no_content_also_during_an_outage() {
+    // Any token will do for `HEAD`.
+    let fake = MockRegistry::with_quirk(|request, normal| {
+        if request.header("authorization") == BOB.1 && !request.is_head() {
+            darner_mock::MockResponse::refusal(403)
+        } else {
+            normal
+        }
+    });
+    let image = fake.image("alice/app", 50_000);
+    fake.allow("alice/app", &[ALICE.1, BOB.1]);
+    let front = RegistryFront::start(&fake).await;
+    pull(&front, "alice/app", &image.layer, ALICE).await;
+    for outage in [None, Some(StatusCode::BAD_GATEWAY)] {
+        for part in [
+            format!("manifests/{}", image.manifest),
+            format!("blobs/{}", image.layer),
+        ] {
+            fake.fail(None);
+            let head = front
+                .send(Method::HEAD, "/v2/alice/app/manifests/v1", &[BOB])
+                .await;
+            assert_eq!(head.status(), 200);
+            fake.fail(outage);
+            let get = front
+                .send(Method::GET, &format!("/v2/alice/app/{part}"), &[BOB])
+                .await;
+            assert!(!get.status().is_success(), "{part}, {outage:?}");
+        }
     }
 }

@@ -80,7 +80,7 @@ async fn invalid_requests_are_refused_without_contacting_upstream() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_is_told_how_the_registry_failed() {
     for (status, told) in [
-        (400, "status 400"),
+        (405, "status 405"),
         (429, "rate limiting"),
         (500, "status 500"),
     ] {
@@ -93,7 +93,7 @@ async fn a_client_is_told_how_the_registry_failed() {
         let manifest = "/v2/b/manifests/v1";
         let mut requests = vec![(manifest, &[][..]), (manifest, &token)];
         // After 429 and 500 a download is retried for longer than its headers wait.
-        requests.extend((status == 400).then_some((layer.as_str(), &[][..])));
+        requests.extend((status == 405).then_some((layer.as_str(), &[][..])));
         for (path, headers) in requests {
             let refusal = front.send(reqwest::Method::GET, path, headers).await;
             let message = refusal.text().await.unwrap();

@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 
-use super::private::{ALICE, BOB, MALLORY, pull, with_hostile_registry};
+use super::private::{ALICE, BOB, pull};
 use super::*;
 
 /// An image in `repository` with its own manifest, which lists these blobs.
@@ -15,18 +15,6 @@ fn image_of(fake: &MockRegistry, repository: &str, blobs: &[&dyn std::fmt::Displ
     let text = serde_json::json!({"schemaVersion": 2, "layers": blobs}).to_string();
     let manifest = fake.put(repository, MANIFEST, text.as_bytes());
     fake.tag(repository, "v1", manifest);
-}
-
-/// Waits until upstream has been asked about this many parts, with these answers.
-async fn until_asked(front: &RegistryFront, answer: &str, count: usize) {
-    let line = format!(r#"darner_private_shared_parts_total{{answer="{answer}"}} {count}"#);
-    let poll = async {
-        while !front.metrics.encode().unwrap().contains(&line) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let poll = tokio::time::timeout(Duration::from_secs(10), poll).await;
-    poll.unwrap_or_else(|_| panic!("{line} is not in {}", front.metrics.encode().unwrap()));
 }
 
 /// Alice's image `base`, which the mirror has stored, and another repository of hers.
@@ -52,13 +40,15 @@ async fn layer_cached_with_another_image_is_served_during_an_outage() {
     let manifest = "/v2/alice/app/manifests/v1";
     let had = front.send(Method::GET, manifest, &[ALICE]).await;
     assert_eq!(had.status(), 200);
-    until_asked(&front, "yes", 1).await;
+    assert_eq!(fake.asked("/alice/app/blobs/"), 0);
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     let layer = format!("/v2/alice/app/blobs/{}", base.layer);
     let served = front.send(Method::GET, &layer, &[ALICE]).await;
     assert_eq!(served.bytes().await.unwrap(), base.layer_bytes);
     let refused = front.send(Method::GET, &layer, &[BOB]).await;
     assert_eq!(refused.status(), 404);
+    let counted = r#"darner_private_shared_parts_total{answer="yes"} 1"#;
+    assert!(front.metrics.encode().unwrap().contains(counted));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,36 +60,18 @@ async fn image_under_a_second_name_is_served_during_an_outage() {
     // The runtime has the content already, and checks only the tag.
     let head_response = front.send(Method::HEAD, tag, &[ALICE]).await;
     assert_eq!(head_response.status(), 200);
-    until_asked(&front, "yes", 1).await;
     fake.fail(Some(StatusCode::BAD_GATEWAY));
     pull(&front, "alice/app", &base.layer, ALICE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn denied_layer_is_not_linked_and_stops_the_checks() {
+async fn a_layer_that_a_manifest_only_lists_is_not_served_during_an_outage() {
     let (fake, front, base) = base().await;
-    image_of(&fake, "bob/app", &[&base.layer, &base.manifest]);
+    image_of(&fake, "bob/app", &[&base.layer]);
     let had = front.send(Method::GET, "/v2/bob/app/manifests/v1", &[BOB]);
     assert_eq!(had.await.status(), 200);
-    until_asked(&front, "no", 1).await;
+    fake.fail(Some(StatusCode::BAD_GATEWAY));
     let layer = format!("/v2/bob/app/blobs/{}", base.layer);
     let refused = front.send(Method::GET, &layer, &[BOB]).await;
     assert_eq!(refused.status(), 404);
-    assert_eq!(fake.asked(&format!("blobs/{}", base.manifest)), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn registry_is_not_asked_about_content_cached_from_another() {
-    let (front, alices, others) = with_hostile_registry().await;
-    others.allow("y", &[MALLORY.1]);
-    let own = others.put("y", "a/b", b"own");
-    others.put("x", "a/b", b"own");
-    image_of(&others, "x", &[&alices.layer, &own]);
-    for path in [format!("y/blobs/{own}"), "x/manifests/v1".to_owned()] {
-        let path = format!("/v2/{path}?ns=c.test");
-        let had = front.send(Method::GET, &path, &[MALLORY]).await;
-        assert_eq!(had.status(), 200);
-    }
-    until_asked(&front, "yes", 1).await;
-    assert_eq!(others.asked(&alices.layer.to_string()), 0);
 }

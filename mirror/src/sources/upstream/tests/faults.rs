@@ -7,13 +7,14 @@ async fn head(upstream: &Upstream) -> Result<ManifestHead, UpstreamError> {
 }
 
 #[tokio::test]
-async fn statuses_map_to_error_kinds_and_head_falls_back_to_get() {
+async fn statuses_map_to_error_kinds_and_only_a_failed_head_falls_back_to_get() {
     for (status, kind, requests) in [
         // `/v2/` may have the challenge.
         (401, UpstreamErrorKind::Denied, 2),
-        (403, UpstreamErrorKind::Denied, 2),
-        (404, UpstreamErrorKind::NotFound, 2),
-        (400, UpstreamErrorKind::Invalid, 2),
+        (403, UpstreamErrorKind::Denied, 1),
+        (404, UpstreamErrorKind::NotFound, 1),
+        (412, UpstreamErrorKind::Denied, 1),
+        (405, UpstreamErrorKind::Invalid, 2),
         (429, UpstreamErrorKind::Unavailable, 2),
         // Only these are retried.
         (500, UpstreamErrorKind::Unavailable, 4),

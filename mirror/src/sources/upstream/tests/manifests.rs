@@ -148,7 +148,7 @@ async fn a_manifest_with_the_right_digest_is_accepted_despite_its_headers() {
 #[tokio::test]
 async fn a_manifest_fetched_in_place_of_head_is_reused() {
     let registry = MockServer::start(|seen| match seen.method {
-        Method::HEAD => answer(404, &[], ""),
+        Method::HEAD => answer(405, &[], ""),
         _ => answer(200, &[], BODY),
     });
     let (upstream, repository, tag) = (plain(&registry), repository(), tag());

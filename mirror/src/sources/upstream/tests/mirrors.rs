@@ -61,7 +61,7 @@ async fn a_miss_at_a_mirror_falls_back_to_the_registry() {
     let upstream = with_mirrors(&registry, &[&limited]);
     let error = ask(&upstream).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::NotFound);
-    assert_eq!(upstream.rate_limit_left(), Duration::ZERO);
+    assert_eq!(upstream.rate_limit_left(&repository()), Duration::ZERO);
 }
 
 #[tokio::test]

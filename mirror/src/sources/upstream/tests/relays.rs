@@ -125,7 +125,7 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
         let registry = MockServer::start(move |seen| {
             let digest = Digest::sha256(MANIFEST.as_bytes()).to_string();
             match (declared, &seen.method) {
-                ("", &Method::HEAD) => answer(404, &[], ""),
+                ("", &Method::HEAD) => answer(405, &[], ""),
                 _ => answer(
                     200,
                     &[

@@ -74,9 +74,9 @@ async fn an_unchanged_registry_keeps_its_rate_limit_state() {
         is_background: false,
         account: Access::Anonymous,
     };
-    transport.back_off(manifests, Duration::from_secs(30));
+    transport.back_off(repository().as_str(), manifests, Duration::from_secs(30));
     upstreams.replace(vec![UpstreamSetup::from(&settings(registry.url()))]);
-    assert!(upstream().rate_limit_left() > Duration::from_secs(20));
+    assert!(upstream().rate_limit_left(&repository()) > Duration::from_secs(20));
     let changed = settings::UpstreamSettings {
         tag_ttl: Duration::from_secs(7),
         ..settings(registry.url())

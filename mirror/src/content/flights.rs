@@ -1,4 +1,4 @@
-//! Coalesces concurrent look-ups of the same key into one (single flight).
+//! Coalesces concurrent look-ups or checks of the same key into one (single flight).
 //!
 //! A caller joins only a look-up that begins after the caller has arrived: an earlier one may miss a push. All callers
 //! that arrive during a look-up share the next one, which waits for its turn as [`FlightPacing`] says.
@@ -92,13 +92,36 @@ where
         pacing: FlightPacing,
         lookup: impl Future<Output = T> + Send + 'static,
     ) -> Flight<T> {
+        self.join_if(key, |began| began >= since, pacing, lookup)
+    }
+
+    /// Joins any look-up for `key`, also one that began earlier. If there is none, `lookup` becomes it.
+    pub(super) fn join_any(
+        &self,
+        key: K,
+        lookup: impl Future<Output = T> + Send + 'static,
+    ) -> Flight<T> {
+        const AT_ONCE: FlightPacing = FlightPacing {
+            max_wait: Duration::ZERO,
+            max_running: usize::MAX,
+        };
+        self.join_if(key, |_| true, AT_ONCE, lookup)
+    }
+
+    fn join_if(
+        &self,
+        key: K,
+        is_recent: impl Fn(Instant) -> bool,
+        pacing: FlightPacing,
+        lookup: impl Future<Output = T> + Send + 'static,
+    ) -> Flight<T> {
         let mut live = self.live.lock();
         live.next += 1;
         let number = live.next;
         let entries = live.flights.entry(key.clone()).or_default();
         let later = entries
             .iter()
-            .filter(|entry| entry.began.is_none_or(|began| began >= since))
+            .filter(|entry| entry.began.is_none_or(&is_recent))
             .find_map(|entry| entry.flight.upgrade());
         if let Some(flight) = later {
             return flight;

@@ -1,7 +1,8 @@
-//! Repositories that the operator has opened to all clients (`open_repositories`), and the credential that reads them.
+//! The one way to send a request with the operator's credentials in place of a client's: for preheats and repairs, and in
+//! the repositories that the operator has opened to all clients (`open_repositories`).
 //!
-//! Their content stays private content. Only this node's settings open it, so nothing on disk or on another node
-//! depends on them.
+//! What such a request reads stays private content. Only this node's settings open it, so nothing on disk or on another
+//! node depends on them. [`super::account`] has the other use of these credentials, for public content.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use tokio::time::{Instant, timeout_at};
 
+use super::error::UpstreamFault;
 use super::{Access, Relay, Relayed, Upstream, UpstreamError};
 use crate::cache::LazyCache;
 
@@ -21,10 +23,10 @@ use crate::cache::LazyCache;
 const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
 const MAX_REPOSITORIES: u64 = 10_000;
 
-/// The last header for each open repository. Grants belong to a header, and an unreachable registry issues no new one.
-pub(super) struct OpeningCredentials(LazyCache<RepositoryName, HeaderValue>);
+/// The last header for each repository. Grants belong to a header, and an unreachable registry issues no new one.
+pub(super) struct OperatorHeaders(LazyCache<RepositoryName, HeaderValue>);
 
-impl Default for OpeningCredentials {
+impl Default for OperatorHeaders {
     fn default() -> Self {
         Self(LazyCache::expiring(MAX_REPOSITORIES, KEPT_FOR))
     }
@@ -36,27 +38,27 @@ impl Upstream {
         is_open(&self.inner.setup.settings, repository)
     }
 
-    /// The operator's `Authorization` header for an open repository. `None` for other repositories, and if there is none
-    /// by `deadline`.
-    pub async fn opening_credential(
+    /// Calls `send` with the operator's `Authorization` header, and once more if the registry has revoked a cached one.
+    /// `None` if this node has no credentials, or the registry demands none.
+    pub async fn as_operator<T, F: Future<Output = T>>(
         &self,
         repository: &RepositoryName,
         deadline: Instant,
-    ) -> Option<HeaderValue> {
-        if !self.opens(repository) {
-            return None;
-        }
-        let kept = &self.inner.opening.0;
-        let last = kept.get(repository).await;
-        if last.is_some() && self.is_unreachable() {
-            return last;
-        }
-        let current = match self.cached_credential(repository).await {
-            Some(cached) => cached,
-            None => self.new_credential(repository, last, deadline).await?,
+        send: impl Fn(HeaderValue) -> F,
+    ) -> Result<Option<T>, UpstreamError> {
+        let was_cached = self.cached_header(repository).await.is_some();
+        let Some(header) = self.operator_header(repository, deadline).await? else {
+            return Ok(None);
         };
-        kept.insert(repository.clone(), current.clone()).await;
-        Some(current)
+        let sent = send(header).await;
+        // A header leaves the cache when the registry refuses it.
+        if !was_cached || self.cached_header(repository).await.is_some() {
+            return Ok(Some(sent));
+        }
+        match self.operator_header(repository, deadline).await {
+            Ok(Some(header)) => Ok(Some(send(header).await)),
+            _ => Ok(Some(sent)),
+        }
     }
 
     /// As [`Upstream::relay`], but for an open repository with the operator's credentials first.
@@ -66,33 +68,26 @@ impl Upstream {
         request: Relay,
         deadline: Instant,
     ) -> Result<Relayed, UpstreamError> {
-        // The second attempt replaces a cached token that the registry has revoked.
-        let attempts = match self.opens(repository) {
-            true => 1 + usize::from(self.cached_credential(repository).await.is_some()),
-            false => 0,
+        let send = |header| {
+            let mut request = request.clone();
+            request.headers.insert(AUTHORIZATION, header);
+            Box::pin(self.relay(request))
         };
-        for _ in 0..attempts {
-            let Some(credential) = self.opening_credential(repository, deadline).await else {
-                break;
-            };
-            let mut as_operator = request.clone();
-            let has_own = as_operator
-                .headers
-                .insert(AUTHORIZATION, credential)
-                .is_some();
-            let relayed = Box::pin(self.relay(as_operator)).await?;
-            match relayed.status {
-                401 | 403 => {}
-                // Some registries hide what an account may not read.
-                404 if has_own => break,
-                _ => return Ok(relayed),
+        if self.opens(repository)
+            && let Ok(Some(relayed)) = Box::pin(self.as_operator(repository, deadline, send)).await
+        {
+            let relayed = relayed?;
+            // Some registries hide what an account may not read.
+            let is_hidden = relayed.status == 404 && request.headers.contains_key(AUTHORIZATION);
+            if !is_hidden && !matches!(relayed.status, 401 | 403) {
+                return Ok(relayed);
             }
         }
         self.relay(request).await
     }
 
     /// The operator's header for a repository, unless it has expired or the registry has refused it.
-    pub async fn cached_credential(&self, repository: &RepositoryName) -> Option<HeaderValue> {
+    async fn cached_header(&self, repository: &RepositoryName) -> Option<HeaderValue> {
         let requester = &self.inner.registry.requester;
         let name = requester.transport.origin.repository(repository);
         let key = requester.tokens.key(&name, Access::Configured);
@@ -100,29 +95,44 @@ impl Upstream {
         (access == Access::Configured).then_some(header)
     }
 
-    /// Signs in, and falls back to `last` if the registry or its token service does not answer.
-    async fn new_credential(
+    /// Signs in if necessary, and falls back to the last header if the registry or its token service does not answer.
+    async fn operator_header(
         &self,
         repository: &RepositoryName,
-        last: Option<HeaderValue>,
         deadline: Instant,
-    ) -> Option<HeaderValue> {
+    ) -> Result<Option<HeaderValue>, UpstreamError> {
         let requester = &self.inner.registry.requester;
-        let name = requester.transport.origin.repository(repository);
+        if !requester.has_credentials() {
+            return Ok(None);
+        }
+        let kept = &self.inner.operator.0;
+        let last = kept.get(repository).await;
+        if last.is_some() && self.is_unreachable() {
+            return Ok(last);
+        }
+        // Reading the credentials may run a helper, which is too slow for every request.
+        if let Some(cached) = self.cached_header(repository).await {
+            kept.insert(repository.clone(), cached.clone()).await;
+            return Ok(Some(cached));
+        }
         // The last header needs time for a request of its own.
-        let reserved = last.as_ref().map_or(Duration::ZERO, |_| {
-            deadline.saturating_duration_since(Instant::now()) / 2
-        });
+        let left = deadline.saturating_duration_since(Instant::now());
+        let left = if last.is_some() { left / 2 } else { left };
+        let name = requester.transport.origin.repository(repository);
         let signed_in = Box::pin(requester.own_credential(&name));
-        match timeout_at(deadline - reserved, signed_in).await {
-            Ok(Ok(header)) => header,
-            Ok(Err(fault)) => {
-                let is_outage = fault.is_transient() || fault.is_timed_out() || fault.is_limit();
-                let error = with_causes(&self.inner.to_error(fault));
-                tracing::warn!(%repository, %error, "cannot sign in for an open repository");
-                last.filter(|_| is_outage)
+        let signed_in = timeout_at(Instant::now() + left, signed_in).await;
+        match signed_in.unwrap_or(Err(UpstreamFault::TimedOut(left))) {
+            Ok(None) => Ok(None),
+            Ok(Some(header)) => {
+                kept.insert(repository.clone(), header.clone()).await;
+                Ok(Some(header))
             }
-            Err(_) => last,
+            Err(fault) => {
+                let is_outage = fault.is_transient() || fault.is_timed_out() || fault.is_limit();
+                let error = self.inner.to_error(fault);
+                tracing::warn!(%repository, error = %with_causes(&error), "cannot sign in with the configured credentials");
+                last.filter(|_| is_outage).map(Some).ok_or(error)
+            }
         }
     }
 }

@@ -1,13 +1,11 @@
-//! Decides where a look-up asks, in which order, and which nodes it trusts. Pure.
+//! Decides which nodes a look-up asks, and which it trusts. Pure.
 //!
 //! Any node may answer for a digest, since the bytes can be verified. A tag cannot be verified, so only seeds are asked
 //! for tags; without seeds each node asks upstream itself.
 
-use std::collections::VecDeque;
-
 use darner_proto::id::{Host, HostId, Role, repository_key};
 use darner_proto::name::Repository;
-use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
+use darner_proto::peer::ResolveTarget;
 use darner_proto::rendezvous;
 
 use super::answer::digest_of;
@@ -17,67 +15,6 @@ use super::answer::digest_of;
 const MAX_OWNERS: usize = 2;
 /// Holders of records that are asked while upstream is out of reach.
 const MAX_HOLDERS: usize = 4;
-
-/// Where an answer may come from.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum LookupStep {
-    /// An owner of the repository, which asks upstream for all nodes.
-    Owner(Host),
-    /// Upstream, asked by this node.
-    Upstream,
-    /// The last known answer, from this node or another.
-    LastKnown,
-}
-
-/// The sources that a look-up has not tried yet.
-#[derive(Debug)]
-pub(super) struct LookupPlan {
-    steps: VecDeque<LookupStep>,
-    /// Why there is no answer.
-    pub(super) failure: LookupFailure,
-}
-
-impl LookupPlan {
-    /// Tries `owners`, then upstream, then the last known answer.
-    pub(super) fn new(owners: Vec<Host>) -> Self {
-        let owners = owners.into_iter().map(LookupStep::Owner);
-        Self {
-            steps: owners
-                .chain([LookupStep::Upstream, LookupStep::LastKnown])
-                .collect(),
-            failure: FailureCause::Other.with_detail("no node answers"),
-        }
-    }
-
-    /// The source to try now. The last known answer comes before a registry that was just unreachable: a pull makes
-    /// half a dozen look-ups, and each would wait.
-    pub(super) fn next(&mut self, all_endpoints_down: bool) -> Option<LookupStep> {
-        if all_endpoints_down && self.steps.front() == Some(&LookupStep::Upstream) {
-            self.prefer_last_known();
-        }
-        self.steps.pop_front()
-    }
-
-    /// `step` has no answer from upstream, so a stale answer is tried next. A step that still waits for a slow registry
-    /// is repeated after that. Otherwise the other owners are skipped, as they would fail too; this node may not.
-    pub(super) fn failed(&mut self, step: LookupStep, failure: LookupFailure) {
-        if failure.cause == FailureCause::Pending {
-            self.steps.push_front(step);
-        } else {
-            self.failure = failure;
-            self.steps
-                .retain(|step| !matches!(step, LookupStep::Owner(_)));
-        }
-        self.prefer_last_known();
-    }
-
-    fn prefer_last_known(&mut self) {
-        if self.steps.contains(&LookupStep::LastKnown) {
-            self.steps.retain(|step| *step != LookupStep::LastKnown);
-            self.steps.push_front(LookupStep::LastKnown);
-        }
-    }
-}
 
 /// The `hosts` that are trusted to resolve `target`.
 pub(super) fn trusted(target: &ResolveTarget, mut hosts: Vec<Host>) -> Vec<Host> {
@@ -136,72 +73,6 @@ mod tests {
         Repository {
             registry: "docker.io".parse().unwrap(),
             name: name.parse().unwrap(),
-        }
-    }
-
-    /// The sources that a look-up tries, given their answers in `replies`.
-    fn tried(owners: &[&str], all_endpoints_down: bool, replies: &[&str]) -> String {
-        let mut search = LookupPlan::new(owners.iter().map(|name| host(name)).collect());
-        let (mut tried, mut replies) = (Vec::new(), replies.iter());
-        while let Some(step) = search.next(all_endpoints_down) {
-            tried.push(match &step {
-                LookupStep::Owner(host) => host.id.to_string(),
-                LookupStep::Upstream => "upstream".to_owned(),
-                LookupStep::LastKnown => "last known".to_owned(),
-            });
-            match replies.next() {
-                Some(&"silent") => {}
-                Some(&"pending") => search.failed(step, FailureCause::Pending.into()),
-                Some(&"unavailable") => search.failed(step, FailureCause::Unreachable.into()),
-                _ => break,
-            }
-        }
-        tried.join(", ")
-    }
-
-    #[test]
-    fn sources_are_tried_in_order() {
-        let (silent, pending, unavailable) = ("silent", "pending", "unavailable");
-        for (owners, all_endpoints_down, replies, expected) in [
-            (&[][..], false, &[][..], "upstream"),
-            (&["a", "b"], false, &[], "a"),
-            (&["a", "b"], false, &[silent], "a, b"),
-            (
-                &["a", "b"],
-                false,
-                &[silent, silent, unavailable, silent],
-                "a, b, upstream, last known",
-            ),
-            // An owner that cannot ask the registry.
-            (
-                &["a", "b"],
-                false,
-                &[unavailable, silent],
-                "a, last known, upstream",
-            ),
-            // A slow registry: the same owner goes on asking it for all.
-            (
-                &["a", "b"],
-                false,
-                &[pending, silent, pending, pending],
-                "a, last known, a, a, a",
-            ),
-            (
-                &[],
-                false,
-                &[pending, silent, pending],
-                "upstream, last known, upstream, upstream",
-            ),
-            // A registry that was out of reach a moment ago.
-            (&[], true, &[silent], "last known, upstream"),
-            (&["a"], true, &[silent, silent], "a, last known, upstream"),
-            (&[], true, &[silent, unavailable], "last known, upstream"),
-        ] {
-            assert_eq!(
-                tried(owners, all_endpoints_down, replies),
-                expected,
-                "{replies:?}"
-            );
         }
     }
 

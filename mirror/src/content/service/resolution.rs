@@ -1,0 +1,397 @@
+//! Decides which answer of the registry a request gets: the one for anonymous clients, which the cluster shares, or the one
+//! to the client's own request. Pure.
+//!
+//! While the registry answers, a client gets what the registry gives that client. So the anonymous answer stands for a
+//! client only in these cases:
+//!
+//! - The client would send the mirror no credentials: it reads with `GET`, or the registry does not challenge it.
+//! - The registry is known to give all accounts the same, or `tag_ttl` caches the tag.
+//! - The client reads public content by digest with `GET`.
+//!
+//! Otherwise a runtime gets the registry's challenge, and the registry gets the runtime's credentials. Whether the content is
+//! public then decides only how it is shared, and which clients get it in an outage.
+//!
+//! [`Resolution::decide`] reads like the sequence of requests. It stops at the first answer that it lacks, and the driver
+//! supplies that one. No answer is needed twice, so a request takes at most the steps of [`Need`].
+
+use darner_proto::digest::Digest;
+use darner_proto::oci::manifest_digest;
+use darner_proto::peer::FailureCause;
+use http::StatusCode;
+
+use super::ResolveError;
+use crate::content::access::checker::{GrantedContent, OwnAnswer};
+use crate::content::access::is_basic;
+use crate::content::names::{LookupAnswer, PublicContent, RefusalKind};
+use crate::sources::upstream::UpstreamRefusal;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum ClientView {
+    /// A client without credentials that would not follow a challenge.
+    #[default]
+    Anonymous,
+    /// A runtime that resolves a name with `HEAD`. It sends credentials only after a challenge.
+    BeforeChallenge,
+    Credentials,
+    /// This node on the operator's order. It takes no stale tag.
+    Operator,
+}
+
+/// What the node knows when a request arrives.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ResolutionFacts {
+    pub(super) view: ClientView,
+    /// The request is for a tag, or a `HEAD` for a manifest: with these a pull begins.
+    pub(super) resolves_name: bool,
+    /// The client's connection cannot be read by other machines.
+    pub(super) may_send_passwords: bool,
+    pub(super) is_same_for_all: bool,
+    /// The caller asks the registry itself before it uses a stale answer.
+    pub(super) confirms_stale: bool,
+    /// The registry has challenged this node before.
+    pub(super) expects_challenge: bool,
+    /// The registry has failed a moment ago.
+    pub(super) is_unreachable: bool,
+    pub(super) keeps_removed: bool,
+    /// No other node asks the registry for this one.
+    pub(super) asks_itself: bool,
+    pub(super) has_public_record: bool,
+    pub(super) is_cached_tag: bool,
+    /// Anonymous clients were refused the repository a moment ago.
+    pub(super) is_known_private: bool,
+    /// Clients with credentials were given this name before, as private content.
+    pub(super) has_private_record: bool,
+    /// What the tag last meant for them.
+    pub(super) private_digest: Option<Digest>,
+}
+
+/// An answer that the driver must get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    /// The cluster's anonymous look-up.
+    LookUp,
+    /// The same, but not from a fresh record.
+    Recheck,
+    /// The last known public answer, without a request to the registry.
+    LastKnown,
+    /// The client's own request, until the registry counts as slow.
+    Own,
+    /// The rest of that request.
+    LateOwn,
+    /// What a grant gives the client in an outage.
+    Grant,
+    /// Whether a node could answer in an outage.
+    OutageRecord,
+    /// Whether the token service works.
+    TokenService,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum OwnReply {
+    Answer(OwnAnswer),
+    /// The registry's last challenge, from memory.
+    KnownChallenge(UpstreamRefusal),
+    /// There are no credentials to send, or none that may be sent.
+    NoCredentials(Option<ResolveError>),
+    Slow,
+}
+
+/// The anonymous answer, and whether the registry has by then challenged this node for the repository.
+#[derive(Debug, Clone)]
+pub(super) struct SharedAnswer {
+    pub(super) answer: LookupAnswer,
+    pub(super) was_challenged: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Resolved {
+    Public(PublicContent),
+    /// Upstream has removed it; this is the last public version.
+    Removed(PublicContent),
+    Private(Box<GrantedContent>),
+    /// Under an earlier grant, since upstream is unreachable.
+    PrivateInOutage(Box<GrantedContent>),
+    Failed(ResolveError),
+}
+
+/// The facts of one request, and the answers so far: one field for each [`Need`].
+#[derive(Debug, Default)]
+pub(super) struct Resolution {
+    pub(super) facts: ResolutionFacts,
+    /// For [`Need::LookUp`] or [`Need::Recheck`].
+    pub(super) shared: Option<SharedAnswer>,
+    pub(super) last_known: Option<Option<PublicContent>>,
+    pub(super) own: Option<OwnReply>,
+    pub(super) late_own: Option<OwnReply>,
+    pub(super) grant: Option<Option<Box<GrantedContent>>>,
+    pub(super) outage_record: Option<bool>,
+    pub(super) token_service: Option<Result<(), FailureCause>>,
+}
+
+type Decision<T = Resolved> = Result<T, Need>;
+
+impl Resolution {
+    pub(super) fn decide(&self) -> Decision {
+        if self.facts.view == ClientView::Anonymous {
+            return self.anonymous_view();
+        }
+        if self.facts.is_unreachable
+            && let Some(granted) = self.grant()?
+        {
+            return Ok(granted);
+        }
+        if self.looks_up_first()
+            && let Some(resolved) = self.by_shared_answer()?
+        {
+            return Ok(resolved);
+        }
+        match self.own.as_ref().ok_or(Need::Own)? {
+            OwnReply::Slow => match self.held_in_outage(FailureCause::TimedOut)? {
+                Some(held) => Ok(held),
+                None => self.by_own_reply(self.late_own.as_ref().ok_or(Need::LateOwn)?),
+            },
+            reply => self.by_own_reply(reply),
+        }
+    }
+
+    /// Whether the anonymous answer is likely to stand for this client. Otherwise it would only add requests.
+    fn looks_up_first(&self) -> bool {
+        let facts = &self.facts;
+        let may_stand = !facts.resolves_name
+            || facts.is_same_for_all
+            || facts.is_cached_tag
+            || facts.is_unreachable;
+        self.may_be_public()
+            && match facts.view {
+                ClientView::Anonymous | ClientView::Operator => true,
+                ClientView::BeforeChallenge => may_stand || !facts.expects_challenge,
+                ClientView::Credentials => may_stand,
+            }
+    }
+
+    fn may_be_public(&self) -> bool {
+        self.facts.has_public_record
+            || !(self.facts.is_known_private || self.facts.has_private_record)
+    }
+
+    /// `None` if the client's own request must decide.
+    fn by_shared_answer(&self) -> Decision<Option<Resolved>> {
+        let (facts, shared) = (&self.facts, self.shared.as_ref().ok_or(Need::LookUp)?);
+        let is_runtime = facts.view == ClientView::BeforeChallenge;
+        // A limit on anonymous requests may not apply to the client's account.
+        let is_down = |cause| cause != Some(FailureCause::RateLimited);
+        let stands = match &shared.answer {
+            LookupAnswer::Found(_) if !facts.resolves_name => true,
+            LookupAnswer::Found(found) if found.stale => {
+                facts.confirms_stale
+                    || is_runtime && is_down(found.outage) && !self.has_meant_another(found)
+            }
+            LookupAnswer::Found(found) => {
+                let is_unchallenged = found.unchallenged
+                    && !shared.was_challenged
+                    && facts.view != ClientView::Credentials;
+                facts.is_same_for_all
+                    || is_unchallenged
+                    || facts.is_cached_tag && !self.has_meant_another(found)
+            }
+            LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository => false,
+            LookupAnswer::Refused(refusal) => {
+                let is_missing = refusal.kind == RefusalKind::NotFound;
+                is_runtime && (!shared.was_challenged || facts.is_same_for_all && is_missing)
+            }
+            LookupAnswer::Removed(_) => {
+                is_runtime && (!shared.was_challenged || facts.is_same_for_all)
+            }
+            LookupAnswer::Unavailable(failure) => is_runtime && is_down(Some(failure.cause)),
+        };
+        stands.then(|| self.anonymous_view()).transpose()
+    }
+
+    fn anonymous_view(&self) -> Decision {
+        let is_operator = self.facts.view == ClientView::Operator;
+        let error = match &self.shared.as_ref().ok_or(Need::LookUp)?.answer {
+            LookupAnswer::Found(found)
+                if found.stale && is_operator && self.facts.resolves_name =>
+            {
+                ResolveError::Unavailable(
+                    FailureCause::Other
+                        .with_detail("cannot resolve the tag: upstream is unavailable"),
+                )
+            }
+            LookupAnswer::Found(found) => return Ok(Resolved::Public(found.clone())),
+            LookupAnswer::Removed(_) if is_operator && self.facts.resolves_name => {
+                ResolveError::NotFound
+            }
+            LookupAnswer::Removed(last) => return Ok(Resolved::Removed(last.clone())),
+            LookupAnswer::Refused(refusal) => match (&refusal.response, refusal.kind) {
+                (Some(response), _)
+                    if !(is_operator && response.status == StatusCode::FORBIDDEN) =>
+                {
+                    ResolveError::Refused(response.clone())
+                }
+                (_, RefusalKind::NotFound) => ResolveError::NotFound,
+                (_, RefusalKind::Target | RefusalKind::Repository) => ResolveError::NotPublic,
+            },
+            LookupAnswer::Unavailable(failure) => ResolveError::Unavailable(failure.clone()),
+        };
+        Ok(Resolved::Failed(error))
+    }
+
+    fn by_own_reply(&self, reply: &OwnReply) -> Decision {
+        let is_runtime = self.facts.view == ClientView::BeforeChallenge;
+        match reply {
+            OwnReply::NoCredentials(error) => self.without_credentials(error.as_ref()),
+            OwnReply::KnownChallenge(challenge) => self.challenge(challenge, false),
+            OwnReply::Answer(OwnAnswer::Refused(refusal))
+                if is_runtime && refusal.demands_token() =>
+            {
+                self.challenge(refusal, true)
+            }
+            OwnReply::Answer(OwnAnswer::Refused(refusal))
+                if is_runtime && self.cannot_follow(refusal) =>
+            {
+                self.without_credentials(Some(&ResolveError::Refused(refusal.clone())))
+            }
+            OwnReply::Answer(OwnAnswer::Refused(refusal)) => self.refused(refusal),
+            // The registry has answered without credentials, so the content is public.
+            OwnReply::Answer(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) if is_runtime => {
+                self.anonymous_view()
+            }
+            OwnReply::Answer(OwnAnswer::Granted(granted)) => self.granted(granted),
+            OwnReply::Answer(OwnAnswer::Undescribed) => {
+                Ok(Resolved::Failed(ResolveError::Undescribed))
+            }
+            OwnReply::Answer(OwnAnswer::Outage(cause)) => self.outage(*cause),
+            OwnReply::Slow => self.outage(FailureCause::TimedOut),
+        }
+    }
+
+    /// Whether it is a 401 without a challenge that this client may be given.
+    fn cannot_follow(&self, refusal: &UpstreamRefusal) -> bool {
+        let may_log_in = self.facts.may_send_passwords && refusal.challenges.iter().any(is_basic);
+        refusal.status == StatusCode::UNAUTHORIZED && !may_log_in
+    }
+
+    /// The anonymous view. `error` says why there is no other, and takes the place of a refusal.
+    fn without_credentials(&self, error: Option<&ResolveError>) -> Decision {
+        Ok(match (self.anonymous_view()?, error) {
+            (Resolved::Failed(ResolveError::NotPublic), Some(error)) => {
+                Resolved::Failed(error.clone())
+            }
+            (resolved, _) => resolved,
+        })
+    }
+
+    /// A runtime goes to the token service itself, so a challenge would hide an outage from the mirror. That matters only if the
+    /// cluster could answer. `is_new` says that the registry has just sent the challenge.
+    fn challenge(&self, challenge: &UpstreamRefusal, is_new: bool) -> Decision {
+        // Without seeds other nodes cannot be asked about a name that may be private. The token then serves the look-up.
+        let is_worth_a_token = self.may_be_public()
+            && (is_new && self.facts.asks_itself
+                || self.outage_record.ok_or(Need::OutageRecord)?);
+        if is_worth_a_token
+            && let Err(cause) = self.token_service.ok_or(Need::TokenService)?
+            && let Some(held) = self.held_in_outage(cause)?
+        {
+            return Ok(held);
+        }
+        Ok(Resolved::Failed(ResolveError::Refused(challenge.clone())))
+    }
+
+    fn granted(&self, granted: &GrantedContent) -> Decision {
+        let facts = &self.facts;
+        let may_be_public =
+            facts.has_public_record || !(facts.is_known_private || granted.was_linked);
+        if (self.shared.is_some() || facts.resolves_name && may_be_public)
+            && let LookupAnswer::Found(found) = &self.shared.as_ref().ok_or(Need::LookUp)?.answer
+            && [
+                found.digest,
+                manifest_digest(found.digest, &found.media_type, &found.content),
+            ]
+            .contains(&granted.known.digest)
+        {
+            return Ok(Resolved::Public(PublicContent {
+                stale: false,
+                ..found.clone()
+            }));
+        }
+        Ok(Resolved::Private(Box::new(granted.clone())))
+    }
+
+    /// The refusal may be for anonymous clients too. The look-up then keeps the public record from being served.
+    fn refused(&self, refusal: &UpstreamRefusal) -> Decision {
+        let may_be_kept = self.facts.keeps_removed && refusal.is_not_found();
+        if self.shared.is_some() || self.facts.has_public_record || may_be_kept {
+            match &self.shared.as_ref().ok_or(Need::Recheck)?.answer {
+                LookupAnswer::Removed(_) if may_be_kept => return self.anonymous_view(),
+                // The operator's account may have expired.
+                LookupAnswer::Found(_) if self.facts.view == ClientView::Operator => {
+                    return self.anonymous_view();
+                }
+                _ => {}
+            }
+        }
+        Ok(Resolved::Failed(ResolveError::Refused(refusal.clone())))
+    }
+
+    fn outage(&self, cause: FailureCause) -> Decision {
+        let error = match self.facts.view {
+            ClientView::Credentials | ClientView::Operator => {
+                ResolveError::AccessUnknown(Some(cause))
+            }
+            ClientView::Anonymous | ClientView::BeforeChallenge => {
+                ResolveError::Unavailable(cause.into())
+            }
+        };
+        Ok(self
+            .held_in_outage(cause)?
+            .unwrap_or(Resolved::Failed(error)))
+    }
+
+    /// What the client gets while the registry gives it no answer.
+    fn held_in_outage(&self, cause: FailureCause) -> Decision<Option<Resolved>> {
+        if let Some(granted) = self.grant()? {
+            return Ok(Some(granted));
+        }
+        if !self.may_be_public() {
+            return Ok(None);
+        }
+        let found = match &self.shared {
+            Some(SharedAnswer {
+                answer: LookupAnswer::Found(found),
+                ..
+            }) => Some(found),
+            Some(_) => None,
+            // A look-up would wait for the silent registry again.
+            None if cause == FailureCause::TimedOut => {
+                self.last_known.as_ref().ok_or(Need::LastKnown)?.as_ref()
+            }
+            None => return Err(Need::LookUp),
+        };
+        let is_operator = self.facts.view == ClientView::Operator;
+        let found =
+            found.filter(|found| !(self.has_meant_another(found) || is_operator && found.stale));
+        Ok(found.cloned().map(Resolved::Public))
+    }
+
+    fn grant(&self) -> Decision<Option<Resolved>> {
+        if self.facts.view != ClientView::Credentials {
+            return Ok(None);
+        }
+        Ok(self
+            .grant
+            .clone()
+            .ok_or(Need::Grant)?
+            .map(Resolved::PrivateInOutage))
+    }
+
+    /// Whether the registry has shown credentials another digest under this name.
+    fn has_meant_another(&self, public: &PublicContent) -> bool {
+        self.facts
+            .private_digest
+            .is_some_and(|private| private != public.digest)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,366 @@
+//! Resolutions over random facts and answers, against the rule that the registry's answer to each client decides.
+
+use http::{HeaderMap, HeaderValue};
+use proptest::prelude::*;
+
+use super::*;
+use crate::content::access::checker::{AccessRequest, KnownContent};
+use crate::content::downloads::ServedFrom;
+use crate::content::names::LookupRefusal;
+use crate::content::store::LinkRecord;
+
+/// What the registry answers to one request; digests are numbered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    Digest(u8),
+    Status(u16),
+    Challenge,
+    Outage(FailureCause),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct World {
+    anonymous: Answer,
+    own: Answer,
+    /// The last public digest, if any node has one.
+    record: Option<u8>,
+    /// What a grant gives the client in an outage.
+    grant: Option<u8>,
+    token_service_works: bool,
+}
+
+fn digest(number: u8) -> Digest {
+    Digest::sha256(&[number])
+}
+
+fn public(number: u8, outage: Option<FailureCause>, unchallenged: bool) -> PublicContent {
+    PublicContent {
+        stale: outage.is_some(),
+        outage,
+        unchallenged,
+        ..PublicContent::new(digest(number), 1, ServedFrom::Store, 0)
+    }
+}
+
+fn granted(number: u8) -> Box<GrantedContent> {
+    let request = AccessRequest {
+        repository: darner_proto::name::Repository {
+            registry: "a.test".parse().unwrap(),
+            name: "a".parse().unwrap(),
+        },
+        target: darner_proto::peer::ResolveTarget::Manifest("v1".parse().unwrap()),
+        headers: HeaderMap::new(),
+        is_head: true,
+    };
+    let link = LinkRecord {
+        manifest: true,
+        media_type: String::new(),
+        size: 1,
+    };
+    let known = KnownContent {
+        digest: digest(number),
+        link,
+    };
+    Box::new(GrantedContent {
+        request,
+        known,
+        was_linked: false,
+        requested_ms: None,
+        manifest: None,
+    })
+}
+
+fn refusal(status: u16) -> UpstreamRefusal {
+    UpstreamRefusal::of_status(StatusCode::from_u16(status).unwrap())
+}
+
+impl World {
+    /// Every registry here challenges requests without credentials.
+    fn shared(&self) -> SharedAnswer {
+        let answer = match (self.anonymous, self.record) {
+            (Answer::Digest(number), _) => LookupAnswer::Found(public(number, None, false)),
+            (Answer::Challenge, _) => RefusalKind::Repository.into(),
+            (Answer::Status(status), _) => {
+                let kind = if status == 404 {
+                    RefusalKind::NotFound
+                } else {
+                    RefusalKind::Target
+                };
+                LookupAnswer::Refused(LookupRefusal {
+                    kind,
+                    response: Some(refusal(status)),
+                })
+            }
+            (Answer::Outage(cause), Some(number)) => {
+                LookupAnswer::Found(public(number, Some(cause), false))
+            }
+            (Answer::Outage(cause), None) => cause.into(),
+        };
+        SharedAnswer {
+            answer,
+            was_challenged: true,
+        }
+    }
+
+    fn own(&self) -> OwnReply {
+        OwnReply::Answer(match self.own {
+            Answer::Digest(number) => OwnAnswer::Granted(granted(number)),
+            Answer::Status(status) => OwnAnswer::Refused(refusal(status)),
+            Answer::Challenge => {
+                let challenges = vec![HeaderValue::from_static(
+                    "Bearer realm=\"https://a.test/token\"",
+                )];
+                OwnAnswer::Refused(UpstreamRefusal {
+                    challenges,
+                    ..refusal(401)
+                })
+            }
+            Answer::Outage(FailureCause::TimedOut) => return OwnReply::Slow,
+            Answer::Outage(cause) => OwnAnswer::Outage(cause),
+        })
+    }
+
+    fn resolve(&self, facts: ResolutionFacts) -> (Resolved, Vec<Need>) {
+        let (mut resolution, mut needs) = (
+            Resolution {
+                facts,
+                ..Resolution::default()
+            },
+            Vec::new(),
+        );
+        loop {
+            let need = match resolution.decide() {
+                Ok(resolved) => return (resolved, needs),
+                Err(need) => need,
+            };
+            assert!(!needs.contains(&need), "{need:?} after {needs:?}");
+            needs.push(need);
+            match need {
+                Need::LookUp | Need::Recheck => {
+                    assert!(resolution.shared.replace(self.shared()).is_none())
+                }
+                Need::LastKnown => {
+                    resolution.last_known = Some(
+                        self.record
+                            .map(|number| public(number, Some(FailureCause::Other), false)),
+                    )
+                }
+                Need::Own => resolution.own = Some(self.own()),
+                Need::LateOwn => resolution.late_own = Some(self.own()),
+                Need::Grant => resolution.grant = Some(self.grant.map(granted)),
+                Need::OutageRecord => resolution.outage_record = Some(self.record.is_some()),
+                Need::TokenService => {
+                    resolution.token_service = Some(
+                        self.token_service_works
+                            .then_some(())
+                            .ok_or(FailureCause::Unreachable),
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// What the client sees.
+fn seen(resolved: &Resolved) -> Option<Answer> {
+    let number = |found: Digest| {
+        (0..3)
+            .find(|number| digest(*number) == found)
+            .map(Answer::Digest)
+    };
+    match resolved {
+        Resolved::Public(found) | Resolved::Removed(found) => number(found.digest),
+        Resolved::Private(granted) | Resolved::PrivateInOutage(granted) => {
+            number(granted.known.digest)
+        }
+        Resolved::Failed(ResolveError::Refused(refusal)) if refusal.demands_token() => {
+            Some(Answer::Challenge)
+        }
+        Resolved::Failed(ResolveError::Refused(refusal)) => {
+            Some(Answer::Status(refusal.status.as_u16()))
+        }
+        Resolved::Failed(_) => None,
+    }
+}
+
+fn of_tag(view: ClientView) -> ResolutionFacts {
+    ResolutionFacts {
+        view,
+        resolves_name: true,
+        expects_challenge: true,
+        ..ResolutionFacts::default()
+    }
+}
+
+fn worlds() -> impl Strategy<Value = World> {
+    let outages = [
+        FailureCause::Unreachable,
+        FailureCause::TimedOut,
+        FailureCause::RateLimited,
+    ]
+    .map(Answer::Outage);
+    let verdicts = [
+        Answer::Digest(0),
+        Answer::Digest(1),
+        Answer::Status(403),
+        Answer::Status(404),
+        Answer::Status(412),
+        Answer::Challenge,
+    ];
+    let answer = || prop::sample::select([&verdicts[..], &outages].concat());
+    let number = || prop::option::of(0..3u8);
+    (answer(), answer(), number(), number(), any::<bool>()).prop_map(
+        |(anonymous, own, record, grant, token_service_works)| World {
+            anonymous,
+            own,
+            record,
+            grant,
+            token_service_works,
+        },
+    )
+}
+
+/// What a node may remember of earlier requests.
+fn memories(view: ClientView) -> impl Strategy<Value = ResolutionFacts> {
+    (any::<[bool; 6]>(), prop::option::of(0..3u8)).prop_map(move |(flags, private)| {
+        ResolutionFacts {
+            expects_challenge: flags[0],
+            asks_itself: flags[1],
+            has_public_record: flags[2],
+            is_known_private: flags[3],
+            has_private_record: flags[4],
+            may_send_passwords: flags[5],
+            private_digest: private.map(digest),
+            ..of_tag(view)
+        }
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 4000, rng_seed: proptest::test_runner::RngSeed::Fixed(61), ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_client_with_credentials_gets_the_registrys_answer_to_it(world in worlds(), facts in memories(ClientView::Credentials)) {
+        let (resolved, needs) = world.resolve(facts);
+        match (world.own, &resolved) {
+            (Answer::Outage(_), Resolved::Public(found)) => prop_assert!(facts.private_digest.is_none_or(|own| own == found.digest)),
+            (Answer::Outage(_), resolved) => prop_assert_eq!(seen(resolved), world.grant.map(Answer::Digest)),
+            (own, resolved) => prop_assert_eq!(seen(resolved), Some(own)),
+        }
+        // A refusal costs a look-up only if a public record depends on it.
+        if matches!(world.own, Answer::Status(_)) && !facts.has_public_record {
+            prop_assert_eq!(needs, [Need::Own]);
+        }
+    }
+
+    #[test]
+    fn a_runtime_is_challenged_while_it_can_get_a_token(world in worlds(), facts in memories(ClientView::BeforeChallenge)) {
+        let world = World { own: Answer::Challenge, ..world };
+        let (resolved, _) = world.resolve(facts);
+        let is_down = matches!(world.anonymous, Answer::Outage(cause) if cause != FailureCause::RateLimited);
+        if world.token_service_works && !is_down {
+            prop_assert_eq!(seen(&resolved), Some(Answer::Challenge));
+        }
+        if let Resolved::Public(found) = resolved {
+            prop_assert!(facts.private_digest.is_none_or(|own| own == found.digest));
+        }
+    }
+
+    #[test]
+    fn every_resolution_ends(
+        world in worlds(),
+        view in prop::sample::select(vec![ClientView::Anonymous, ClientView::BeforeChallenge, ClientView::Credentials, ClientView::Operator]),
+        memory in memories(ClientView::Anonymous),
+        flags: [bool; 6],
+    ) {
+        let [resolves_name, is_same_for_all, confirms_stale, is_unreachable, keeps_removed, is_cached_tag] = flags;
+        let facts = ResolutionFacts { view, resolves_name, is_same_for_all, confirms_stale, is_unreachable, keeps_removed, is_cached_tag, ..memory };
+        let (resolved, _) = world.resolve(facts);
+        let is_private = matches!(resolved, Resolved::Private(_) | Resolved::PrivateInOutage(_));
+        prop_assert!(!is_private || matches!(view, ClientView::Credentials | ClientView::Operator));
+    }
+}
+
+#[test]
+fn common_requests_take_these_steps() {
+    use ClientView::{Anonymous, BeforeChallenge, Credentials};
+    use Need::{LookUp, OutageRecord, Own, TokenService};
+    let public = World {
+        anonymous: Answer::Digest(0),
+        own: Answer::Digest(0),
+        record: Some(0),
+        grant: None,
+        token_service_works: true,
+    };
+    let challenging = World {
+        own: Answer::Challenge,
+        ..public
+    };
+    let limited = World {
+        anonymous: Answer::Outage(FailureCause::RateLimited),
+        ..challenging
+    };
+    let same_for_all = ResolutionFacts {
+        is_same_for_all: true,
+        ..of_tag(BeforeChallenge)
+    };
+    let private = |view| ResolutionFacts {
+        is_known_private: true,
+        ..of_tag(view)
+    };
+    for (facts, world, expected, steps) in [
+        (of_tag(Anonymous), public, Answer::Digest(0), &[LookUp][..]),
+        (same_for_all, challenging, Answer::Digest(0), &[LookUp]),
+        // The client's own account may have a higher quota.
+        (
+            same_for_all,
+            limited,
+            Answer::Challenge,
+            &[LookUp, Own, OutageRecord, TokenService],
+        ),
+        (
+            of_tag(BeforeChallenge),
+            challenging,
+            Answer::Challenge,
+            &[Own, OutageRecord, TokenService],
+        ),
+        (
+            of_tag(BeforeChallenge),
+            World {
+                record: None,
+                ..challenging
+            },
+            Answer::Challenge,
+            &[Own, OutageRecord],
+        ),
+        (
+            of_tag(BeforeChallenge),
+            World {
+                token_service_works: false,
+                ..challenging
+            },
+            Answer::Digest(0),
+            &[Own, OutageRecord, TokenService, LookUp],
+        ),
+        (
+            of_tag(Credentials),
+            public,
+            Answer::Digest(0),
+            &[Own, LookUp],
+        ),
+        (
+            private(BeforeChallenge),
+            challenging,
+            Answer::Challenge,
+            &[Own],
+        ),
+        (private(Credentials), public, Answer::Digest(0), &[Own]),
+    ] {
+        let (resolved, needs) = world.resolve(facts);
+        assert_eq!(
+            (seen(&resolved), &needs[..]),
+            (Some(expected), steps),
+            "{facts:?}"
+        );
+    }
+}

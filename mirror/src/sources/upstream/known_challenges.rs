@@ -1,0 +1,145 @@
+//! Which repositories the registry has challenged this node for, and how.
+//!
+//! A runtime sends credentials only after a challenge. So where there is none, all runtimes get the same answers. Where
+//! there is one, repeating it from memory saves the request that would only bring it again.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use darner_proto::name::RepositoryName;
+use http::header::WWW_AUTHENTICATE;
+use http::{HeaderMap, StatusCode};
+
+use super::challenge::Challenge;
+use super::error::UpstreamFault;
+use super::{Access, Upstream, UpstreamError, UpstreamRefusal};
+use crate::cache::LazyCache;
+
+/// After this time a request without credentials shows whether the challenge has changed.
+const CHALLENGE_TTL: Duration = Duration::from_secs(3600);
+const MAX_CHALLENGE_BYTES: u64 = 2 << 20;
+
+/// The `WWW-Authenticate` headers of the last 401 for a manifest that was requested without credentials, by repository.
+#[derive(Debug)]
+pub(super) struct KnownChallenges {
+    by_repository: LazyCache<String, HeaderMap>,
+    has_any: AtomicBool,
+}
+
+impl Default for KnownChallenges {
+    fn default() -> Self {
+        let size = |repository: &String, headers: &HeaderMap| {
+            // The map and the cache entry take about 512 bytes.
+            512 + repository.len() + headers.values().map(|value| value.len()).sum::<usize>()
+        };
+        Self {
+            by_repository: LazyCache::sized(MAX_CHALLENGE_BYTES, size, Some(CHALLENGE_TTL)),
+            has_any: AtomicBool::new(false),
+        }
+    }
+}
+
+impl KnownChallenges {
+    /// Records the registry's response to a request without credentials.
+    pub(super) async fn record(&self, repository: &str, status: StatusCode, headers: &HeaderMap) {
+        if status == StatusCode::UNAUTHORIZED {
+            let challenges = headers.get_all(WWW_AUTHENTICATE).iter();
+            // A copy, since a header keeps the whole buffer of its response.
+            let copies = challenges.filter_map(|value| value.as_bytes().try_into().ok());
+            let headers = copies.map(|value| (WWW_AUTHENTICATE, value)).collect();
+            self.has_any.store(true, Ordering::Relaxed);
+            self.by_repository
+                .insert(repository.to_owned(), headers)
+                .await;
+        } else if status.is_success() {
+            self.forget(repository).await;
+        }
+    }
+
+    pub(super) async fn get(&self, repository: &str) -> Option<HeaderMap> {
+        // The cache of a registry without challenges is never created.
+        if !self.has_any.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.by_repository.get(repository).await
+    }
+
+    pub(super) async fn forget(&self, repository: &str) {
+        if self.has_any.load(Ordering::Relaxed) {
+            self.by_repository.invalidate(repository).await;
+        }
+    }
+}
+
+impl Upstream {
+    /// Whether the registry is known to give every account what it gives anonymous clients.
+    pub fn is_same_for_all(&self) -> bool {
+        self.is_public() || self.is_hub()
+    }
+
+    pub fn is_hub(&self) -> bool {
+        self.inner.registry.requester.transport.hub.is_some()
+    }
+
+    /// Whether the registry has challenged this node for any repository, and has no cache that is asked before it.
+    pub fn usually_challenges(&self) -> bool {
+        let known = &self.inner.registry.requester.challenges;
+        known.has_any.load(Ordering::Relaxed) && self.inner.mirrors.is_empty()
+    }
+
+    /// Whether the registry has challenged this node for the repository.
+    pub async fn challenges(&self, repository: &RepositoryName) -> bool {
+        let requester = &self.inner.registry.requester;
+        let repository = requester.transport.origin.repository(repository);
+        let anonymous = requester.tokens.key(&repository, Access::Anonymous);
+        // A token may outlive the challenge that it answered.
+        requester.challenges.get(&repository).await.is_some()
+            || requester.tokens.cached(&anonymous).await.is_some()
+    }
+
+    /// The registry's last demand for a token for the repository, if a client may follow it.
+    pub async fn token_challenge(&self, repository: &RepositoryName) -> Option<UpstreamRefusal> {
+        let requester = &self.inner.registry.requester;
+        let origin = &requester.transport.origin;
+        let headers = requester
+            .challenges
+            .get(&origin.repository(repository))
+            .await?;
+        let vetted = headers
+            .values()
+            .filter(|value| Challenge::vet(origin, value).is_ok());
+        let refusal = UpstreamRefusal {
+            challenges: vetted.cloned().collect(),
+            ..UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)
+        };
+        refusal.demands_token().then_some(refusal)
+    }
+
+    /// Fails if the token service of the repository's challenge has an outage. The new anonymous token serves the next look-up.
+    pub async fn check_token_service(
+        &self,
+        repository: &RepositoryName,
+    ) -> Result<(), UpstreamError> {
+        let registry = &self.inner.registry;
+        let (requester, transport) = (&registry.requester, &registry.requester.transport);
+        let repository = transport.origin.repository(repository);
+        let headers = requester
+            .challenges
+            .get(&repository)
+            .await
+            .unwrap_or_default();
+        let Ok(Some(challenge)) = Challenge::of(&transport.origin, &headers) else {
+            return Ok(());
+        };
+        let key = requester.tokens.key(&repository, Access::Anonymous);
+        match requester.tokens.renew(transport, &key, &challenge).await {
+            Err(fault) if !fault.is_refusal() => {
+                if matches!(&fault, UpstreamFault::Token(cause) if cause.is_unreachable()) {
+                    registry.record_health(true);
+                }
+                Err(self.inner.to_error(fault))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! A registry's refusal, kept so that a client can be given its status, its challenge and its reason.
+
+use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt as _;
+use http::header::WWW_AUTHENTICATE;
+use http::{HeaderValue, StatusCode};
+use tokio::time::{Instant, timeout_at};
+
+use super::Relayed;
+use super::challenge::Challenge;
+use super::error::is_verdict;
+use super::gzip::unpacked;
+
+/// Longer reasons are not read.
+const MAX_BODY: usize = 64 << 10;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpstreamRefusal {
+    pub status: StatusCode,
+    /// Only those whose token service is vetted.
+    pub challenges: Vec<HeaderValue>,
+    /// Empty for a `HEAD`.
+    pub body: Bytes,
+}
+
+impl UpstreamRefusal {
+    /// A refusal of which only the status is known.
+    pub fn of_status(status: StatusCode) -> Self {
+        Self {
+            status,
+            challenges: Vec::new(),
+            body: Bytes::new(),
+        }
+    }
+
+    /// Takes the body if it arrives by `deadline`.
+    pub async fn read(relayed: Relayed, deadline: Instant) -> Self {
+        let challenges = relayed.headers.get_all(WWW_AUTHENTICATE).iter();
+        Self {
+            status: relayed.status(),
+            challenges: challenges.cloned().collect(),
+            body: relayed
+                .document(MAX_BODY, deadline)
+                .await
+                .unwrap_or_default(),
+        }
+    }
+
+    pub fn is_not_found(&self) -> bool {
+        matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE)
+    }
+
+    /// Whether it sends the client to a token service.
+    pub fn demands_token(&self) -> bool {
+        self.challenges.iter().any(Challenge::is_bearer)
+    }
+}
+
+impl Relayed {
+    pub fn status(&self) -> StatusCode {
+        StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY)
+    }
+
+    /// Whether the registry says that the caller cannot have the content.
+    pub fn is_refusal(&self) -> bool {
+        is_verdict(self.status())
+    }
+
+    /// Reads a JSON document; `None` if it is longer than `limit` or not complete by `deadline`.
+    pub async fn document(mut self, limit: usize, deadline: Instant) -> Option<Bytes> {
+        let read = async {
+            let mut whole = BytesMut::new();
+            while let Some(chunk) = self.body.next().await {
+                let chunk = chunk.ok()?;
+                if whole.len() + chunk.len() > limit {
+                    return None;
+                }
+                whole.extend_from_slice(&chunk);
+            }
+            unpacked(whole.freeze(), limit)
+        };
+        timeout_at(deadline, read).await.ok().flatten()
+    }
+}
