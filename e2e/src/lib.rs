@@ -12,6 +12,7 @@ pub mod browser;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+pub mod comparison;
 pub mod containerd;
 pub mod copier;
 pub mod damage;

@@ -1,0 +1,361 @@
+//! A random comparison with the direct pull. A seed draws a registry and a history ([`history`]). Each pull of the history
+//! runs without Darner and through it, and [`judge`] compares the answers and the registry's requests.
+//!
+//! `DARNER_RANDOM_RUNS` is the number of seeds. `DARNER_RANDOM_SEED` runs one seed alone, and prints all of its pulls.
+
+mod history;
+mod judge;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use darner_e2e::comparison::image::{SimulatedImage, layer};
+use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
+use darner_e2e::comparison::registry::{SimulatedRegistry, describe};
+use darner_e2e::comparison::runtime::{HostAnswer, RuntimeStep, SimulatedRuntime};
+use darner_e2e::comparison::state::{ContentRequest, Wanted};
+use darner_e2e::darner::Darner;
+use darner_e2e::scene::{self, Scene};
+use darner_e2e::{machine, wait};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::Method;
+
+use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STABLE};
+use judge::{ComparedPull, ComparedStep, PullJudge, Violation};
+
+const DEFAULT_RUNS: u64 = 48;
+/// Each seed belongs to one of these, by its remainder.
+const SHAPES: [NodesShape; 3] = [
+    NodesShape::Lone,
+    NodesShape::WithSeed(2),
+    NodesShape::WithoutSeed(2),
+];
+/// This many seeds use the same nodes, each with its own registry.
+const SEEDS_PER_SCENE: usize = 64;
+const CONCURRENT_SEEDS: usize = 6;
+/// A pull has ended when the registry has had no request for this long.
+const QUIET: Duration = Duration::from_millis(50);
+/// A node backs off for a minute at most.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
+
+#[test]
+fn a_lone_mirror_gives_what_the_direct_pull_gives() -> Result<()> {
+    compare(0)
+}
+
+#[test]
+fn mirrors_with_a_seed_give_what_the_direct_pull_gives() -> Result<()> {
+    compare(1)
+}
+
+#[test]
+fn mirrors_without_a_seed_give_what_the_direct_pull_gives() -> Result<()> {
+    compare(2)
+}
+
+fn number_setting(name: &str) -> Result<Option<u64>> {
+    let number = machine::setting(name).map(|text| text.parse()).transpose();
+    number.with_context(|| format!("{name} must be a whole number"))
+}
+
+fn compare(remainder: usize) -> Result<()> {
+    let replayed = number_setting("DARNER_RANDOM_SEED")?;
+    let runs = number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(DEFAULT_RUNS);
+    let mut seeds: Vec<_> = replayed.map_or_else(|| (0..runs).collect(), |seed| vec![seed]);
+    seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);
+    for seeds in seeds.chunks(SEEDS_PER_SCENE) {
+        scene::run_healthy(
+            &format!("comparison_from_seed_{}", seeds[0]),
+            async |scene| {
+                let runs = run_seeds(scene, SHAPES[remainder], seeds).await?;
+                report(scene, &runs, replayed.is_some())
+            },
+        );
+    }
+    Ok(())
+}
+
+async fn run_seeds(scene: &Scene, shape: NodesShape, seeds: &[u64]) -> Result<Vec<SeedRun>> {
+    let mut runs = Vec::new();
+    for seed in seeds {
+        runs.push(SeedRun::start(*seed, shape).await?);
+    }
+    let registries: Vec<_> = runs.iter().map(|run| &run.registry).collect();
+    let mut nodes = ComparedNodes::start(scene, shape, &registries).await?;
+    for part in 0..PARTS {
+        // All seeds restart the same nodes at the same point, so that a seed behaves the same when it runs alone.
+        if part > 0 {
+            let node = if part == 1 { 0 } else { nodes.nodes.len() - 1 };
+            nodes.restart(node).await?;
+            for run in &mut runs {
+                run.restarted(nodes.nodes[node].name());
+            }
+        }
+        let played = stream::iter(&mut runs).map(|run| run.play(part, nodes.mirrors()));
+        let () = played
+            .buffer_unordered(CONCURRENT_SEEDS)
+            .try_collect()
+            .await?;
+    }
+    let recovered = stream::iter(&runs).map(|run| run.check_recovery(nodes.mirrors()));
+    let () = recovered
+        .buffer_unordered(SEEDS_PER_SCENE)
+        .try_collect()
+        .await?;
+    Ok(runs)
+}
+
+/// An event of a history, as it was played.
+struct PlayedEvent {
+    summary: String,
+    /// The requests of a pull.
+    details: String,
+    violations: Vec<Violation>,
+}
+
+struct SeedRun {
+    history: DrawnHistory,
+    shape: NodesShape,
+    registry: SimulatedRegistry,
+    judge: PullJudge,
+    played: Vec<PlayedEvent>,
+    pulls: usize,
+    counted_pulls: usize,
+}
+
+impl SeedRun {
+    async fn start(seed: u64, shape: NodesShape) -> Result<Self> {
+        let history = DrawnHistory::draw(seed, shape.mirrors());
+        let name = format!("registry-{seed}.test");
+        let mut registry = SimulatedRegistry::start(&name, history.state.clone()).await?;
+        registry.public_registry = Some(history.public_registry);
+        Ok(Self {
+            history,
+            shape,
+            registry,
+            judge: PullJudge::default(),
+            played: Vec::new(),
+            pulls: 0,
+            counted_pulls: 0,
+        })
+    }
+
+    fn restarted(&mut self, node: &str) {
+        self.judge.restarted(node);
+        self.played
+            .push(PlayedEvent::plain(format!("{node} restarts")));
+    }
+
+    async fn play(&mut self, part: usize, mirrors: &[Darner]) -> Result<()> {
+        for event in std::mem::take(&mut self.history.parts[part]) {
+            let played = match event {
+                HistoryEvent::Pull(pull) => self.compare_pull(&pull, &mirrors[pull.mirror]).await?,
+                HistoryEvent::Change(change) => {
+                    change.apply(&mut self.registry.state());
+                    if !matches!(change, RegistryChange::Outage(_) | RegistryChange::Recover) {
+                        self.judge.content_changed();
+                    }
+                    PlayedEvent::plain(change.to_string())
+                }
+            };
+            self.played.push(played);
+        }
+        Ok(())
+    }
+
+    async fn compare_pull(&mut self, pull: &DrawnPull, mirror: &Darner) -> Result<PlayedEvent> {
+        let registry = &self.registry;
+        let direct_as = |account| {
+            let runtime = SimulatedRuntime::direct(registry, account);
+            runtime.map(|runtime| runtime.with_style(pull.style))
+        };
+        let direct_start = registry.request_count();
+        let direct_steps = steps_of(pull, direct_as(pull.account)?).await?;
+        let start = registry.request_count();
+        let runtime = SimulatedRuntime::through(mirror, registry, pull.account)?;
+        let through = steps_of(pull, runtime.with_style(pull.style)).await?;
+        registry.quiet(QUIET).await;
+        let log = registry.requests_after(0);
+
+        let mut steps = Vec::new();
+        for step in through {
+            let direct = match direct_steps.iter().find(|one| one.request == step.request) {
+                Some(same) => same.reply.clone(),
+                None => direct_as(pull.account)?.ask(&step.request).await.reply,
+            };
+            let anonymous = match pull.account {
+                Some(_) if step.reply.answer != direct.answer => {
+                    direct_as(None)?.ask(&step.request).await.reply
+                }
+                _ => direct.clone(),
+            };
+            steps.push(ComparedStep {
+                step,
+                direct,
+                anonymous,
+            });
+        }
+        let compared = ComparedPull {
+            node: mirror.name(),
+            account: pull.account,
+            repository: pull.repository,
+            public_registry: self.history.public_registry,
+            state: &registry.state().clone(),
+            steps: &steps,
+            log: &log,
+            start,
+            direct: &log[direct_start..start],
+        };
+        let (violations, is_counted) = self.judge.judge(&compared);
+        self.pulls += 1;
+        self.counted_pulls += usize::from(is_counted);
+        Ok(PlayedEvent::of_pull(pull, &compared, violations))
+    }
+
+    /// The judge excuses a node that backs off. So each must come back and see a push.
+    async fn check_recovery(&self, mirrors: &[Darner]) -> Result<()> {
+        let seed = self.history.seed;
+        let image = SimulatedImage::new("last", &[layer(seed << 16 | 0xffff, 2048)]);
+        let account = {
+            let mut state = self.registry.state();
+            RegistryChange::Recover.apply(&mut state);
+            state.revoked.clear();
+            state.push_public(STABLE, "v1", &image);
+            state.challenges_all.then_some("alice")
+        };
+        for mirror in mirrors {
+            let what = format!(
+                "{} to see a push after the history of seed {seed}",
+                mirror.name()
+            );
+            wait::until_within(RECOVERY_LIMIT, &what, async || {
+                let mut runtime =
+                    SimulatedRuntime::through(mirror, &self.registry, account).ok()?;
+                let reply = runtime.resolve(STABLE, &Wanted::tag("v1")).await.reply;
+                let is_new = reply.answer == HostAnswer::Content(image.digest);
+                if !is_new {
+                    tokio::time::sleep(5 * QUIET).await;
+                }
+                is_new.then_some(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// The registry and the first `end` events, with the requests of those from `detailed` on.
+    fn describe(&self, detailed: usize, end: usize) -> String {
+        let (seed, shape) = (self.history.seed, self.shape);
+        let registry = self.history.describe_registry();
+        let mut text =
+            format!("DARNER_RANDOM_SEED={seed}, {shape:?}\nregistry: {registry}\nhistory:\n");
+        for (number, event) in self.played[..end].iter().enumerate() {
+            text += &format!("{number:>3} {}\n", event.summary);
+            for Violation { kind, detail } in &event.violations {
+                text += &format!("    WRONG {kind} ({detail})\n");
+            }
+            if number >= detailed {
+                text += &event.details;
+            }
+        }
+        self.history.with_labels(text)
+    }
+}
+
+async fn steps_of(pull: &DrawnPull, mut runtime: SimulatedRuntime) -> Result<Vec<RuntimeStep>> {
+    let Some(wanted) = &pull.instead else {
+        return Ok(runtime.pull(pull.repository, &pull.name).await?.steps);
+    };
+    let mut steps = vec![runtime.resolve(pull.repository, &pull.name).await];
+    let request = ContentRequest::new(Method::GET, pull.repository, wanted.clone());
+    steps.push(runtime.ask(&request).await);
+    Ok(steps)
+}
+
+impl PlayedEvent {
+    fn plain(summary: String) -> Self {
+        Self {
+            summary,
+            details: String::new(),
+            violations: Vec::new(),
+        }
+    }
+
+    fn of_pull(pull: &DrawnPull, compared: &ComparedPull<'_>, violations: Vec<Violation>) -> Self {
+        let steps = compared.steps;
+        let failed = steps.iter().find(|one| one.step.digest().is_none());
+        let outcome = failed.or(steps.first()).map(|one| &one.step);
+        let outcome = outcome.map_or_else(String::new, |step| match &step.last().answer {
+            HostAnswer::Content(digest) if step.reply.has_warning => {
+                format!("{digest} with a Warning")
+            }
+            HostAnswer::Content(digest) => digest.to_string(),
+            other => format!("{other:?}"),
+        });
+        let mut details = "    the mirror's answers, with all their statuses:\n".to_owned();
+        for ComparedStep { step, direct, .. } in steps {
+            details += &format!("      {step}\n");
+            if step.reply.answer != direct.answer {
+                details += &format!("        without Darner: {direct}\n");
+            }
+        }
+        let through = &compared.log[compared.start..];
+        for (how, requests) in [("without", compared.direct), ("with", through)] {
+            let count = requests.len();
+            details += &format!("    the registry's {count} requests {how} Darner:\n");
+            details += &describe(requests);
+        }
+        Self {
+            summary: format!("{pull}: {outcome}"),
+            details,
+            violations,
+        }
+    }
+}
+
+/// Prints the shortest history of each kind of violation, and fails with their list.
+fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<()> {
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for run in runs {
+        for (number, event) in run.played.iter().enumerate() {
+            for violation in &event.violations {
+                kinds
+                    .entry(&violation.kind)
+                    .or_default()
+                    .push((number, run));
+            }
+        }
+        let whole = run.describe(0, run.played.len());
+        std::fs::write(scene.path(format!("seed-{}.txt", run.history.seed)), &whole)?;
+        if is_replay {
+            eprintln!("{whole}");
+        }
+    }
+    let mut summary = String::new();
+    for (kind, found) in &kinds {
+        let shortest = found.iter().min_by_key(|(number, _)| *number);
+        if let Some((number, run)) = shortest.filter(|_| !is_replay) {
+            eprintln!("=== {kind}\n{}", run.describe(*number, number + 1));
+        }
+        let seeds: BTreeSet<_> = found.iter().map(|(_, run)| run.history.seed).collect();
+        summary += &format!("\n  {kind}: {} seeds {seeds:?}", seeds.len());
+    }
+    let pulls: usize = runs.iter().map(|run| run.pulls).sum();
+    let counted: usize = runs.iter().map(|run| run.counted_pulls).sum();
+    let totals = format!(
+        "{} seeds, {pulls} pulls, requests counted for {counted}",
+        runs.len()
+    );
+    ensure!(
+        kinds.is_empty(),
+        "pulls differ from the direct pull ({totals}); the scene's seed-N.txt has all requests of a seed:{summary}"
+    );
+    // Nodes that fail all the time are excused all the time.
+    ensure!(
+        is_replay || counted * 4 >= pulls,
+        "too few pulls were comparable: {totals}"
+    );
+    eprintln!("{totals}");
+    Ok(())
+}

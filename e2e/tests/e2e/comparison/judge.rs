@@ -1,0 +1,456 @@
+//! Decides whether a pull through Darner was right. Pure: it reads the registry's state and log, and no clock. A history
+//! lasts seconds, so whatever may be served for some minutes may be served until its end.
+//!
+//! - **Answers.** While the registry answers, a client gets what the registry gives that client for that request: the same
+//!   digest, or the same refusal with its reason. Only silence, 5xx and 429 are outages.
+//! - **Requests.** A pull costs the registry no more requests than without Darner, apart from the cluster's one read of each
+//!   layer. A check of a name costs one more at most. A refusal costs two more at most, and no `GET` of a manifest.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use darner_e2e::comparison::registry::RegistryLogEntry;
+use darner_e2e::comparison::runtime::{DIRECT, HostAnswer, HostReply, RUNTIME, RuntimeStep};
+use darner_e2e::comparison::state::{
+    ContentRequest, RegistryState, Requester, UsedQuota, Wanted, owner,
+};
+use darner_proto::digest::Digest;
+use http::Method;
+
+/// A request through the mirror, and the registry's answers to the same request.
+#[derive(Debug)]
+pub(super) struct ComparedStep {
+    pub(super) step: RuntimeStep,
+    /// For this client.
+    pub(super) direct: HostReply,
+    /// For a client without an account.
+    pub(super) anonymous: HostReply,
+}
+
+#[derive(Debug)]
+pub(super) struct ComparedPull<'a> {
+    pub(super) node: &'a str,
+    pub(super) account: Option<&'static str>,
+    pub(super) repository: &'a str,
+    pub(super) public_registry: bool,
+    pub(super) state: &'a RegistryState,
+    pub(super) steps: &'a [ComparedStep],
+    /// The registry's whole log, up to the end of this pull.
+    pub(super) log: &'a [RegistryLogEntry],
+    /// The position in `log` at which the pull through the mirror began.
+    pub(super) start: usize,
+    /// The requests of the direct pull.
+    pub(super) direct: &'a [RegistryLogEntry],
+}
+
+/// A broken rule. `kind` has no names, so that a summary can count it over all seeds.
+#[derive(Debug)]
+pub(super) struct Violation {
+    pub(super) kind: String,
+    pub(super) detail: String,
+}
+
+/// What earlier pulls allow or demand.
+#[derive(Debug, Default)]
+pub(super) struct PullJudge {
+    /// The position in the log at which content of a repository was last public during a pull.
+    public: HashMap<(String, Digest), usize>,
+    /// The layers of each repository that a node has read.
+    read_layers: HashSet<(String, Digest)>,
+    /// The nodes that have had a challenge since their start.
+    challenged: HashSet<String>,
+    /// The node, repository and name of each public image that was pulled since the registry's content last changed.
+    held: Vec<(String, String, Wanted)>,
+}
+
+fn is_of_node(entry: &RegistryLogEntry) -> bool {
+    entry.sender != DIRECT && entry.sender != RUNTIME
+}
+
+fn is_same_client(one: Requester, other: Requester) -> bool {
+    one == other || one.is_anonymous() && other.is_anonymous()
+}
+
+fn is_for(entry: &RegistryLogEntry, request: &ContentRequest) -> bool {
+    let wanted = entry.request.as_ref().map(|sent| &sent.wanted);
+    entry.repository == request.repository && wanted == Some(&request.wanted)
+}
+
+fn method(entry: &RegistryLogEntry) -> Option<&Method> {
+    entry.request.as_ref().map(|request| &request.method)
+}
+
+/// Whether the answer in `later` shows that the outage in `failure` has ended.
+fn ends(later: &RegistryLogEntry, failure: &RegistryLogEntry) -> bool {
+    let is_same_quota = || {
+        is_same_client(later.requester, failure.requester)
+            && owner(&later.repository) == owner(&failure.repository)
+            && later.is_manifest_get() == failure.is_manifest_get()
+            && !later.is_challenge()
+    };
+    !later.is_outage()
+        && later.is_for_token == failure.is_for_token
+        && (failure.status != Some(429) || is_same_quota())
+}
+
+impl ComparedPull<'_> {
+    fn requester(&self) -> Requester {
+        self.state.requester(self.account, self.repository)
+    }
+
+    fn window(&self) -> &[RegistryLogEntry] {
+        &self.log[self.start..]
+    }
+
+    /// The failures that any node has met, and whose end this node has not seen before this pull. It may back off for them.
+    fn open_failures(&self) -> impl Iterator<Item = &RegistryLogEntry> {
+        let entries = self.log.iter().enumerate();
+        let failures = entries.filter(|(_, entry)| is_of_node(entry) && entry.is_outage());
+        let open = failures.filter(|(at, failure)| {
+            let mut later = self.log.get(*at..self.start).unwrap_or_default().iter();
+            !later.any(|later| later.sender == self.node && ends(later, failure))
+        });
+        open.map(|(_, failure)| failure)
+    }
+
+    /// Whether an open failure concerns this client. A 429 says nothing about another client or another owner.
+    fn may_back_off(&self) -> bool {
+        self.open_failures().any(|failure| {
+            failure.status != Some(429)
+                || is_same_client(failure.requester, self.requester())
+                    && owner(&failure.repository) == owner(self.repository)
+        })
+    }
+
+    /// Whether the entry is a verdict on content, and not a demand for a valid credential.
+    fn is_verdict(&self, entry: &RegistryLogEntry) -> bool {
+        let demands_credential = entry.is_challenge() && self.state.challenges_all;
+        !entry.is_outage() && !demands_credential && entry.requester != Requester::Invalid
+    }
+
+    /// The registry's answers for the request's name, with their positions.
+    fn verdicts<'a>(
+        &'a self,
+        request: &'a ContentRequest,
+    ) -> impl DoubleEndedIterator<Item = (usize, &'a RegistryLogEntry)> {
+        let entries = self.log.iter().enumerate();
+        entries.filter(|(_, entry)| {
+            is_of_node(entry) && is_for(entry, request) && self.is_verdict(entry)
+        })
+    }
+
+    /// What the registry has given to the credential of this step, in its repository.
+    fn given<'a>(&'a self, step: &'a RuntimeStep) -> impl Iterator<Item = &'a RegistryLogEntry> {
+        self.log.iter().filter(|entry| {
+            entry.digest.is_some()
+                && entry.sender != DIRECT
+                && entry.repository == self.repository
+                && entry.authorization.is_some()
+                && entry.authorization == step.reply.authorization
+        })
+    }
+
+    /// The circumstance that tells one wrong digest from another in a summary.
+    fn circumstance(&self, digest: Digest, request: &ContentRequest) -> &'static str {
+        let is_limited = self.open_failures().any(|one| one.status == Some(429));
+        match &self.state.quota {
+            _ if self
+                .state
+                .is_public(self.repository, &request.wanted, digest) =>
+            {
+                "the anonymous view"
+            }
+            Some(UsedQuota::Owner(_)) if is_limited => "an old one, after another owner's 429",
+            Some(_) if is_limited => "an old one, after another client's 429",
+            _ if is_limited => "an old one, after a 429 that concerned another owner or client",
+            _ => "an old one",
+        }
+    }
+}
+
+impl PullJudge {
+    pub(super) fn content_changed(&mut self) {
+        self.held.clear();
+    }
+
+    pub(super) fn restarted(&mut self, node: &str) {
+        self.challenged.remove(node);
+    }
+
+    /// Returns the violations, and whether the pull's requests were counted.
+    pub(super) fn judge(&mut self, pull: &ComparedPull<'_>) -> (Vec<Violation>, bool) {
+        let mut violations = Vec::new();
+        for compared in pull.steps {
+            if let Err(kind) = self.check_answer(pull, compared) {
+                violations.push(Violation {
+                    kind: format!("answer: {kind}"),
+                    detail: compared.step.request.to_string(),
+                });
+            }
+        }
+        violations.extend(self.check_availability(pull));
+        let counted = self.count_requests(pull);
+        let is_comparable = violations.is_empty() && is_comparable(pull);
+        if is_comparable {
+            violations.extend(check_cost(pull, counted));
+        }
+        for digest in pull.state.public_digests(pull.repository) {
+            let key = (pull.repository.to_owned(), digest);
+            self.public.insert(key, pull.log.len());
+        }
+        (violations, is_comparable)
+    }
+
+    fn check_answer(&self, pull: &ComparedPull<'_>, compared: &ComparedStep) -> Result<(), String> {
+        let ComparedStep { step, direct, .. } = compared;
+        let (request, reply) = (&step.request, &step.reply);
+        // A runtime sends its credentials only after a challenge. It must get one for a `HEAD` of a manifest, unless the
+        // registry is known to show all clients the same.
+        let may_be_anonymous = reply.authorization.is_none()
+            && (pull.public_registry || request.method == Method::GET);
+        let is_anonymous_view = may_be_anonymous && reply.answer == compared.anonymous.answer;
+        let verdict = pull.state.verdict(pull.requester(), request);
+        match (&reply.answer, &direct.answer) {
+            (HostAnswer::WrongBytes, _) => Err("wrong bytes".to_owned()),
+            (HostAnswer::Refusal(got), HostAnswer::Refusal(given)) if got == given => match verdict
+            {
+                // 401 and 404 need no reason, and the response to a `HEAD` has none.
+                Err(refusal)
+                    if ![401, 404].contains(got)
+                        && direct.says(refusal.reason)
+                        && !reply.says(refusal.reason) =>
+                {
+                    Err(format!("a {got} lacks the registry's reason"))
+                }
+                _ => Ok(()),
+            },
+            (got, given) if got == given || is_anonymous_view => Ok(()),
+            (HostAnswer::Content(digest), given) => {
+                let is_outage = matches!(given, HostAnswer::Outage(_)) || pull.may_back_off();
+                match (&request.wanted, verdict) {
+                    (Wanted::Tag(_), verdict) if is_outage => {
+                        let current = verdict.ok().map(|(digest, _)| digest);
+                        check_tag_in_outage(pull, step, *digest, current)
+                    }
+                    (Wanted::Tag(_), Ok(_)) => {
+                        let which = pull.circumstance(*digest, request);
+                        Err(format!(
+                            "a tag has another digest than at the registry: {which}"
+                        ))
+                    }
+                    (Wanted::Tag(_), Err(refusal)) => {
+                        Err(format!("a refused tag is served: {}", refusal.reason))
+                    }
+                    (_, Ok(_)) => Ok(()),
+                    _ if self.may_serve_refused(pull, step, *digest, is_outage) => Ok(()),
+                    (_, Err(refusal)) => {
+                        Err(format!("a refused digest is served: {}", refusal.reason))
+                    }
+                }
+            }
+            // After an error the runtime asks the registry, so an outage excuses any error.
+            (_, HostAnswer::Outage(_)) => Ok(()),
+            _ if pull.open_failures().next().is_some() => Ok(()),
+            (got, given) => {
+                let what = if request.wanted.is_blob() {
+                    "blob"
+                } else {
+                    "manifest"
+                };
+                let (got, given) = (short(got), short(given));
+                Err(format!(
+                    "{got} for a {what} for which the registry gives {given}"
+                ))
+            }
+        }
+    }
+
+    /// Whether content that the registry refuses now may be served by its digest.
+    fn may_serve_refused(
+        &self,
+        pull: &ComparedPull<'_>,
+        step: &RuntimeStep,
+        digest: Digest,
+        is_outage: bool,
+    ) -> bool {
+        let request = &step.request;
+        let has_content = |entry: &RegistryLogEntry| {
+            entry.digest == Some(digest)
+                && (request.method == Method::HEAD || method(entry) == Some(&Method::GET))
+        };
+        let has_grant = pull.given(step).any(has_content);
+        // In an outage, a grant covers all that nodes have got from its repository.
+        let has_outage_grant = is_outage
+            && pull.given(step).next().is_some()
+            && pull.verdicts(request).any(|(_, entry)| has_content(entry));
+        let since = self.public.get(&(request.repository.clone(), digest));
+        let was_public = since.is_some_and(|since| {
+            !pull.verdicts(request).any(|(at, entry)| {
+                // A refusal of this pull's `GET` comes after its `HEAD`.
+                let is_earlier = at < pull.start || method(entry) == Some(&request.method);
+                let is_like_get = method(entry) == Some(&Method::GET) || !request.wanted.is_blob();
+                at >= *since
+                    && is_earlier
+                    && is_like_get
+                    && entry.sender == pull.node
+                    && entry.digest.is_none()
+            })
+        });
+        has_grant || has_outage_grant || was_public
+    }
+
+    /// In an outage, a node still serves the public images that it holds.
+    fn check_availability(&mut self, pull: &ComparedPull<'_>) -> Option<Violation> {
+        let first = &pull.steps.first()?.step;
+        let name = &first.request.wanted;
+        let key = (
+            pull.node.to_owned(),
+            pull.repository.to_owned(),
+            name.clone(),
+        );
+        let is_served =
+            |one: &ComparedStep| matches!(one.step.reply.answer, HostAnswer::Content(_));
+        let failed = pull.steps.iter().find(|one| !is_served(one));
+        let is_whole_pull = first.request.method == Method::GET || pull.steps.len() > 2;
+        let mut verdicts = pull.window().iter().filter(|entry| pull.is_verdict(entry));
+        if verdicts.any(|entry| entry.request.is_some() && !entry.is_public) {
+            // A refusal or a private image in the repository may end what was known of it.
+            self.held
+                .retain(|(_, repository, _)| repository != pull.repository);
+            return None;
+        }
+        let Some(failed) = failed else {
+            let digest = first.digest()?;
+            let is_confirmed = !first.reply.has_warning && pull.open_failures().next().is_none();
+            if is_whole_pull && is_confirmed && pull.state.is_public(pull.repository, name, digest)
+            {
+                self.held.push(key);
+            }
+            return None;
+        };
+        let is_down =
+            pull.state.outage.is_some() && matches!(failed.direct.answer, HostAnswer::Outage(_));
+        let is_of_image = is_whole_pull || failed.step.request == first.request;
+        (is_down && is_of_image && self.held.contains(&key)).then(|| Violation {
+            kind: "answer: a held public image is not served in an outage".to_owned(),
+            detail: failed.step.request.to_string(),
+        })
+    }
+
+    /// The requests of the pull, without the first read of each layer. A node's first challenge is free too: it cannot
+    /// know the token service without it.
+    fn count_requests(&mut self, pull: &ComparedPull<'_>) -> usize {
+        let mut is_free = |entry: &RegistryLogEntry| {
+            if entry.is_challenge() {
+                return self.challenged.insert(entry.sender.clone());
+            }
+            let is_read = method(entry) == Some(&Method::GET) && entry.is_layer;
+            let layer = entry.digest.filter(|_| is_read);
+            layer.is_some_and(|layer| self.read_layers.insert((entry.repository.clone(), layer)))
+        };
+        let window = pull.window().iter();
+        window
+            .filter(|entry| !(is_of_node(entry) && is_free(entry)))
+            .count()
+    }
+}
+
+fn short(answer: &HostAnswer) -> String {
+    match answer {
+        HostAnswer::Content(_) | HostAnswer::WrongBytes => "200".to_owned(),
+        HostAnswer::Refusal(status) => status.to_string(),
+        HostAnswer::Outage(_) => "an outage".to_owned(),
+    }
+}
+
+/// `current` is what the registry would give this client without the outage.
+fn check_tag_in_outage(
+    pull: &ComparedPull<'_>,
+    step: &RuntimeStep,
+    digest: Digest,
+    current: Option<Digest>,
+) -> Result<(), String> {
+    let fail = |what: &str| Err(format!("a tag is served in an outage {what}"));
+    let verdicts = || pull.verdicts(&step.request);
+    let is_own = |entry: &RegistryLogEntry| {
+        entry.requester == pull.requester()
+            || entry.authorization.is_some() && entry.authorization == step.reply.authorization
+    };
+    let named = verdicts().rfind(|(_, entry)| entry.digest == Some(digest));
+    let is_confirmed = named.is_some_and(|(at, _)| at >= pull.start);
+    if !step.reply.has_warning && !is_confirmed {
+        return fail("without a Warning");
+    }
+    if current == Some(digest) {
+        return Ok(());
+    }
+    let known = verdicts()
+        .rfind(|(_, entry)| entry.digest == Some(digest) && (entry.is_public || is_own(entry)));
+    let Some((known_at, known)) = known else {
+        return fail("with a digest that was neither public nor given to this client");
+    };
+    let seen_here = || verdicts().filter(|(_, entry)| entry.sender == pull.node);
+    let is_outdated = seen_here().any(|(at, entry)| {
+        let concerns_client = is_own(entry) || known.is_public && entry.requester.is_anonymous();
+        at > known_at && concerns_client && entry.digest != Some(digest)
+    });
+    if is_outdated {
+        return fail("although the registry has since named another digest or refused it");
+    }
+    let last_of_accounts: BTreeMap<_, _> = seen_here()
+        .filter(|(_, entry)| !entry.requester.is_anonymous())
+        .map(|(_, entry)| (entry.requester, entry))
+        .collect();
+    let mut private = last_of_accounts.values().filter(|entry| !entry.is_public);
+    let has_other_view = private.any(|entry| entry.digest.is_some_and(|shown| shown != digest));
+    if known.is_public && !pull.requester().is_anonymous() && has_other_view {
+        return fail("with the anonymous view, although it has shown credentials another digest");
+    }
+    Ok(())
+}
+
+/// Whether both pulls got the same from a registry that answered.
+fn is_comparable(pull: &ComparedPull<'_>) -> bool {
+    let is_regular = |ComparedStep { step, direct, .. }: &ComparedStep| {
+        let is_excused = step.fallback.is_some() && pull.open_failures().next().is_some();
+        step.last().answer == direct.answer && !step.reply.has_warning && !is_excused
+    };
+    let mut requests = pull.window().iter().chain(pull.direct);
+    pull.steps.iter().all(is_regular) && !requests.any(RegistryLogEntry::is_outage)
+}
+
+fn check_cost(pull: &ComparedPull<'_>, counted: usize) -> Vec<Violation> {
+    let (Some(first), Some(last)) = (pull.steps.first(), pull.steps.last()) else {
+        return Vec::new();
+    };
+    let (what, more) = match (first.step.digest(), last.step.digest()) {
+        (None, _) => ("a refused or missing name", 2),
+        (Some(_), None) => ("a refusal after the check of a name", 3),
+        (Some(digest), Some(_)) => {
+            match pull
+                .state
+                .is_public(pull.repository, &Wanted::Manifest(digest), digest)
+            {
+                true => ("a public image", 1),
+                false => ("a private image", 1),
+            }
+        }
+    };
+    let mut violations = Vec::new();
+    let direct = pull.direct.len();
+    if counted > direct + more {
+        violations.push(Violation {
+            kind: format!("requests: {what} costs too many"),
+            detail: format!("{counted} requests count, and {direct} + {more} are allowed"),
+        });
+    }
+    let is_refused_head =
+        first.step.digest().is_none() && first.step.request.method == Method::HEAD;
+    let get = pull.window().iter().find(|entry| entry.is_manifest_get());
+    if let Some(get) = get.filter(|_| is_refused_head && pull.steps.len() == 1) {
+        violations.push(Violation {
+            kind: format!("requests: {what} costs a GET of a manifest"),
+            detail: get.to_string(),
+        });
+    }
+    violations
+}

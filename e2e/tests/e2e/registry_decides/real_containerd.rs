@@ -1,0 +1,138 @@
+//! A real containerd gets the image that the registry gives its account.
+
+use anyhow::{Result, ensure};
+use darner_e2e::comparison::image::SimulatedImage;
+use darner_e2e::comparison::registry::{RegistryLogEntry, SimulatedRegistry, describe, password};
+use darner_e2e::comparison::runtime::{RUNTIME, SimulatedRuntime};
+use darner_e2e::comparison::state::{AuthScheme, UsedQuota, Wanted};
+use darner_e2e::containerd::Containerd;
+use darner_e2e::darner::Darner;
+use darner_e2e::scene::{self, Scene};
+
+use super::{
+    ALICE, PRIVATE, PUBLIC, TAG, VIRTUAL, all_requests, fill_virtual, image, mirror_of, registry,
+};
+
+async fn containerd_with(
+    scene: &Scene,
+    mirror: &Darner,
+    registry: &SimulatedRegistry,
+) -> Result<Containerd> {
+    let mirror = mirror.url("registry")?;
+    let containerd = Containerd::start(scene, "containerd", &mirror).await?;
+    containerd.fall_back(&registry.name, &mirror, &registry.url(RUNTIME))?;
+    Ok(containerd)
+}
+
+/// Returns the digest of the image's configuration.
+async fn pull(
+    containerd: &Containerd,
+    registry: &SimulatedRegistry,
+    account: Option<&str>,
+    repository: &str,
+) -> Result<String> {
+    let password = account.map(password);
+    let reference = format!("{}/{repository}:{TAG}", registry.name);
+    containerd
+        .pull_as(&reference, account.zip(password.as_deref()))
+        .await
+}
+
+fn check_image(id: &str, image: &SimulatedImage, registry: &SimulatedRegistry) -> Result<()> {
+    let (label, config) = (&image.label, image.config);
+    ensure!(
+        id == config.to_string(),
+        "containerd has {id}, and not {label} ({config}); {}",
+        all_requests(registry)
+    );
+    Ok(())
+}
+
+#[test]
+fn containerd_gets_its_own_image_from_a_virtual_repository() {
+    scene::run_healthy("decides_containerd_virtual", async |scene| {
+        let (private, public) = (image(1, 64), image(2, 64));
+        let registry = registry(|state| fill_virtual(state, &private, Some(&public))).await?;
+        let mirror = mirror_of(scene, &registry).await?;
+        let containerd = containerd_with(scene, &mirror, &registry).await?;
+        for (account, image) in [(None, &public), (ALICE, &private), (None, &public)] {
+            let id = pull(&containerd, &registry, account, VIRTUAL).await?;
+            check_image(&id, image, &registry)?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn containerd_with_a_paid_account_gets_the_new_image() {
+    for (number, name) in ["docker.io", "registry.test"].into_iter().enumerate() {
+        scene::run_healthy(
+            &format!("decides_containerd_paid_{number}"),
+            async |scene| {
+                let (old, new) = (image(1, 64), image(2, 64));
+                let mut registry = registry(|state| state.push_public(PUBLIC, TAG, &old)).await?;
+                registry.name = name.to_owned();
+                let mirror = mirror_of(scene, &registry).await?;
+                let containerd = containerd_with(scene, &mirror, &registry).await?;
+                let id = pull(&containerd, &registry, None, PUBLIC).await?;
+                check_image(&id, &old, &registry)?;
+                registry.state().quota = Some(UsedQuota::AnonymousPulls);
+                registry.state().push_public(PUBLIC, TAG, &new);
+                for _ in 0..2 {
+                    let id = pull(&containerd, &registry, ALICE, PUBLIC).await?;
+                    check_image(&id, &new, &registry)?;
+                }
+                Ok(())
+            },
+        );
+    }
+}
+
+/// The comparisons are only as good as their client.
+#[test]
+fn the_simulated_runtime_sends_the_requests_of_containerd() {
+    scene::run("decides_containerd_requests", async |scene| {
+        let registry = registry(|_| {}).await?;
+        let containerd = Containerd::start(scene, "containerd", &registry.url(RUNTIME)).await?;
+        // Only a `server`, so that containerd has one host.
+        let hosts = containerd.hosts().join(&registry.name);
+        std::fs::create_dir_all(&hosts)?;
+        let host = format!("server = \"{}\"\n[host]\n", registry.url(RUNTIME));
+        std::fs::write(hosts.join("hosts.toml"), host)?;
+        let outline = |requests: &[RegistryLogEntry]| -> Vec<_> {
+            let parts = requests.iter();
+            parts
+                .map(|one| (one.request.clone(), one.requester, one.status))
+                .collect()
+        };
+        let situations = [
+            (AuthScheme::Tokens, ALICE, PRIVATE),
+            (AuthScheme::Tokens, Some("bob"), PRIVATE),
+            (AuthScheme::Tokens, None, PRIVATE),
+            (AuthScheme::Tokens, ALICE, "limited/app"),
+            (AuthScheme::Passwords, ALICE, PRIVATE),
+            (AuthScheme::Passwords, Some("bob"), PRIVATE),
+            (AuthScheme::Passwords, None, PRIVATE),
+        ];
+        registry.state().quota = Some(UsedQuota::Owner("limited"));
+        for (number, (scheme, account, repository)) in (0..).zip(situations) {
+            registry.state().scheme = scheme;
+            registry
+                .state()
+                .push_private(repository, TAG, &image(number, 64), &["alice"]);
+            let start = registry.request_count();
+            let result = pull(&containerd, &registry, account, repository).await;
+            let real = registry.requests_after(start);
+            let mut runtime = SimulatedRuntime::direct(&registry, account)?;
+            runtime.pull(repository, &Wanted::tag(TAG)).await?;
+            let simulated = registry.requests_after(start + real.len());
+            ensure!(
+                outline(&real) == outline(&simulated),
+                "containerd ({result:?}):\n{}the simulated runtime:\n{}",
+                describe(&real),
+                describe(&simulated)
+            );
+        }
+        Ok(())
+    });
+}

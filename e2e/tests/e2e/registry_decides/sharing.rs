@@ -1,0 +1,149 @@
+//! A private layer leaves the registry once whenever a public one does.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use darner_e2e::comparison::image::SimulatedImage;
+use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
+use darner_e2e::comparison::registry::{BlobDelivery, SimulatedRegistry};
+use darner_e2e::comparison::state::{AuthScheme, HeadVerdict};
+use darner_e2e::darner::Darner;
+use darner_e2e::scene;
+use futures_util::future::try_join_all;
+
+use super::{
+    ALICE, PRIVATE, QUIET, TAG, VIRTUAL, all_requests, fill_virtual, image, pull_image, registry,
+};
+
+/// One copy and the samples.
+const ONCE: f64 = 1.05;
+/// A registry that ignores ranges goes on sending until a node that has its sample hangs up.
+const ONCE_WITH_CUT_SAMPLES: f64 = 1.5;
+/// 4 MiB/s, so that those bytes are few.
+const PAUSE: Duration = Duration::from_millis(16);
+
+/// All mirrors pull at once. Then the registry must have sent at most `limit` copies.
+async fn check_rollout(
+    mirrors: &[Darner],
+    registry: &SimulatedRegistry,
+    repository: &str,
+    image: &SimulatedImage,
+    limit: f64,
+) -> Result<()> {
+    let pulls = mirrors
+        .iter()
+        .map(|one| pull_image(one, registry, ALICE, repository, image));
+    try_join_all(pulls).await?;
+    registry.quiet(QUIET).await;
+    let copies = registry.copies(image);
+    ensure!(
+        copies <= limit,
+        "{} sent {copies:.2} copies; {}",
+        registry.name,
+        all_requests(registry)
+    );
+    Ok(())
+}
+
+fn check_delivery(name: &str, head: HeadVerdict, delivery: BlobDelivery) {
+    scene::run_healthy(&format!("decides_shared_{name}"), async |scene| {
+        let (kib, limit) = match delivery.ignores_range {
+            true => (8 << 10, ONCE_WITH_CUT_SAMPLES),
+            false => (1 << 10, ONCE),
+        };
+        let image = image(1, kib);
+        let registry = registry(|state| {
+            state.head = head;
+            state.push_private(PRIVATE, TAG, &image, &["alice"]);
+        })
+        .await?;
+        registry.deliver(delivery);
+        let nodes = ComparedNodes::start(scene, NodesShape::WithoutSeed(3), &[&registry]).await?;
+        check_rollout(nodes.mirrors(), &registry, PRIVATE, &image, limit).await
+    });
+}
+
+#[test]
+fn a_layer_is_read_once_although_each_sample_is_throttled() {
+    let delivery = BlobDelivery {
+        throttles_once: true,
+        ..BlobDelivery::default()
+    };
+    check_delivery("throttled", HeadVerdict::AsGet, delivery);
+}
+
+#[test]
+fn a_layer_is_read_once_from_a_slow_registry() {
+    let delivery = BlobDelivery {
+        latency: Duration::from_millis(3500),
+        ..BlobDelivery::default()
+    };
+    check_delivery("slow", HeadVerdict::AsGet, delivery);
+}
+
+#[test]
+fn a_layer_is_read_once_from_a_registry_that_ignores_ranges() {
+    let delivery = BlobDelivery {
+        ignores_range: true,
+        pause: PAUSE,
+        ..BlobDelivery::default()
+    };
+    check_delivery("no_ranges", HeadVerdict::AsGet, delivery);
+}
+
+#[test]
+fn a_layer_is_read_once_from_a_proxy_project_that_states_no_length() {
+    let delivery = BlobDelivery {
+        ignores_range: true,
+        omits_length: true,
+        pause: PAUSE,
+        ..BlobDelivery::default()
+    };
+    check_delivery("proxy_project", HeadVerdict::MissesBlobs, delivery);
+}
+
+#[test]
+fn a_layer_that_a_virtual_repository_hides_from_anonymous_clients_is_read_once() {
+    scene::run_healthy("decides_shared_virtual", async |scene| {
+        let image = image(1, 1 << 10);
+        let registry = registry(|state| fill_virtual(state, &image, None)).await?;
+        let nodes = ComparedNodes::start(scene, NodesShape::WithSeed(3), &[&registry]).await?;
+        check_rollout(nodes.mirrors(), &registry, VIRTUAL, &image, ONCE).await
+    });
+}
+
+#[test]
+fn a_layer_is_shared_after_a_restart_of_its_holder() {
+    scene::run_healthy("decides_shared_restart", async |scene| {
+        let image = image(1, 1 << 10);
+        let registry =
+            registry(|state| state.push_private(PRIVATE, TAG, &image, &["alice"])).await?;
+        let mut nodes =
+            ComparedNodes::start(scene, NodesShape::WithoutSeed(2), &[&registry]).await?;
+        check_rollout(&nodes.mirrors()[..1], &registry, PRIVATE, &image, ONCE).await?;
+        nodes.restart(0).await?;
+        // The holder announces its content after it has connected.
+        registry.quiet(3 * QUIET).await;
+        check_rollout(&nodes.mirrors()[1..], &registry, PRIVATE, &image, ONCE).await?;
+        check_rollout(nodes.mirrors(), &registry, PRIVATE, &image, ONCE).await
+    });
+}
+
+#[test]
+fn a_second_registry_with_the_same_layer_sends_it_once() {
+    scene::run_healthy("decides_shared_two_registries", async |scene| {
+        let image = image(1, 1 << 10);
+        let with_image = || {
+            registry(|state| {
+                state.scheme = AuthScheme::Passwords;
+                state.push_private(PRIVATE, TAG, &image, &["alice"]);
+            })
+        };
+        let (first, mut second) = (with_image().await?, with_image().await?);
+        second.name = "second.test".to_owned();
+        let nodes =
+            ComparedNodes::start(scene, NodesShape::WithSeed(3), &[&first, &second]).await?;
+        check_rollout(nodes.mirrors(), &first, PRIVATE, &image, ONCE).await?;
+        check_rollout(nodes.mirrors(), &second, PRIVATE, &image, ONCE).await
+    });
+}
