@@ -24,7 +24,7 @@ use http::Method;
 use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STABLE};
 use judge::{ComparedPull, ComparedStep, PullJudge, Violation};
 
-const DEFAULT_RUNS: u64 = 48;
+const DEFAULT_RUNS: u64 = 24;
 /// Each seed belongs to one of these, by its remainder.
 const SHAPES: [NodesShape; 3] = [
     NodesShape::Lone,
@@ -33,7 +33,7 @@ const SHAPES: [NodesShape; 3] = [
 ];
 /// This many seeds use the same nodes, each with its own registry.
 const SEEDS_PER_SCENE: usize = 64;
-const CONCURRENT_SEEDS: usize = 6;
+const CONCURRENT_SEEDS: usize = 8;
 /// A pull has ended when the registry has had no request for this long.
 const QUIET: Duration = Duration::from_millis(50);
 /// A node backs off for a minute at most.

@@ -21,6 +21,31 @@ pub(super) const PARTS: usize = 3;
 /// Large enough to be shared if it is private.
 const LAYER_SIZE: usize = 40 << 10;
 
+/// A fault needs several events that meet, which even chances seldom bring together. So each history prefers one subject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HistorySubject {
+    Views,
+    Tenants,
+    Deletions,
+    Blocks,
+    AnonymousQuota,
+    OwnerQuota,
+    Outages,
+    Anything,
+}
+
+/// Their number has no common factor with the number of shapes, so that seeds in a row meet all pairs.
+const SUBJECTS: [HistorySubject; 8] = [
+    HistorySubject::Views,
+    HistorySubject::Tenants,
+    HistorySubject::Deletions,
+    HistorySubject::Blocks,
+    HistorySubject::AnonymousQuota,
+    HistorySubject::OwnerQuota,
+    HistorySubject::Outages,
+    HistorySubject::Anything,
+];
+
 #[derive(Debug)]
 pub(super) struct DrawnPull {
     pub(super) mirror: usize,
@@ -152,14 +177,21 @@ pub(super) struct DrawnHistory {
 impl DrawnHistory {
     pub(super) fn draw(seed: u64, mirrors: usize) -> Self {
         let mut random = SeededRandom::new(seed);
-        let (state, public_registry) = draw_registry(&mut random);
+        let subject = SUBJECTS[seed as usize % SUBJECTS.len()];
+        let (state, public_registry) = draw_registry(&mut random, subject);
         let mut repositories = vec![PUBLIC, TEAM, TEAM, OTHER_TEAM];
         if state.repositories.contains_key(VIRTUAL) {
             repositories.extend([VIRTUAL, PUBLIC]);
         }
         let mut drawing = HistoryDrawing {
             seed,
-            focus: random.pick(&repositories),
+            subject,
+            focus: match subject {
+                HistorySubject::Views => VIRTUAL,
+                HistorySubject::Tenants | HistorySubject::Deletions => TEAM,
+                HistorySubject::AnonymousQuota | HistorySubject::OwnerQuota => PUBLIC,
+                _ => random.pick(&repositories),
+            },
             repositories,
             random,
             mirrors,
@@ -215,17 +247,22 @@ impl DrawnHistory {
 }
 
 /// Also returns whether the nodes have `public_registry`.
-fn draw_registry(random: &mut SeededRandom) -> (RegistryState, bool) {
+fn draw_registry(random: &mut SeededRandom, subject: HistorySubject) -> (RegistryState, bool) {
     use AuthScheme::{Passwords, Tokens};
-    let scheme = random.pick(&[
-        AuthScheme::None,
-        Tokens,
-        Tokens,
-        Tokens,
-        Tokens,
-        Passwords,
-        Passwords,
-    ]);
+    let scheme = match subject {
+        HistorySubject::Views | HistorySubject::AnonymousQuota => Tokens,
+        HistorySubject::Tenants => random.pick(&[Tokens, Passwords]),
+        HistorySubject::Deletions => random.pick(&[Tokens, Passwords, Passwords, Passwords]),
+        _ => random.pick(&[
+            AuthScheme::None,
+            Tokens,
+            Tokens,
+            Tokens,
+            Tokens,
+            Passwords,
+            Passwords,
+        ]),
+    };
     let mut state = RegistryState {
         scheme,
         challenges_all: random.percent(if scheme == Tokens { 85 } else { 40 }),
@@ -241,8 +278,17 @@ fn draw_registry(random: &mut SeededRandom) -> (RegistryState, bool) {
         ]),
         ..RegistryState::default()
     };
+    if subject == HistorySubject::Tenants {
+        state.head = random.pick(&[
+            HeadVerdict::FindsAnyBlob,
+            HeadVerdict::FindsAnyBlob,
+            HeadVerdict::AcceptsAnyAccount,
+        ]);
+    }
     // The operator must not set it for a registry that has a virtual repository, or nothing for anonymous clients.
-    let public_registry = !(scheme == Passwords && state.challenges_all) && random.percent(25);
+    let public_registry = subject != HistorySubject::Views
+        && !(scheme == Passwords && state.challenges_all)
+        && random.percent(25);
     for name in [STABLE, PUBLIC, TEAM, OTHER_TEAM] {
         state.repository(name).is_public =
             scheme == AuthScheme::None || [STABLE, PUBLIC].contains(&name);
@@ -281,13 +327,14 @@ impl SeededRandom {
     }
 }
 
-/// Most events concern one repository, one tag and one mirror, since a fault needs several events that meet.
+/// Most events concern one repository, one tag and one mirror.
 struct HistoryDrawing {
     seed: u64,
     random: SeededRandom,
     mirrors: usize,
     scheme: AuthScheme,
     repositories: Vec<&'static str>,
+    subject: HistorySubject,
     focus: &'static str,
     pushed: Vec<(&'static str, Arc<SimulatedImage>)>,
     is_failing: bool,
@@ -382,17 +429,25 @@ impl HistoryDrawing {
             name: Wanted::tag(self.tag()),
             instead: None,
         };
+        let is_preferred = self.random.percent(40);
         match self.random.below(100) {
+            _ if is_preferred && self.subject == HistorySubject::OwnerQuota => {
+                pull.repository = STABLE
+            }
+            _ if is_preferred && self.subject == HistorySubject::Deletions => {
+                pull.account = Some(self.random.pick(&["alice", "carol"]));
+                self.ask_instead(&mut pull);
+            }
+            _ if is_preferred && self.subject == HistorySubject::Tenants => {
+                (pull.account, pull.repository) = (Some("bob"), OTHER_TEAM);
+                self.ask_instead(&mut pull);
+            }
             0..4 => pull.repository = STABLE,
             // Podman gives a mirror no credentials.
             4..12 => (pull.account, pull.style) = (None, GetsName),
             12..28 => pull.name = Wanted::Manifest(self.image_of(pull.repository).digest),
             28..42 => {
-                let image = self.image_of(self.focus);
-                let wanted = image.blobs().map(Wanted::Blob);
-                let wanted: Vec<_> = wanted.chain([Wanted::Manifest(image.digest)]).collect();
-                pull.instead = Some(self.random.pick(&wanted));
-                pull.style = KeepsCredential;
+                self.ask_instead(&mut pull);
                 if self.random.percent(50) {
                     (pull.account, pull.repository) = (Some("bob"), OTHER_TEAM);
                 }
@@ -402,17 +457,65 @@ impl HistoryDrawing {
         pull
     }
 
+    /// Makes the client ask for a part of any image of the preferred repository.
+    fn ask_instead(&mut self, pull: &mut DrawnPull) {
+        let image = self.image_of(self.focus);
+        let wanted = image.blobs().map(Wanted::Blob);
+        let wanted: Vec<_> = wanted.chain([Wanted::Manifest(image.digest)]).collect();
+        pull.instead = Some(self.random.pick(&wanted));
+        pull.style = RuntimeStyle::KeepsCredential;
+    }
+
+    /// A change that belongs to the subject, or a push, which shows whether an answer is old.
+    fn preferred_change(&mut self) -> Option<RegistryChange> {
+        let focus = self.focus;
+        if self.random.percent(50) {
+            let to_private_member = focus == VIRTUAL && self.random.percent(50);
+            return Some(self.push(focus, "v1", to_private_member));
+        }
+        Some(match self.subject {
+            HistorySubject::Deletions => RegistryChange::DeleteImage(focus, self.image_of(focus)),
+            HistorySubject::Blocks => self.block(focus),
+            HistorySubject::AnonymousQuota => RegistryChange::Quota(UsedQuota::AnonymousPulls),
+            HistorySubject::OwnerQuota => RegistryChange::Quota(UsedQuota::Owner(owner(STABLE))),
+            HistorySubject::Outages => self.outage(),
+            HistorySubject::Views | HistorySubject::Tenants | HistorySubject::Anything => {
+                return None;
+            }
+        })
+    }
+
+    fn block(&mut self, repository: &str) -> RegistryChange {
+        RegistryChange::Block(
+            self.image_of(repository),
+            self.random.pick(&[403, 412, 412, 451]),
+        )
+    }
+
+    fn outage(&mut self) -> RegistryChange {
+        RegistryChange::Outage(self.random.pick(&[
+            RegistryOutage::Status(500),
+            RegistryOutage::Status(503),
+            RegistryOutage::Disconnects,
+            RegistryOutage::TokenService,
+        ]))
+    }
+
     fn change(&mut self) -> RegistryChange {
+        let preferred = self.random.percent(60).then(|| self.preferred_change());
+        let change = preferred.flatten().unwrap_or_else(|| self.any_change());
+        self.is_failing |= matches!(change, RegistryChange::Quota(_) | RegistryChange::Outage(_));
+        change
+    }
+
+    fn any_change(&mut self) -> RegistryChange {
         let repository = self.repository(85);
         let account = self.random.pick(&ACCOUNTS);
         let has_accounts = self.scheme != AuthScheme::None;
-        let change = match self.random.below(100) {
+        match self.random.below(100) {
             0..10 => RegistryChange::DeleteImage(repository, self.image_of(repository)),
             10..13 => RegistryChange::DeleteTag(repository, self.tag()),
-            13..22 => RegistryChange::Block(
-                self.image_of(repository),
-                self.random.pick(&[403, 412, 412, 451]),
-            ),
+            13..22 => self.block(repository),
             22..25 => RegistryChange::EndBlocks,
             25..29 if has_accounts => RegistryChange::Revoke(account),
             29..35 if has_accounts => {
@@ -432,19 +535,12 @@ impl HistoryDrawing {
                     UsedQuota::Owner(limited),
                 ]))
             }
-            57..66 => RegistryChange::Outage(self.random.pick(&[
-                RegistryOutage::Status(500),
-                RegistryOutage::Status(503),
-                RegistryOutage::Disconnects,
-                RegistryOutage::TokenService,
-            ])),
+            57..66 => self.outage(),
             _ => {
                 let to_private_member = repository == VIRTUAL && self.random.percent(50);
                 let tag = self.tag();
                 self.push(repository, tag, to_private_member)
             }
-        };
-        self.is_failing |= matches!(change, RegistryChange::Quota(_) | RegistryChange::Outage(_));
-        change
+        }
     }
 }
