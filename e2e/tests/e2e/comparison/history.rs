@@ -201,8 +201,14 @@ impl DrawnHistory {
         };
         let mut parts = vec![drawing.first_pushes()];
         parts.resize_with(PARTS, Vec::new);
-        for (part, events) in parts.iter_mut().zip([18, 8, 8]) {
-            part.extend((0..events).map(|_| drawing.event()));
+        for (part, events) in parts.iter_mut().zip([12, 6, 6]) {
+            let sequence_at = drawing.random.below(events);
+            for number in 0..events {
+                if number == sequence_at {
+                    part.extend(drawing.sequence());
+                }
+                part.push(drawing.event());
+            }
         }
         Self {
             seed,
@@ -397,6 +403,67 @@ impl HistoryDrawing {
         let mut own = self.pushed.clone();
         own.retain(|(name, _)| *name == repository);
         self.random.pick(&own).1
+    }
+
+    /// Events of the subject at one mirror: a client pulls a new image, the registry changes, and a client comes back.
+    fn sequence(&mut self) -> Vec<HistoryEvent> {
+        use HistoryEvent::{Change, Pull};
+        let DrawnPull {
+            mirror,
+            account,
+            style,
+            ..
+        } = self.pull();
+        let pull = |account, repository| DrawnPull {
+            mirror,
+            account,
+            style,
+            repository,
+            name: Wanted::tag("v1"),
+            instead: None,
+        };
+        let focus = self.focus;
+        let push = self.push(focus, "v1", false);
+        let image = self.pushed[self.pushed.len() - 1].1.clone();
+        let reader = Some("alice").filter(|_| style != RuntimeStyle::GetsName);
+        let mut events = vec![Change(push), Pull(pull(reader, focus))];
+        match self.subject {
+            HistorySubject::Deletions => {
+                let wanted = [
+                    Wanted::Manifest(image.digest),
+                    Wanted::Blob(image.layers[0]),
+                ];
+                events.push(Change(RegistryChange::DeleteImage(focus, image)));
+                events.push(Change(self.push(focus, "v1", false)));
+                events.push(Pull(DrawnPull {
+                    instead: Some(self.random.pick(&wanted)),
+                    style: RuntimeStyle::KeepsCredential,
+                    ..pull(Some("carol"), focus)
+                }));
+                return events;
+            }
+            HistorySubject::AnonymousQuota => events.extend([
+                Change(RegistryChange::Quota(UsedQuota::AnonymousPulls)),
+                Change(self.push(focus, "v1", false)),
+            ]),
+            HistorySubject::OwnerQuota => events.extend([
+                Change(RegistryChange::Quota(UsedQuota::Owner(owner(STABLE)))),
+                Change(self.push(focus, "v1", false)),
+                Pull(pull(account, STABLE)),
+            ]),
+            HistorySubject::Blocks => {
+                let status = self.random.pick(&[403, 412, 412, 451]);
+                events.push(Change(RegistryChange::Block(image, status)));
+            }
+            HistorySubject::Outages => events.push(Change(self.outage())),
+            _ => events.push(Change(self.change())),
+        }
+        self.is_failing |= matches!(
+            self.subject,
+            HistorySubject::AnonymousQuota | HistorySubject::OwnerQuota | HistorySubject::Outages
+        );
+        events.push(Pull(pull(account, focus)));
+        events
     }
 
     fn event(&mut self) -> HistoryEvent {
