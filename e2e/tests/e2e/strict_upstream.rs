@@ -250,19 +250,33 @@ async fn refused(scene: &Scene, name: &str, settings: TestSettings, why: &str) -
     let image = &scene.images().tiny;
     let client = TestClient::new(&up, NAME)?;
     let alice = client.with_credentials(USER, PASSWORD);
+    // The registry's own refusal is passed on. Without an answer the mirror reports an outage.
+    let (status, code, messages) = if why == "answered 400" {
+        (
+            400,
+            "UNSUPPORTED",
+            &["upstream rejects a request of this node"][..],
+        )
+    } else {
+        (
+            503,
+            "MANIFEST_UNKNOWN",
+            &[
+                "upstream cannot be asked about a repository",
+                "whether a client has access",
+            ][..],
+        )
+    };
     for client in [&client, &alice] {
         let path = format!("{}/manifests/{}", image.repository, image.tag);
         let response = client.get(&path).await?;
-        ensure!(response.status == 503, "{}", response.describe());
-        ensure!(response.error_code()? == "MANIFEST_UNKNOWN");
+        ensure!(response.status == status, "{}", response.describe());
+        ensure!(response.error_code()? == code);
         let response = client.get(&image.blob_path(image.largest()?)).await?;
         ensure!(response.status == 404, "{}", response.describe());
         ensure!(response.error_code()? == "BLOB_UNKNOWN");
     }
-    for message in [
-        "upstream cannot be asked about a repository",
-        "whether a client has access",
-    ] {
+    for message in messages {
         let error = logged_error(&up, message)?;
         ensure!(error.contains(why), "{error}");
     }

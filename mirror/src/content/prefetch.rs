@@ -84,7 +84,7 @@ impl RecentManifest {
 
 impl RecentManifests {
     fn fetched(&self, now: Instant, repository: &Repository, content: &Bytes) {
-        if content.len() > MAX_MANIFEST_BYTES {
+        if !(1..=MAX_MANIFEST_BYTES).contains(&content.len()) {
             return;
         }
         let mut recent = self.0.lock();

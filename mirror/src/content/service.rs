@@ -54,6 +54,8 @@ pub(crate) use resolve::{Caller, CallerKind, ResolveError};
 
 /// How long a repository is remembered as private, for clients that send credentials or would follow a challenge.
 const NOT_PUBLIC_TTL: Duration = Duration::from_secs(60);
+/// A runtime sends its first `GET` within this time after it has resolved a name.
+const FIRST_GET_WITHIN: Duration = Duration::from_secs(10);
 /// The limit on remembered private repositories.
 const MAX_NOT_PUBLIC: u64 = 10_000;
 
@@ -70,6 +72,8 @@ struct ContentServiceInner {
     blocked: Blocklist,
     /// Repositories for which an anonymous request was recently refused.
     not_public: LazyCache<Repository, ()>,
+    /// Repositories in which a runtime has just resolved a name to private content.
+    private_heads: LazyCache<Repository, ()>,
     peeks: SentPeeks,
     decisions: DecisionMetrics,
 }
@@ -92,7 +96,7 @@ pub(crate) struct Descriptor {
 #[derive(Debug, Clone)]
 pub(crate) struct ManifestBytes {
     pub(crate) media_type: String,
-    /// Checked against the digest.
+    /// Checked against the digest. Empty for a `HEAD` of a private manifest that is not held.
     pub(crate) bytes: Bytes,
     pub(crate) from: ServedFrom,
 }
@@ -189,6 +193,7 @@ impl ContentService {
             private,
             blocked,
             not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
+            private_heads: LazyCache::expiring(MAX_NOT_PUBLIC, FIRST_GET_WITHIN),
             peeks: SentPeeks::default(),
             decisions: DecisionMetrics::new(metrics),
         }))

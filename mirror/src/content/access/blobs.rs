@@ -15,7 +15,6 @@ use http::{HeaderValue, Method, StatusCode, header};
 use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent, OwnAnswer};
 use super::credentials::CheckedBytes;
 use super::links::LinkEvidence;
-use crate::content::names::digest_of;
 use crate::content::sharing::sample::{self, MIN_SHARED_SIZE, SEARCHED_START};
 use crate::content::store::LinkRecord;
 use crate::sources::upstream::{
@@ -34,7 +33,10 @@ impl AccessChecker {
         digest: Digest,
     ) -> OwnAnswer {
         let Some(key) = self.key(&request) else {
-            return OwnAnswer::Undescribed;
+            // Only a challenge is of use: a success without credentials means that the blob is public.
+            let response = self.request_blob(&upstream, &request, Some(1)).await;
+            let answer = self.successful(&request, response, now_ms()).await;
+            return answer.err().unwrap_or(OwnAnswer::Undescribed);
         };
         let checker = self.clone();
         let check = async move {
@@ -130,9 +132,15 @@ impl AccessChecker {
         relay
             .headers
             .extend(range.map(|range| (header::RANGE, range)));
-        // A blob that the store has may be served at once, as in any outage.
-        let is_held = digest_of(&request.target)
-            .is_some_and(|digest| self.access().store().size_of(digest).is_some());
+        // A client with a grant gets a held blob at once, as in any outage. The wait shows no other client what is held.
+        let has_grant = self
+            .key(request)
+            .is_some_and(|key| self.access().grants().has_read(self.access().now(), key));
+        let known = self
+            .known(&request.repository, &request.target)
+            .filter(|_| has_grant);
+        let is_held =
+            known.is_some_and(|known| self.access().store().size_of(&known.digest).is_some());
         let mut waits = if is_held { MAX_LIMIT_WAITS } else { 0 };
         loop {
             let response = upstream.relay(relay.clone()).await;

@@ -341,7 +341,10 @@ impl AccessChecker {
                     .await;
                 let refusal =
                     UpstreamRefusal::read(response, Instant::now() + REASON_TIMEOUT).await;
-                return Err(OwnAnswer::Refused(refusal));
+                return Err(OwnAnswer::Refused(match request.credential() {
+                    Some(sent) if request.is_head => refusal.final_for(sent),
+                    _ => refusal,
+                }));
             }
             Ok(response) => (
                 FailureCause::Status(response.status),

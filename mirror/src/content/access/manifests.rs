@@ -73,7 +73,8 @@ impl AccessChecker {
         }))
     }
 
-    /// Records that a manifest is private content which the client may read, and returns its bytes.
+    /// Records that a manifest is private content which the client may read. A `HEAD` gets the bytes only if they are held:
+    /// the registry may count or refuse a `GET` that the client has not sent.
     pub(in crate::content) async fn private_manifest(
         &self,
         upstream: &Upstream,
@@ -85,7 +86,8 @@ impl AccessChecker {
             Some(_) => None,
             None => self.held_manifest(&repository, &digest).await,
         };
-        if granted.manifest.is_none() && held.is_none() {
+        let needs_bytes = !granted.request.is_head || granted.known.link.size == 0;
+        if needs_bytes && granted.manifest.is_none() && held.is_none() {
             if granted.known.link.size > MAX_MANIFEST as u64 {
                 return Err(OwnAnswer::Outage(FailureCause::TooLarge));
             }

@@ -120,6 +120,10 @@ impl PullRecorder {
             return known.clone();
         }
         let digest = manifest.registry_digest();
+        if manifest.manifest_bytes().is_empty() {
+            // Like an index, it may lead to any layer.
+            return Arc::new(ManifestListing::new(digest, true, []));
+        }
         let listing = Arc::new(
             match HeldManifest::read(&digest, &manifest.manifest_bytes()) {
                 HeldManifest::Image(image) => {

@@ -30,7 +30,7 @@ pub(super) enum ClientView {
     /// A client without credentials that would not follow a challenge.
     #[default]
     Anonymous,
-    /// A runtime that resolves a name with `HEAD`. It sends credentials only after a challenge.
+    /// A runtime that resolves a name with `HEAD`, or goes on with a private image. It sends credentials only after a challenge.
     BeforeChallenge,
     Credentials,
     /// This node on the operator's order. It takes no stale tag.
@@ -287,6 +287,7 @@ impl Resolution {
     fn challenge(&self, challenge: &UpstreamRefusal, is_new: bool) -> Decision {
         // Without seeds other nodes cannot be asked about a name that may be private. The token then serves the look-up.
         let is_worth_a_token = self.may_be_public()
+            && !self.has_settled_token_service()
             && (is_new && self.facts.asks_itself
                 || self.outage_record.ok_or(Need::OutageRecord)?);
         if is_worth_a_token
@@ -296,6 +297,20 @@ impl Resolution {
             return Ok(held);
         }
         Ok(Resolved::Failed(ResolveError::Refused(challenge.clone())))
+    }
+
+    /// Whether the look-up has left nothing to serve in an outage, or has had to fetch a token on this node.
+    fn has_settled_token_service(&self) -> bool {
+        self.shared
+            .as_ref()
+            .is_some_and(|shared| match &shared.answer {
+                LookupAnswer::Found(found) => {
+                    !found.stale && shared.was_challenged && !self.facts.expects_challenge
+                }
+                LookupAnswer::Refused(_)
+                | LookupAnswer::Removed(_)
+                | LookupAnswer::Unavailable(_) => true,
+            })
     }
 
     fn granted(&self, granted: &GrantedContent) -> Decision {

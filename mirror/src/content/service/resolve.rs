@@ -341,6 +341,12 @@ impl ContentService {
         if let ResolveTarget::Blob(_) = call.target {
             return Ok(blob);
         }
+        if call.is_head && call.kind == CallerKind::WithCredentials {
+            self.0
+                .private_heads
+                .insert(call.repository.clone(), ())
+                .await;
+        }
         let manifest = timeout_at(
             call.deadline,
             private.checker.private_manifest(&call.upstream, granted),
@@ -348,7 +354,11 @@ impl ContentService {
         .await;
         match manifest.unwrap_or(Err(OwnAnswer::Outage(FailureCause::TimedOut))) {
             Ok(manifest) => Ok(Descriptor {
-                size: manifest.bytes.len() as u64,
+                size: if manifest.bytes.is_empty() {
+                    blob.size
+                } else {
+                    manifest.bytes.len() as u64
+                },
                 manifest: Some(manifest),
                 ..blob
             }),

@@ -24,7 +24,7 @@ pub(super) struct ResolveCall<'a> {
     pub(super) repository: &'a Repository,
     pub(super) target: &'a ResolveTarget,
     pub(super) kind: CallerKind,
-    is_head: bool,
+    pub(super) is_head: bool,
     headers: Shared<BoxFuture<'a, HeaderMap>>,
     may_send_passwords: bool,
     pub(super) deadline: Instant,
@@ -142,14 +142,26 @@ impl<'a> ResolveCall<'a> {
         Some(&self.service.0.private.as_ref()?.checker)
     }
 
+    /// Whether a request without credentials is that of a runtime which waits for a challenge. containerd resolves a name
+    /// with `HEAD`, and then begins again without credentials to fetch the image.
+    fn follows_challenges(&self) -> bool {
+        let (service, repository, target) = (&self.service.0, self.repository, self.target);
+        let continues_private_pull = || {
+            digest_of(target).is_some()
+                && service.private_heads.contains_key(repository)
+                && !service.resolver.has_record(repository, target)
+        };
+        self.checker().is_some()
+            && (self.is_head && matches!(target, ResolveTarget::Manifest(_))
+                || continues_private_pull())
+    }
+
     async fn facts(&self) -> ResolutionFacts {
         let (resolver, repository, target) =
             (&self.service.0.resolver, self.repository, self.target);
         let is_manifest = matches!(target, ResolveTarget::Manifest(_));
         let view = match self.kind {
-            CallerKind::Anonymous if self.is_head && is_manifest && self.checker().is_some() => {
-                ClientView::BeforeChallenge
-            }
+            CallerKind::Anonymous if self.follows_challenges() => ClientView::BeforeChallenge,
             CallerKind::Anonymous => return ResolutionFacts::default(),
             CallerKind::WithCredentials | CallerKind::OfOpenRepository => ClientView::Credentials,
             CallerKind::Operator => ClientView::Operator,

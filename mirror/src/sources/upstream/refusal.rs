@@ -50,6 +50,25 @@ impl UpstreamRefusal {
         matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE)
     }
 
+    /// Marks the refusal as final for the `sent` credential. containerd otherwise sends the same one four more times, and
+    /// then as often to the registry. It stops at a 401 without a demand for a password, or with an error of RFC 6750.
+    pub fn final_for(mut self, sent: &HeaderValue) -> Self {
+        let is_token = Challenge::is_bearer(sent);
+        self.challenges
+            .retain(|challenge| is_token || Challenge::is_bearer(challenge));
+        for challenge in &mut self.challenges {
+            if is_token
+                && Challenge::is_bearer(challenge)
+                && let Ok(text) = challenge.to_str()
+                && !text.contains("error=")
+                && let Ok(marked) = format!(r#"{text},error="invalid_token""#).try_into()
+            {
+                *challenge = marked;
+            }
+        }
+        self
+    }
+
     /// Whether it sends the client to a token service.
     pub fn demands_token(&self) -> bool {
         self.challenges.iter().any(Challenge::is_bearer)

@@ -296,6 +296,11 @@ impl RegistryTransport {
         if self.origin.owns(response.url()) {
             self.record_quota(response.headers(), repository, class);
         }
+        // Clients get this refusal like any other, but it is usually about the node: nginx sends it for a missing certificate.
+        if response.status() == StatusCode::BAD_REQUEST && kind == UpstreamRequestKind::Manifest {
+            let error = UpstreamFault::Status(response.status());
+            tracing::warn!(registry = %self.registry(), %error, "upstream rejects a request of this node; check its url and client_cert_file");
+        }
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             self.counts.rate_limited();
             let wait = wait(response.headers());

@@ -189,8 +189,19 @@ impl TrackedPull {
             self.manifests.clear();
         }
         let has_room = self.manifests.len() < MAX_MANIFESTS;
-        let new = manifest.filter(|manifest| has_room && !self.has_manifest(&manifest.digest));
-        self.manifests.extend(new);
+        let Some(manifest) = manifest else {
+            return;
+        };
+        match self
+            .manifests
+            .iter_mut()
+            .find(|known| known.digest == manifest.digest)
+        {
+            // After a `HEAD` only its digest may be known.
+            Some(known) => *known = manifest,
+            None if has_room => self.manifests.push(manifest),
+            None => {}
+        }
     }
 
     /// Returns the bytes that the request adds.
