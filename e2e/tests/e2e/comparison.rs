@@ -22,7 +22,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Method;
 
 use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STABLE};
-use judge::{ComparedPull, ComparedStep, PullJudge, Violation};
+use judge::{ComparedPull, ComparedStep, PullCost, PullJudge, Violation};
 
 const DEFAULT_RUNS: u64 = 24;
 /// Each seed belongs to one of these, by its remainder.
@@ -120,8 +120,7 @@ struct SeedRun {
     registry: SimulatedRegistry,
     judge: PullJudge,
     played: Vec<PlayedEvent>,
-    pulls: usize,
-    counted_pulls: usize,
+    costs: Vec<PullCost>,
 }
 
 impl SeedRun {
@@ -136,35 +135,44 @@ impl SeedRun {
             registry,
             judge: PullJudge::default(),
             played: Vec::new(),
-            pulls: 0,
-            counted_pulls: 0,
+            costs: Vec::new(),
         })
     }
 
     fn restarted(&mut self, node: &str) {
-        self.judge.restarted(node);
         self.played
             .push(PlayedEvent::plain(format!("{node} restarts")));
     }
 
     async fn play(&mut self, part: usize, mirrors: &[Darner]) -> Result<()> {
         for event in std::mem::take(&mut self.history.parts[part]) {
-            let played = match event {
-                HistoryEvent::Pull(pull) => self.compare_pull(&pull, &mirrors[pull.mirror]).await?,
+            match event {
+                HistoryEvent::Pull(pull) => {
+                    let mirror = &mirrors[pull.mirror];
+                    let cost = self.compare_pull(&pull, mirror, false).await?;
+                    if cost == PullCost::AboveRule {
+                        self.compare_pull(&pull, mirror, true).await?;
+                    }
+                    self.costs.push(cost);
+                }
                 HistoryEvent::Change(change) => {
                     change.apply(&mut self.registry.state());
                     if !matches!(change, RegistryChange::Outage(_) | RegistryChange::Recover) {
                         self.judge.content_changed();
                     }
-                    PlayedEvent::plain(change.to_string())
+                    self.played.push(PlayedEvent::plain(change.to_string()));
                 }
-            };
-            self.played.push(played);
+            }
         }
         Ok(())
     }
 
-    async fn compare_pull(&mut self, pull: &DrawnPull, mirror: &Darner) -> Result<PlayedEvent> {
+    async fn compare_pull(
+        &mut self,
+        pull: &DrawnPull,
+        mirror: &Darner,
+        is_repeated: bool,
+    ) -> Result<PullCost> {
         let registry = &self.registry;
         let direct_as = |account| {
             let runtime = SimulatedRuntime::direct(registry, account);
@@ -201,16 +209,18 @@ impl SeedRun {
             account: pull.account,
             repository: pull.repository,
             public_registry: self.history.public_registry,
+            is_ordinary: pull.instead.is_none(),
+            is_repeated,
             state: &registry.state().clone(),
             steps: &steps,
             log: &log,
             start,
             direct: &log[direct_start..start],
         };
-        let (violations, is_counted) = self.judge.judge(&compared);
-        self.pulls += 1;
-        self.counted_pulls += usize::from(is_counted);
-        Ok(PlayedEvent::of_pull(pull, &compared, violations))
+        let (violations, cost) = self.judge.judge(&compared);
+        self.played
+            .push(PlayedEvent::of_pull(pull, &compared, violations));
+        Ok(cost)
     }
 
     /// The judge excuses a node that backs off. So each must come back and see a push.
@@ -341,10 +351,12 @@ fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<()> {
         let seeds: BTreeSet<_> = found.iter().map(|(_, run)| run.history.seed).collect();
         summary += &format!("\n  {kind}: {} seeds {seeds:?}", seeds.len());
     }
-    let pulls: usize = runs.iter().map(|run| run.pulls).sum();
-    let counted: usize = runs.iter().map(|run| run.counted_pulls).sum();
+    let costs = || runs.iter().flat_map(|run| &run.costs);
+    let count = |wanted| costs().filter(|cost| **cost == wanted).count();
+    let (pulls, learning) = (costs().count(), count(PullCost::AboveRule));
+    let counted = count(PullCost::WithinRule) + learning;
     let totals = format!(
-        "{} seeds, {pulls} pulls, requests counted for {counted}",
+        "{} seeds, {pulls} pulls, requests counted for {counted}, of which {learning} had to learn",
         runs.len()
     );
     ensure!(

@@ -85,6 +85,8 @@ pub enum Asker {
     Client,
     /// A client that has sent `GET`, which the registry may answer differently from `HEAD`.
     ClientWithGet,
+    /// A client whose own request decides if anonymous clients are refused. So an owner's refusal needs no check.
+    ClientWithOwnRequest,
     /// Another node, which takes this one for an owner.
     Peer,
 }

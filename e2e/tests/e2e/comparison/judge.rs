@@ -5,6 +5,7 @@
 //!   digest, or the same refusal with its reason. Only silence, 5xx and 429 are outages.
 //! - **Requests.** A pull costs the registry no more requests than without Darner, apart from the cluster's one read of each
 //!   layer. A check of a name costs one more at most. A refusal costs two more at most, and no `GET` of a manifest.
+//!   A pull may exceed that by [`LEARNING_REQUESTS`] if the same pull keeps to it when it is repeated.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -15,6 +16,17 @@ use darner_e2e::comparison::state::{
 };
 use darner_proto::digest::Digest;
 use http::Method;
+
+/// What a node and the repository's owner may spend to learn its challenge and the anonymous answer, after a start or a change.
+const LEARNING_REQUESTS: usize = 10;
+
+/// How the requests of a pull compare with those of the direct pull.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PullCost {
+    NotComparable,
+    WithinRule,
+    AboveRule,
+}
 
 /// A request through the mirror, and the registry's answers to the same request.
 #[derive(Debug)]
@@ -32,6 +44,10 @@ pub(super) struct ComparedPull<'a> {
     pub(super) account: Option<&'static str>,
     pub(super) repository: &'a str,
     pub(super) public_registry: bool,
+    /// False if the client requests content that its name does not lead to.
+    pub(super) is_ordinary: bool,
+    /// The same pull has just cost more than the rule allows.
+    pub(super) is_repeated: bool,
     pub(super) state: &'a RegistryState,
     pub(super) steps: &'a [ComparedStep],
     /// The registry's whole log, up to the end of this pull.
@@ -56,8 +72,7 @@ pub(super) struct PullJudge {
     public: HashMap<(String, Digest), usize>,
     /// The layers of each repository that a node has read.
     read_layers: HashSet<(String, Digest)>,
-    /// The nodes that have had a challenge since their start.
-    challenged: HashSet<String>,
+
     /// The node, repository and name of each public image that was pulled since the registry's content last changed.
     held: Vec<(String, String, Wanted)>,
 }
@@ -172,12 +187,7 @@ impl PullJudge {
         self.held.clear();
     }
 
-    pub(super) fn restarted(&mut self, node: &str) {
-        self.challenged.remove(node);
-    }
-
-    /// Returns the violations, and whether the pull's requests were counted.
-    pub(super) fn judge(&mut self, pull: &ComparedPull<'_>) -> (Vec<Violation>, bool) {
+    pub(super) fn judge(&mut self, pull: &ComparedPull<'_>) -> (Vec<Violation>, PullCost) {
         let mut violations = Vec::new();
         for compared in pull.steps {
             if let Err(kind) = self.check_answer(pull, compared) {
@@ -189,15 +199,19 @@ impl PullJudge {
         }
         violations.extend(self.check_availability(pull));
         let counted = self.count_requests(pull);
-        let is_comparable = violations.is_empty() && is_comparable(pull);
-        if is_comparable {
-            violations.extend(check_cost(pull, counted));
-        }
+        let cost = if !violations.is_empty() || !is_comparable(pull) {
+            PullCost::NotComparable
+        } else if check_cost(pull, counted, false).is_empty() {
+            PullCost::WithinRule
+        } else {
+            violations.extend(check_cost(pull, counted, !pull.is_repeated));
+            PullCost::AboveRule
+        };
         for digest in pull.state.public_digests(pull.repository) {
             let key = (pull.repository.to_owned(), digest);
             self.public.insert(key, pull.log.len());
         }
-        (violations, is_comparable)
+        (violations, cost)
     }
 
     fn check_answer(&self, pull: &ComparedPull<'_>, compared: &ComparedStep) -> Result<(), String> {
@@ -336,13 +350,9 @@ impl PullJudge {
         })
     }
 
-    /// The requests of the pull, without the first read of each layer. A node's first challenge is free too: it cannot
-    /// know the token service without it.
+    /// The requests of the pull, without the first read of each layer.
     fn count_requests(&mut self, pull: &ComparedPull<'_>) -> usize {
         let mut is_free = |entry: &RegistryLogEntry| {
-            if entry.is_challenge() {
-                return self.challenged.insert(entry.sender.clone());
-            }
             let is_read = method(entry) == Some(&Method::GET) && entry.is_layer;
             let layer = entry.digest.filter(|_| is_read);
             layer.is_some_and(|layer| self.read_layers.insert((entry.repository.clone(), layer)))
@@ -412,17 +422,21 @@ fn check_tag_in_outage(
 fn is_comparable(pull: &ComparedPull<'_>) -> bool {
     let is_regular = |ComparedStep { step, direct, .. }: &ComparedStep| {
         let is_excused = step.fallback.is_some() && pull.open_failures().next().is_some();
-        step.last().answer == direct.answer && !step.reply.has_warning && !is_excused
+        step.reply.answer == direct.answer && !step.reply.has_warning && !is_excused
     };
     let mut requests = pull.window().iter().chain(pull.direct);
-    pull.steps.iter().all(is_regular) && !requests.any(RegistryLogEntry::is_outage)
+    pull.is_ordinary
+        && pull.steps.iter().all(is_regular)
+        && !requests.any(RegistryLogEntry::is_outage)
 }
 
-fn check_cost(pull: &ComparedPull<'_>, counted: usize) -> Vec<Violation> {
+fn check_cost(pull: &ComparedPull<'_>, counted: usize, may_learn: bool) -> Vec<Violation> {
     let (Some(first), Some(last)) = (pull.steps.first(), pull.steps.last()) else {
         return Vec::new();
     };
     let (what, more) = match (first.step.digest(), last.step.digest()) {
+        // A plain `GET` needs the anonymous answer before a challenge, and the refusal's reason.
+        (None, _) if first.step.request.method == Method::GET => ("a refused GET of a name", 4),
         (None, _) => ("a refused or missing name", 2),
         (Some(_), None) => ("a refusal after the check of a name", 3),
         (Some(digest), Some(_)) => {
@@ -437,6 +451,11 @@ fn check_cost(pull: &ComparedPull<'_>, counted: usize) -> Vec<Violation> {
     };
     let mut violations = Vec::new();
     let direct = pull.direct.len();
+    let more = if may_learn {
+        more + LEARNING_REQUESTS
+    } else {
+        more
+    };
     if counted > direct + more {
         violations.push(Violation {
             kind: format!("requests: {what} costs too many"),
@@ -446,7 +465,9 @@ fn check_cost(pull: &ComparedPull<'_>, counted: usize) -> Vec<Violation> {
     let is_refused_head =
         first.step.digest().is_none() && first.step.request.method == Method::HEAD;
     let get = pull.window().iter().find(|entry| entry.is_manifest_get());
-    if let Some(get) = get.filter(|_| is_refused_head && pull.steps.len() == 1) {
+    if let Some(get) = get
+        .filter(|_| is_refused_head && first.step.request.wanted.digest().is_none() && !may_learn)
+    {
         violations.push(Violation {
             kind: format!("requests: {what} costs a GET of a manifest"),
             detail: get.to_string(),

@@ -130,13 +130,22 @@ fn an_image_that_the_registry_blocks_is_refused_with_the_reason() {
                 ensure!(pulled.image() == Some(image.digest), "{pulled}");
                 registry.state().blocks.insert(image.digest, status);
                 let mut later = SimulatedRuntime::through(&mirror, &registry, account)?;
+                // A 403 may be about the operator's account, so the client's own request follows.
+                let status = if repository == OPEN && status == 403 {
+                    401
+                } else {
+                    status
+                };
                 for client in [&mut earlier, &mut later] {
                     let head = client.resolve(repository, &Wanted::tag(TAG)).await;
                     check_refusal(&head, status, &registry)?;
                     let get = ContentRequest::new(Method::GET, repository, Wanted::tag(TAG));
                     let get = client.ask(&get).await;
                     check_refusal(&get, status, &registry)?;
-                    ensure!(get.reply.says(BLOCK_REASON), "the reason is missing: {get}");
+                    ensure!(
+                        status == 401 || get.reply.says(BLOCK_REASON),
+                        "the reason is missing: {get}"
+                    );
                 }
                 registry.state().blocks.clear();
             }

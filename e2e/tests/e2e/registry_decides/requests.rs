@@ -71,7 +71,8 @@ fn a_private_rollout_costs_one_more_read_of_each_layer_and_a_check_for_each_node
             let through = mirrors.map(|one| pull(SimulatedRuntime::through(one, &registry, ALICE)));
             let through = requests_of(&registry, try_join_all(through)).await?;
             let what = format!("a rollout with {style:?}");
-            check_cost(&what, &through, &direct, LAYERS + MIRRORS)?;
+            // The seed needs a challenge and a token to learn that the repository is private.
+            check_cost(&what, &through, &direct, LAYERS + MIRRORS + 2)?;
         }
         Ok(())
     });

@@ -71,6 +71,7 @@ impl Resolver {
             is_tag: digest_of(target).is_none(),
             reads_manifest: asker == Asker::ClientWithGet
                 && matches!(target, ResolveTarget::Manifest(_)),
+            checks_refusals: asker != Asker::ClientWithOwnRequest,
             accepts_removed: asker != Asker::Peer && self.nodes.records.keeps_removed(repository),
             owners: if asks_owners {
                 self.nodes.owners(repository, target)

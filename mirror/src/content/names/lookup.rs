@@ -25,6 +25,8 @@ pub(super) struct LookupPlan {
     pub(super) is_tag: bool,
     /// Whether a client has sent `GET` for a manifest. A refused `HEAD` then decides nothing.
     pub(super) reads_manifest: bool,
+    /// Whether an owner's refusal of the target would reach a client, so that this node checks it first.
+    pub(super) checks_refusals: bool,
     /// Whether content that upstream has removed is an answer.
     pub(super) accepts_removed: bool,
     pub(super) owners: Vec<Host>,
@@ -186,7 +188,9 @@ impl Lookup {
                 // For a repository that is not public, each client's own request follows anyway.
                 let is_doubtful = match &answer {
                     LookupAnswer::Found(found) => self.plan.is_tag && found.stale,
-                    LookupAnswer::Refused(refusal) => refusal.kind != RefusalKind::Repository,
+                    LookupAnswer::Refused(refusal) => {
+                        self.plan.checks_refusals && refusal.kind != RefusalKind::Repository
+                    }
                     LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => false,
                 };
                 if !is_doubtful {

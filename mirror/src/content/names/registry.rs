@@ -259,6 +259,19 @@ impl RunningCheck {
             Ok(size) => size,
             Err(error) => return self.outcome_of(&error),
         };
+        // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is the `GET` that decides.
+        if records.linked(repository, digest).is_none()
+            && !self.upstream.is_hub()
+            && (records.store.size_of(digest).is_some()
+                || !self.shared.nodes.swarm.find(digest).await.is_empty())
+            && let Err(error) = self
+                .upstream
+                .blob(&repository.name, digest, 0..size.min(1), size)
+                .await
+            && let refused @ StepOutcome::Refused(_) = self.outcome_of(&error)
+        {
+            return refused;
+        }
         records.keep_public(repository, self.requested_ms);
         if records
             .linked(repository, digest)

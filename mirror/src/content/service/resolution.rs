@@ -196,8 +196,13 @@ impl Resolution {
             }
             LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository => false,
             LookupAnswer::Refused(refusal) => {
-                let is_missing = refusal.kind == RefusalKind::NotFound;
-                is_runtime && (!shared.was_challenged || facts.is_same_for_all && is_missing)
+                // A 403 may hide a private repository.
+                let is_for_all = refusal.kind == RefusalKind::NotFound
+                    || refusal
+                        .response
+                        .as_ref()
+                        .is_some_and(|response| response.status != StatusCode::FORBIDDEN);
+                is_runtime && (!shared.was_challenged || facts.is_same_for_all && is_for_all)
             }
             LookupAnswer::Removed(_) => {
                 is_runtime && (!shared.was_challenged || facts.is_same_for_all)

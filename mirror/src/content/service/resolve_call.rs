@@ -142,18 +142,13 @@ impl<'a> ResolveCall<'a> {
         Some(&self.service.0.private.as_ref()?.checker)
     }
 
-    /// Whether a request without credentials is that of a runtime which waits for a challenge. containerd resolves a name
-    /// with `HEAD`, and then begins again without credentials to fetch the image.
-    fn follows_challenges(&self) -> bool {
+    /// Whether the request fetches a private image that a runtime has just resolved. containerd begins that without credentials.
+    fn continues_private_pull(&self) -> bool {
         let (service, repository, target) = (&self.service.0, self.repository, self.target);
-        let continues_private_pull = || {
-            digest_of(target).is_some()
-                && service.private_heads.contains_key(repository)
-                && !service.resolver.has_record(repository, target)
-        };
-        self.checker().is_some()
-            && (self.is_head && matches!(target, ResolveTarget::Manifest(_))
-                || continues_private_pull())
+        digest_of(target).is_some()
+            && self.checker().is_some()
+            && service.private_heads.contains_key(repository)
+            && !service.resolver.has_record(repository, target)
     }
 
     async fn facts(&self) -> ResolutionFacts {
@@ -161,7 +156,12 @@ impl<'a> ResolveCall<'a> {
             (&self.service.0.resolver, self.repository, self.target);
         let is_manifest = matches!(target, ResolveTarget::Manifest(_));
         let view = match self.kind {
-            CallerKind::Anonymous if self.follows_challenges() => ClientView::BeforeChallenge,
+            CallerKind::Anonymous
+                if self.is_head && is_manifest && self.checker().is_some()
+                    || self.continues_private_pull() =>
+            {
+                ClientView::BeforeChallenge
+            }
             CallerKind::Anonymous => return ResolutionFacts::default(),
             CallerKind::WithCredentials | CallerKind::OfOpenRepository => ClientView::Credentials,
             CallerKind::Operator => ClientView::Operator,
@@ -189,7 +189,8 @@ impl<'a> ResolveCall<'a> {
             asks_itself: view == ClientView::BeforeChallenge && !resolver.has_seeds(),
             has_public_record: resolver.has_record(repository, target),
             is_cached_tag: uses_memory && resolver.is_cached_tag(repository, target).await,
-            is_known_private: uses_memory && self.service.is_known_private(repository),
+            is_known_private: uses_memory && self.service.is_known_private(repository)
+                || view == ClientView::Credentials && self.continues_private_pull(),
             has_private_record: checker.is_some_and(|checker| checker.knows(repository, target)),
             private_digest: checker.and_then(|checker| checker.tagged(repository, target)),
             ..facts
@@ -202,7 +203,11 @@ impl<'a> ResolveCall<'a> {
         let facts = &resolution.facts;
         // The client's own `GET` has been answered, or the hub answers both methods alike.
         let is_get = !self.is_head && resolution.own.is_none() && !self.upstream.is_hub();
-        let asker = if is_get {
+        let reads_tag = is_get && facts.resolves_name;
+        let asker = if need == Need::Recheck || facts.view == ClientView::Credentials && !reads_tag
+        {
+            Asker::ClientWithOwnRequest
+        } else if is_get {
             Asker::ClientWithGet
         } else {
             Asker::Client

@@ -56,16 +56,20 @@ impl KnownChallenges {
         }
     }
 
+    pub(super) fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
     pub(super) async fn get(&self, repository: &str) -> Option<HeaderMap> {
         // The cache of a registry without challenges is never created.
-        if !self.has_any.load(Ordering::Relaxed) {
+        if !self.has_any() {
             return None;
         }
         self.by_repository.get(repository).await
     }
 
     pub(super) async fn forget(&self, repository: &str) {
-        if self.has_any.load(Ordering::Relaxed) {
+        if self.has_any() {
             self.by_repository.invalidate(repository).await;
         }
     }
@@ -84,7 +88,7 @@ impl Upstream {
     /// Whether the registry has challenged this node for any repository, and has no cache that is asked before it.
     pub fn usually_challenges(&self) -> bool {
         let known = &self.inner.registry.requester.challenges;
-        known.has_any.load(Ordering::Relaxed) && self.inner.mirrors.is_empty()
+        known.has_any() && self.inner.mirrors.is_empty()
     }
 
     /// Whether the registry has challenged this node for the repository.

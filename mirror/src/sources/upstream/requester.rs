@@ -350,6 +350,11 @@ impl RegistryRequester {
             home: cached.map(|(header, _)| header),
             guest: self.tokens.guest(key).await,
         };
+        if self.challenges.has_any()
+            && let Some(token) = self.tokens.unaccepted(key).await
+        {
+            (auth_headers.home, credential) = (Some(token), SentCredential::Fresh(account));
+        }
         let mut remembered = None;
         if auth_headers.home.is_none()
             && let Some((token, known)) = Box::pin(self.token_for_known_challenge(key)).await?
@@ -364,6 +369,13 @@ impl RegistryRequester {
             let hop =
                 Box::pin(self.follow_with_guest_token(outgoing, key, &mut auth_headers, account))
                     .await?;
+            if credential == SentCredential::Fresh(Access::Anonymous)
+                && !(hop.home && is_denied(&hop))
+            {
+                self.tokens
+                    .record_accepted(&key.of(Access::Anonymous))
+                    .await;
+            }
             if !hop.home {
                 return Ok(hop);
             }
@@ -388,10 +400,9 @@ impl RegistryRequester {
             let access = match auth_steps::next(key.access, credential, summary) {
                 RegistryAuthStep::Accept if is_denied(&hop) => {
                     // Such a token gives no access, and its next refusal would look like an expiry.
-                    if let Some(token) = auth_headers
-                        .home
-                        .filter(|_| status == StatusCode::UNAUTHORIZED)
-                    {
+                    if let Some(token) = auth_headers.home.filter(|_| {
+                        status == StatusCode::UNAUTHORIZED || account == Access::Anonymous
+                    }) {
                         self.tokens.forget(key, &token).await;
                     }
                     return credentials_fault.map_or(Ok(hop), Err);

@@ -38,6 +38,8 @@ const DEFAULT_LIFE: Duration = Duration::from_secs(60);
 const MAX_LIFE: Duration = Duration::from_secs(3600);
 /// A token is dropped up to this long before it expires, so that it does not expire in transit.
 const MAX_MARGIN: Duration = Duration::from_secs(30);
+/// A token this young has not expired. The time is short because a token states the access at its issue.
+const NEW_FOR: Duration = Duration::from_secs(2);
 /// A user name and password stay good until refused.
 pub(super) const BASIC_LIFE: Duration = MAX_LIFE;
 /// Rejected credentials are retried after this time, or when they change.
@@ -66,6 +68,9 @@ pub(super) struct Tokens {
     cache: LazyCache<TokenCacheKey, CachedAuthHeader>,
     /// Coalesces [`Tokens::renew`]; it keeps nothing.
     renewals: LazyCache<TokenCacheKey, CachedAuthHeader>,
+    /// New anonymous tokens that the registry has not accepted yet. Their refusal is final, where that of another token may
+    /// mean that it has expired.
+    unaccepted: LazyCache<TokenCacheKey, HeaderValue>,
     /// Anonymous tokens for redirect targets, by repository.
     guests: LazyCache<String, RedirectTargetToken>,
     /// Hashes of rejected credentials, by repository.
@@ -80,6 +85,7 @@ impl Tokens {
             keyring,
             cache: LazyCache::expiring_by(MAX_TOKENS, |grant: &CachedAuthHeader| grant.life),
             renewals: LazyCache::expiring(MAX_TOKENS, Duration::ZERO),
+            unaccepted: LazyCache::expiring(MAX_TOKENS, NEW_FOR),
             guests: LazyCache::expiring(MAX_TOKENS, DEFAULT_LIFE),
             refused: LazyCache::expiring(MAX_TOKENS, REJECTED_RETRY_AFTER),
             fingerprint_hasher: RandomState::new(),
@@ -115,6 +121,14 @@ impl Tokens {
         let anonymous_key = key.of(Access::Anonymous);
         let grant = self.cache.get(&anonymous_key).await?;
         Some((grant.header, Access::Anonymous))
+    }
+
+    pub(super) async fn unaccepted(&self, key: &TokenCacheKey) -> Option<HeaderValue> {
+        self.unaccepted.get(key).await
+    }
+
+    pub(super) async fn record_accepted(&self, key: &TokenCacheKey) {
+        self.unaccepted.invalidate(key).await;
     }
 
     /// The cached header, unless the operator's credentials have changed since it was issued.
@@ -273,6 +287,9 @@ impl Tokens {
                 fetched?
             }
         };
+        if key.access == Access::Anonymous {
+            self.unaccepted.insert(key.clone(), header.clone()).await;
+        }
         Ok(CachedAuthHeader {
             header,
             life,

@@ -70,6 +70,7 @@ fn plan(world: &World) -> LookupPlan {
     LookupPlan {
         is_tag: true,
         reads_manifest: false,
+        checks_refusals: true,
         accepts_removed: false,
         owners: (0..world.owners.len())
             .map(|n| host(&format!("{n}"), Role::Seed))
@@ -280,11 +281,12 @@ proptest! {
         world in worlds(),
         is_tag: bool,
         reads_manifest: bool,
+        checks_refusals: bool,
         accepts_removed: bool,
         starting_ms in 0..2000u64,
     ) {
         let starting_until = Duration::from_millis(starting_ms);
-        let run = world.run(LookupPlan { is_tag, reads_manifest, accepts_removed, starting_until, ..plan(&world) });
+        let run = world.run(LookupPlan { is_tag, reads_manifest, checks_refusals, accepts_removed, starting_until, ..plan(&world) });
         let sources = run.sources();
         for (request, most) in [("probe", 1), ("Head", 1), ("Get", usize::from(reads_manifest))] {
             prop_assert!(sources.matches(request).count() <= most, "{sources}");

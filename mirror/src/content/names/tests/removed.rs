@@ -123,7 +123,8 @@ async fn upstream_is_not_asked_for_it_at_every_pull() {
             assert!(matches!(answer, LookupAnswer::Removed(_)), "{answer:?}");
         }
     }
-    assert_eq!(fake.asked("") - before, 3);
+    // One request for each target, and a `GET` for the blob that `HEAD` does not find.
+    assert_eq!(fake.asked("") - before, 4);
 }
 
 #[tokio::test]
