@@ -172,8 +172,12 @@ impl TestClient {
             "{}?service={service}&scope=repository:{repository}:pull",
             parameter("realm")?
         );
-        let reply: serde_json::Value =
-            serde_json::from_slice(&read(self.http.get(url)).await.ok()?.body).ok()?;
+        let mut reply = read(self.http.get(&url)).await.ok()?;
+        if let Ok(location) = reply.header("location") {
+            let moved = reqwest::Url::parse(&url).ok()?.join(location).ok()?;
+            reply = read(self.http.get(moved)).await.ok()?;
+        }
+        let reply: serde_json::Value = serde_json::from_slice(&reply.body).ok()?;
         Some(
             reply
                 .get("token")

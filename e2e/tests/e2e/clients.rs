@@ -32,6 +32,7 @@ mod versions;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::client::TestClient;
 use darner_e2e::image::TestImages;
 use darner_e2e::runtime::{ImagePull, PASSWORD, PullUser};
 use darner_e2e::scene;
@@ -177,6 +178,11 @@ fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
             images: &images,
             logins: &logins,
         };
+        // The public registries have the same image, so the storage host is asked only for a blob that comes first.
+        let layer = images.multi.blob_path(images.multi.largest()?);
+        let client = TestClient::new(&fixture.mirror, cases::ELSEWHERE)?;
+        let response = client.with_token("canary").get(&layer).await?;
+        ensure!(response.status == 200, "{}", response.describe());
         table.run(&groups, &ALL_UP, "all up").await?;
         let all = groups.iter().flatten();
         let bypassing_clients = all.filter(|client| !client.sends_credentials).count();

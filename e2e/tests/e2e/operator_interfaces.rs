@@ -375,17 +375,12 @@ mod timed {
             let client = TestClient::new(&up, NAME)?;
             let image = &upstream.images.multi;
             client.pull(image).await?;
-            let request_count = upstream.request_log().count();
 
             let status = up.end(Signal::INT).await?;
             ensure!(status.code() == Some(0), "Ctrl-C: {status}");
             up.restart().await?;
             TestClient::new(&up, NAME)?.pull_by_digest(image).await?;
-            ensure!(
-                upstream.request_log().count() == request_count,
-                "{}",
-                upstream.request_log().describe()
-            );
+            upstream.check_read_once(image)?;
             let mode = std::os::unix::fs::PermissionsExt::mode(
                 &std::fs::metadata(scene.path("data-up/store"))?.permissions(),
             );

@@ -50,7 +50,17 @@ fn private_content_is_cached_and_served_only_to_authorised_clients() {
 
         alice.pull(&image).await?;
         let first = upstream.request_log().blob_bytes(&image);
-        ensure!(first == image.bytes(), "{first} of {}", image.bytes());
+        let samples = 2048
+            * image
+                .blobs
+                .iter()
+                .filter(|blob| blob.size >= 32 << 10)
+                .count() as u64;
+        ensure!(
+            first == image.bytes() + samples,
+            "{first} of {}",
+            image.bytes()
+        );
         alice.pull(&image).await?;
         let second = upstream.request_log().blob_bytes(&image);
         ensure!(second == first, "it is read from upstream again");

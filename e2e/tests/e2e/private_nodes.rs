@@ -346,8 +346,8 @@ fn a_layer_that_is_there_already_is_not_read_again() {
         let first = first.with_token("good");
         ensure!(source(&first, format!("app/blobs/{base}")).await? == "store");
         ensure!(
-            registry.asked("GET /v2/app/blobs/") == 1,
-            "only the refusal"
+            registry.asked("GET /v2/app/blobs/") == 2,
+            "only the refusal and the check of access"
         );
         // The registry must confirm that the repository has the layer.
         let missing = first.get(&format!("team/a/blobs/{base}")).await?;

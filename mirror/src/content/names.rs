@@ -236,7 +236,10 @@ impl Resolver {
         let records = &self.nodes.records;
         let latest = now_ms().saturating_sub(records.fresh_for_ms(repository));
         records.age_tag(repository, tag, digest, latest);
-        if self.nodes.has_seeds() {
+        // A look-up of a fresh record would only answer later callers with it, also after the next report.
+        let record = records.store.tag(repository, tag);
+        let is_fresh = record.is_some_and(|record| record.checked_ms > latest);
+        if self.nodes.has_seeds() && !is_fresh {
             let key = (
                 repository.clone(),
                 ResolveTarget::Manifest(Reference::Tag(tag.clone())),

@@ -59,6 +59,12 @@ fn containerd_gets_its_own_image_from_a_virtual_repository() {
             let id = pull(&containerd, &registry, account, VIRTUAL).await?;
             check_image(&id, image, &registry)?;
         }
+        let mut requests = registry.requests_after(0).into_iter();
+        ensure!(
+            requests.all(|one| one.sender != RUNTIME || one.is_for_token),
+            "containerd has bypassed the mirror; {}",
+            all_requests(&registry)
+        );
         Ok(())
     });
 }

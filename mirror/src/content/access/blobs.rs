@@ -132,16 +132,18 @@ impl AccessChecker {
         relay
             .headers
             .extend(range.map(|range| (header::RANGE, range)));
-        // A client with a grant gets a held blob at once, as in any outage. The wait shows no other client what is held.
+        // A held blob is served at once, as in any outage. Only a client with a grant waits, or the wait would show what is held.
         let has_grant = self
             .key(request)
-            .is_some_and(|key| self.access().grants().has_read(self.access().now(), key));
-        let known = self
-            .known(&request.repository, &request.target)
-            .filter(|_| has_grant);
+            .is_some_and(|key| self.access().grants().holds(key));
+        let known = self.known(&request.repository, &request.target);
         let is_held =
             known.is_some_and(|known| self.access().store().size_of(&known.digest).is_some());
-        let mut waits = if is_held { MAX_LIMIT_WAITS } else { 0 };
+        let mut waits = if is_held || !has_grant {
+            MAX_LIMIT_WAITS
+        } else {
+            0
+        };
         loop {
             let response = upstream.relay(relay.clone()).await;
             let status = response

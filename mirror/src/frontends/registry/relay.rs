@@ -174,11 +174,11 @@ impl RegistryFront {
             Ok(Err(error)) => {
                 tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
                 self.failed(RequestFailure::Relay);
-                Err(call.unavailable(&error.failure_cause().to_string()))
+                Err(call.not_held(error.failure_cause()))
             }
             Err(_) => {
                 self.failed(RequestFailure::Relay);
-                Err(call.unavailable("the registry did not answer in time"))
+                Err(call.not_held(FailureCause::TimedOut))
             }
         }
     }

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::name::RegistryName;
-use darner_proto::peer::{LookupFailure, ResolveTarget};
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::pulls::PullProblem;
 use darner_service::traces::TraceParent;
 use futures_util::FutureExt as _;
@@ -282,7 +282,7 @@ impl RegistryFront {
                 } = call.request;
                 tracing::warn!(source = %repository, %object, detail, "cannot resolve a name");
                 self.failed(RequestFailure::Resolve);
-                Err(call.unavailable(&format!("{cause}, and the content is not held here")))
+                Err(call.not_held(cause))
             }
         }
     }
@@ -330,6 +330,15 @@ impl RegistryCall<'_> {
                 RegistryRefusal::unavailable(OciErrorCode::NameUnknown, message)
             }
         }
+    }
+
+    /// The refusal in an outage. Its text does not show whether the node has private content of that name.
+    pub(super) fn not_held(&self, cause: FailureCause) -> RegistryRefusal {
+        let cause = match cause {
+            FailureCause::Pending => FailureCause::TimedOut,
+            cause => cause,
+        };
+        self.unavailable(&format!("{cause}, and the content is not held here"))
     }
 
     /// The same status as for content that cannot be served, so that clients fall back to another

@@ -101,3 +101,38 @@ impl Relayed {
         timeout_at(deadline, read).await.ok().flatten()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_final_refusal_invites_only_another_credential() {
+        let (basic, bearer) = (r#"Basic realm="r""#, r#"Bearer realm="https://r.test""#);
+        let with_error = |error| format!(r#"{bearer},error="{error}""#);
+        let (invalid, scope) = (
+            with_error("invalid_token"),
+            with_error("insufficient_scope"),
+        );
+        for (sent, challenge, expected) in [
+            ("Basic YTpi", basic, None),
+            ("Basic YTpi", bearer, Some(bearer)),
+            ("Bearer a.b-c==", basic, Some(basic)),
+            ("Bearer a.b-c==", bearer, Some(&*invalid)),
+            ("Bearer t", &scope, Some(&*scope)),
+        ] {
+            let refusal = UpstreamRefusal {
+                challenges: vec![challenge.parse().unwrap()],
+                ..UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)
+            };
+            let left = refusal
+                .final_for(&HeaderValue::from_static(sent))
+                .challenges;
+            assert_eq!(
+                left.first().map(|one| one.to_str().unwrap()),
+                expected,
+                "{sent}"
+            );
+        }
+    }
+}

@@ -240,10 +240,14 @@ impl Tokens {
         key: &TokenCacheKey,
         challenge: &Challenge,
     ) -> Result<(), UpstreamFault> {
+        let was_accepted = self.cache.contains_key(key) && !self.unaccepted.contains_key(key);
         let grant = self.grant(transport, key, challenge);
         let renewed = self.renewals.try_get_with(key.clone(), grant).await;
         let grant = renewed.map_err(UpstreamFault::Token)?;
         self.cache.insert(key.clone(), grant).await;
+        if was_accepted {
+            self.record_accepted(key).await;
+        }
         Ok(())
     }
 
