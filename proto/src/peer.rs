@@ -46,9 +46,6 @@ pub const CHILD: &str = "darner-child";
 pub const BACKGROUND: &str = "darner-patient";
 /// Request header for pieces of a short range that a client waits for: the parent serves them first.
 pub const URGENT: &str = "darner-urgent";
-/// Request header for pieces that are queued at another parent too: the parent sends them
-/// immediately or refuses.
-pub const AT_ONCE: &str = "darner-at-once";
 /// Response header with status 503: milliseconds after which to retry.
 pub const BUSY_FOR: &str = "darner-busy-for-ms";
 /// Response header: bytes that the peer holds of the content it was asked to hold.
@@ -69,26 +66,23 @@ pub struct AwaitedPieces {
     pub urgent: Vec<Range<u32>>,
 }
 
-/// How a parent queues a request for pieces.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wait {
-    /// No client waits for the pieces: the parent serves other requests first.
-    Background,
-    Queued,
-    /// A client waits for exactly these pieces: the parent serves them before other requests.
+/// How much clients need pieces. The order is that in which they are served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// A client waits for a short range with exactly these pieces.
     Urgent,
-    /// Refused unless an upload slot is free: the pieces are queued at another parent already.
-    Immediate,
+    Awaited,
+    /// No client waits for them.
+    Background,
 }
 
-impl Wait {
+impl Priority {
     /// The request header that stands for it, if any.
     pub fn header(self) -> Option<&'static str> {
         match self {
-            Self::Background => Some(BACKGROUND),
-            Self::Queued => None,
             Self::Urgent => Some(URGENT),
-            Self::Immediate => Some(AT_ONCE),
+            Self::Awaited => None,
+            Self::Background => Some(BACKGROUND),
         }
     }
 
@@ -98,11 +92,13 @@ impl Wait {
             Self::Background
         } else if has(URGENT) {
             Self::Urgent
-        } else if has(AT_ONCE) {
-            Self::Immediate
         } else {
-            Self::Queued
+            Self::Awaited
         }
+    }
+
+    pub fn is_awaited(self) -> bool {
+        self != Self::Background
     }
 }
 

@@ -6,7 +6,7 @@ use darner_mirror::content::downloads::state::RequestEnd;
 use darner_mirror::frontends::peers::uploads::{
     Holding, UploadAction, UploadChildId, UploadEvent as Upload, Uploads,
 };
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 
@@ -51,7 +51,7 @@ impl World {
         let request_event = Upload::Asked {
             request: id.number(),
             child,
-            wait: Wait::Queued,
+            priority: Priority::Awaited,
             holding: holding(&self.contents[usize::from(content)], offer),
             want: &want,
         };

@@ -47,7 +47,7 @@ use crate::content::access::credentials::CredentialCache;
 use crate::content::blocked::Blocklist;
 use crate::content::pulls::{MeteredDownload, PullRecorder};
 use crate::content::store::{ContentStore, PartialContent, StoreError, StoredContent};
-use crate::sources::bandwidth::{Bandwidth, BandwidthLimit, Urgency};
+use crate::sources::bandwidth::{Bandwidth, BandwidthLimit, SharedPriority};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
@@ -599,9 +599,9 @@ impl Downloads {
             hints: Arc::default(),
             trace,
         };
-        let urgency = Urgency::default();
-        let bandwidth = parts.bandwidth.for_urgency(&urgency);
-        let unlimited = Bandwidth::default().for_urgency(&urgency);
+        let priority = SharedPriority::default();
+        let bandwidth = parts.bandwidth.with_priority(&priority);
+        let unlimited = Bandwidth::default().with_priority(&priority);
         let context = DownloadContext {
             shared,
             events,
@@ -614,7 +614,7 @@ impl Downloads {
             scope: scope.clone(),
             buffers: parts.buffers.clone(),
             bandwidth,
-            urgency,
+            priority,
             credentials: parts.kind.client_credentials().cloned(),
             signer: parts.signer.clone(),
             signers: RwLock::default(),

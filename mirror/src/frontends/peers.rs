@@ -33,8 +33,8 @@ use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
-    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, PRIVATE_PREFIX,
-    ResolveRequest, ResolveTarget, THROTTLED, Wait,
+    BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, PRIVATE_PREFIX, Priority,
+    ResolveRequest, ResolveTarget, THROTTLED,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -62,7 +62,7 @@ use crate::http_server::{
     self, BodyOutlet, FrontOptions, ListenMetrics, PendingResponse, UntilSent,
 };
 use crate::limits::connections;
-use crate::sources::bandwidth::{Bandwidth, Urgency};
+use crate::sources::bandwidth::{Bandwidth, SharedPriority};
 use crate::sources::swarm::peers::{is_multiplexed, operation};
 use crate::sources::upstream::files::Files;
 use throttle::paced;
@@ -336,10 +336,12 @@ async fn send_run(
         held: &held_pieces,
         source,
     };
-    let wait = Wait::of(|name| headers.contains_key(name));
-    let awaited = wait != Wait::Background;
+    let priority = Priority::of(|name| headers.contains_key(name));
     let child = child(&headers);
-    let queued = serving.upload_queue.ask(child, wait, holding, &want).await;
+    let queued = serving
+        .upload_queue
+        .ask(child, priority, holding, &want)
+        .await;
     let slot = queued.inspect_err(|not_sent| {
         if matches!(not_sent, NotSent::Busy(_)) {
             serving.metrics.busy.inc();
@@ -348,7 +350,10 @@ async fn send_run(
     let pieces = slot.pieces();
     let bytes = geometry.bytes_of_run(pieces.start, pieces.end - pieces.start);
     let length = bytes.end - bytes.start;
-    let limit = serving.bandwidth.upload.for_urgency(&Urgency::new(awaited));
+    let limit = serving
+        .bandwidth
+        .upload
+        .with_priority(&SharedPriority::new(priority));
     let mut response = Response::builder();
     if limit.delays(length) {
         response = response.header(THROTTLED, 1);

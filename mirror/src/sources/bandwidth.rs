@@ -4,14 +4,15 @@
 //! are served in order. Each reserves a little at a time, so all get equal shares. A throttled transfer does not read
 //! from its socket, so the sender slows down too and nothing is buffered here.
 //!
-//! When a limit is saturated, background transfers yield to those that clients wait for: see [`Urgency`].
+//! When a limit is saturated, background transfers yield to those that clients wait for: see [`SharedPriority`].
 //!
 //! When a limit changes, waiting transfers reserve new slots at the new rate.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use darner_proto::peer::Priority;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings;
 use parking_lot::{Mutex, MutexGuard};
@@ -53,35 +54,30 @@ pub struct Bandwidth {
 #[derive(Debug, Clone, Default)]
 pub struct BandwidthLimit {
     shared: Arc<BandwidthLimitState>,
-    urgency: Urgency,
+    priority: SharedPriority,
 }
 
-/// Whether a client waits for a transfer, or it runs in the background. Clones share it, and it may change during the
-/// transfer.
+/// The priority of a transfer, which may change while it runs. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Urgency(Arc<(AtomicBool, Notify)>);
+pub struct SharedPriority(Arc<(Mutex<Priority>, Notify)>);
 
-impl Default for Urgency {
+impl Default for SharedPriority {
     fn default() -> Self {
-        Self::new(true)
+        Self::new(Priority::Awaited)
     }
 }
 
-impl Urgency {
-    /// `awaited` is whether a client waits.
-    pub fn new(awaited: bool) -> Self {
-        Self(Arc::new((AtomicBool::new(awaited), Notify::new())))
+impl SharedPriority {
+    pub fn new(priority: Priority) -> Self {
+        Self(Arc::new((Mutex::new(priority), Notify::new())))
     }
 
-    /// Whether a client waits.
     pub fn is_awaited(&self) -> bool {
-        // Relaxed ordering suffices: the flag synchronises nothing else.
-        self.0.0.load(Ordering::Relaxed)
+        self.0.0.lock().is_awaited()
     }
 
-    /// Sets whether a client waits.
-    pub fn set(&self, awaited: bool) {
-        if self.0.0.swap(awaited, Ordering::Relaxed) != awaited {
+    pub fn set(&self, priority: Priority) {
+        if std::mem::replace(&mut *self.0.0.lock(), priority) != priority {
             self.0.1.notify_waiters();
         }
     }
@@ -180,16 +176,16 @@ impl Bandwidth {
         set("upstream", &self.upstream, settings.upstream);
     }
 
-    pub fn urgency(&self) -> &Urgency {
-        &self.upstream.urgency
+    pub fn priority(&self) -> &SharedPriority {
+        &self.upstream.priority
     }
 
-    /// The same limits, for a transfer of this urgency.
-    pub fn for_urgency(&self, urgency: &Urgency) -> Self {
+    /// The same limits, for a transfer of this priority.
+    pub fn with_priority(&self, priority: &SharedPriority) -> Self {
         Self {
-            upload: self.upload.for_urgency(urgency),
-            download: self.download.for_urgency(urgency),
-            upstream: self.upstream.for_urgency(urgency),
+            upload: self.upload.with_priority(priority),
+            download: self.download.with_priority(priority),
+            upstream: self.upstream.with_priority(priority),
             limits: self.limits.clone(),
         }
     }
@@ -222,15 +218,15 @@ impl BandwidthLimit {
                 waited,
                 ..BandwidthLimitState::default()
             }),
-            urgency: Urgency::default(),
+            priority: SharedPriority::default(),
         }
     }
 
-    /// The same limit, for a transfer of this urgency.
-    pub fn for_urgency(&self, urgency: &Urgency) -> Self {
+    /// The same limit, for a transfer of this priority.
+    pub fn with_priority(&self, priority: &SharedPriority) -> Self {
         Self {
             shared: self.shared.clone(),
-            urgency: urgency.clone(),
+            priority: priority.clone(),
         }
     }
 
@@ -254,7 +250,7 @@ impl BandwidthLimit {
     /// Waits until earlier reservations have passed, and reserves `bytes`.
     pub async fn take(&self, bytes: u64) {
         let shared = &self.shared;
-        let awaited = self.urgency.is_awaited();
+        let awaited = self.priority.is_awaited();
         if !awaited {
             let until = |schedule: &mut BandwidthSchedule, now, cost| {
                 let until = schedule.background_start(now, cost);
@@ -379,7 +375,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn background_transfers_yield_when_saturated() {
         let limit = BandwidthLimit::of(8 * MIB);
-        let ahead = Urgency::new(false);
+        let ahead = SharedPriority::new(Priority::Background);
         let started_at = Instant::now();
         let transfer = |limit: BandwidthLimit| async move {
             let mut moved = 0;
@@ -390,7 +386,7 @@ mod tests {
             }
             moved
         };
-        let (pull, preheat) = (limit.clone(), limit.for_urgency(&ahead));
+        let (pull, preheat) = (limit.clone(), limit.with_priority(&ahead));
         let (pull, preheat) = tokio::join!(transfer(pull), transfer(preheat));
         let all = 4 * 8 * MIB;
         assert!(pull > all * 8 / 10, "{pull} of {all}");
@@ -399,15 +395,15 @@ mod tests {
         // Once the limit is no longer saturated, the background transfer gets all of it.
         tokio::time::sleep(SATURATED_FOR).await;
         let started_at = Instant::now();
-        let alone = limit.for_urgency(&ahead);
+        let alone = limit.with_priority(&ahead);
         for _ in 0..2 * SLOTS_PER_SECOND {
             alone.take(limit.slot_bytes(MIB)).await;
         }
         let took = started_at.elapsed();
         assert!((1900..2100).contains(&took.as_millis()), "{took:?}");
         // A client now waits for it.
-        ahead.set(true);
-        assert!(alone.urgency.is_awaited());
+        ahead.set(Priority::Awaited);
+        assert!(alone.priority.is_awaited());
     }
 
     #[tokio::test(start_paused = true)]

@@ -451,13 +451,13 @@ impl Upstream {
         range: Range<u64>,
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
-        let (blob, urgency) = ((repository, digest, size), self.bandwidth.urgency());
+        let (blob, priority) = ((repository, digest, size), self.bandwidth.priority());
         let mut failover = EndpointFailover::new(&self.inner);
         let opened = loop {
             let (endpoint, retry_policy) = failover.next();
             let opened = self
                 .inner
-                .public_blob(endpoint, blob, &range, urgency, retry_policy);
+                .public_blob(endpoint, blob, &range, priority, retry_policy);
             let opened = Box::pin(opened).await;
             if let Some(settled) = failover.settle(endpoint, opened) {
                 break settled.map(|opened| (opened, self.inner.mirror_index(endpoint)));
@@ -541,8 +541,8 @@ impl UpstreamAsClient {
         let mut credential = self.credential.clone();
         credential.set_sensitive(true);
         let (blob, policy) = ((repository, digest, size), UpstreamRetryPolicy::LAST);
-        let urgency = self.upstream.bandwidth.urgency();
-        let opened = match registry.ask_blob(blob, &range, (Access::Anonymous, urgency), policy) {
+        let priority = self.upstream.bandwidth.priority();
+        let opened = match registry.ask_blob(blob, &range, (Access::Anonymous, priority), policy) {
             Ok(ask) => {
                 registry
                     .blob(ask.with_client_auth(credential), &range, size)

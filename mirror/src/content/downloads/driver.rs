@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::peer::{Wait, Waiting};
+use darner_proto::peer::{Priority, Waiting};
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::pulls::ByteSource;
@@ -23,15 +23,13 @@ use super::buffers::Buffers;
 use super::metrics::DownloadMetrics;
 use super::priority::ClientActivity;
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::state::{
-    ClientNeed, ClusterFinding, DownloadAction, DownloadEvent, DownloadState, Leeway,
-};
+use super::state::{ClusterFinding, DownloadAction, DownloadEvent, DownloadState, Leeway};
 use super::upstream_totals::UpstreamIntake;
 use super::{DownloadScope, ServedFrom, fetch, read};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
 use crate::content::store::StoreError;
-use crate::sources::bandwidth::{Bandwidth, Urgency};
+use crate::sources::bandwidth::{Bandwidth, SharedPriority};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use crate::sources::swarm::{ClusterService, Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
@@ -61,7 +59,7 @@ pub(super) struct DownloadContext {
     pub(super) buffers: Buffers,
     pub(super) bandwidth: Bandwidth,
     /// Whether a client waits for this download, here or at a child.
-    pub(super) urgency: Urgency,
+    pub(super) priority: SharedPriority,
     pub(super) credentials: Option<CredentialCache>,
     pub(super) signer: Arc<PieceSigner>,
     pub(super) signers: RwLock<TrustedSigners>,
@@ -407,7 +405,7 @@ impl DownloadDriver {
     /// Tells the node whether clients wait for this download, and the download what the node allows it.
     fn update_priority(&mut self, now: Duration) -> Vec<DownloadAction> {
         let (context, need) = (&self.context, self.state.need());
-        context.urgency.set(need != ClientNeed::Nothing);
+        context.priority.set(need);
         let size = context.shared.geometry.size();
         let mut leeway = context.activity.update(Instant::now(), need, size);
         if now < BACKGROUND_DELAY {
@@ -494,13 +492,13 @@ impl DownloadDriver {
                 let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
                 let origins = self.state.origins().to_vec();
                 let trace = self.span_of(&parent);
-                let wait = match self.state.awaits_all() {
-                    true => Wait::Queued,
-                    false => Wait::Background,
+                let priority = match self.state.awaits_all() {
+                    true => Priority::Awaited,
+                    false => Priority::Background,
                 };
                 self.spawn(
                     stop,
-                    trace.scope(fetch::subscribe(context, parent, origins, wait)),
+                    trace.scope(fetch::subscribe(context, parent, origins, priority)),
                 );
             }
             DownloadAction::Unsubscribe(parent) => {
@@ -511,13 +509,13 @@ impl DownloadDriver {
                 request,
                 parent,
                 want,
-                wait,
+                priority,
             } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.fetches, request);
                 let trace = self.span_of(&parent);
                 self.spawn(
                     stop,
-                    trace.scope(fetch::fetch(context, request, parent, want, wait)),
+                    trace.scope(fetch::fetch(context, request, parent, want, priority)),
                 );
             }
             DownloadAction::CancelFetch(request) => cancel(&mut self.fetches, &request),

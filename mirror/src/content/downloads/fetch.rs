@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
-use darner_proto::peer::{Wait, Waiting};
+use darner_proto::peer::{Priority, Waiting};
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::pulls::ByteSource;
 use darner_service::traces::TraceParent;
@@ -31,9 +31,9 @@ pub(super) async fn subscribe(
     context: Arc<DownloadContext>,
     parent: Host,
     origins: Vec<ContentOrigin>,
-    wait: Wait,
+    priority: Priority,
 ) {
-    let failure = match follow(&context, &parent, &origins, wait).await {
+    let failure = match follow(&context, &parent, &origins, priority).await {
         Ok(()) => None,
         Err(error) => {
             tracing::debug!(task = %context.shared.digest, parent = %parent.id, %error, "an availability stream ended");
@@ -57,9 +57,11 @@ async fn follow(
     context: &DownloadContext,
     parent: &Host,
     origins: &[ContentOrigin],
-    wait: Wait,
+    priority: Priority,
 ) -> Result<(), PeerError> {
-    let frames = client(context, parent).availability(origins, wait).await?;
+    let frames = client(context, parent)
+        .availability(origins, priority)
+        .await?;
     // The first frame may take a second, and the parent can already be told which pieces to fetch first.
     let answered = DownloadEvent::Offered {
         parent: parent.id.clone(),
@@ -134,9 +136,9 @@ pub(super) async fn fetch(
     request: u64,
     parent: Arc<Host>,
     want: Vec<(u32, Arc<PieceRun>)>,
-    wait: Wait,
+    priority: Priority,
 ) {
-    let end = match run_of_pieces(&context, request, &parent, &want, wait).await {
+    let end = match run_of_pieces(&context, request, &parent, &want, priority).await {
         Ok(()) => RequestEnd::Done,
         Err(FetchError::Peer(PeerError::Busy { again })) => RequestEnd::Busy { again },
         Err(FetchError::Store) => return context.stop(DownloadFailure::Store).await,
@@ -158,10 +160,10 @@ async fn run_of_pieces(
     request: u64,
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
-    wait: Wait,
+    priority: Priority,
 ) -> Result<(), FetchError> {
     let body = client(context, parent)
-        .pieces(&ranges_of(want), wait)
+        .pieces(&ranges_of(want), priority)
         .await?;
     let pieces = body.pieces.clone();
     context

@@ -8,7 +8,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
-use darner_proto::peer::{Availability, Wait};
+use darner_proto::peer::{Availability, Priority};
 use darner_proto::scheduler::FailureKind;
 use darner_proto::timeouts;
 use futures_util::StreamExt as _;
@@ -39,12 +39,12 @@ impl ParentClient<'_> {
     pub(super) async fn availability(
         self,
         origins: &[ContentOrigin],
-        wait: Wait,
+        priority: Priority,
     ) -> Result<AvailabilityStream, PeerError> {
         let size = self.geometry.size();
         let frames = self
             .peers
-            .availability(self.parent, self.task, size, origins, wait)
+            .availability(self.parent, self.task, size, origins, priority)
             .await?;
         let checked = frames.map(move |frame| match frame {
             Ok(frame) if frame.size != size => {
@@ -59,11 +59,11 @@ impl ParentClient<'_> {
     pub(super) async fn pieces(
         self,
         wanted: &[Range<u32>],
-        wait: Wait,
+        priority: Priority,
     ) -> Result<PieceBody, FetchError> {
         let body = self
             .peers
-            .pieces(self.parent, self.task, wanted, wait)
+            .pieces(self.parent, self.task, wanted, priority)
             .await?;
         let Range { start, end } = body.pieces;
         let bytes = self.geometry.bytes_of_run(start, end - start);

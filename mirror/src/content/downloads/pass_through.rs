@@ -15,7 +15,7 @@ use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::{Geometry, MAX_PIECE_LENGTH};
 use darner_proto::id::{Host, Role, TaskId};
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::rendezvous;
@@ -246,7 +246,7 @@ impl PeerPassThrough {
             None => PassThroughOffer {
                 frames: self
                     .client(host)
-                    .availability(self.origin.as_slice(), Wait::Queued)
+                    .availability(self.origin.as_slice(), Priority::Awaited)
                     .await?,
                 has: PieceSet::empty(self.geometry.pieces()),
                 received_bytes: 0,
@@ -308,7 +308,7 @@ impl PeerPassThrough {
 async fn request_piece(client: ParentClient<'_>, index: u32) -> Result<PieceBody, FetchError> {
     let started_at = Instant::now();
     loop {
-        match client.pieces(&[index..index + 1], Wait::Queued).await {
+        match client.pieces(&[index..index + 1], Priority::Awaited).await {
             Err(FetchError::Peer(PeerError::Busy { again }))
                 if started_at.elapsed() < STALL_TIMEOUT =>
             {

@@ -7,10 +7,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_proto::peer::Priority;
 use parking_lot::Mutex;
 
 use super::SMALL_CONTENT;
-use super::state::{ClientNeed, Leeway};
+use super::state::Leeway;
 
 /// A download renews its need at every tick. This bridges the ticks, and the gap between two layers of a pull.
 const AWAITED_FOR: Duration = Duration::from_millis(250);
@@ -34,10 +35,10 @@ struct BusyPeriod {
 
 impl ClientActivity {
     /// Records the need for one download of `size` bytes, and returns the leeway for its background work.
-    pub(super) fn update(&self, now: Instant, need: ClientNeed, size: u64) -> Leeway {
+    pub(super) fn update(&self, now: Instant, need: Priority, size: u64) -> Leeway {
         let mut period = self.0.lock();
         period.take_if(|busy| now >= busy.awaited_until.max(busy.quiet_until));
-        if period.is_none() && need == ClientNeed::Nothing {
+        if period.is_none() && need == Priority::Background {
             return Leeway::Full;
         }
         let busy = period.get_or_insert(BusyPeriod {
@@ -46,9 +47,9 @@ impl ClientActivity {
             quiet_until: now,
         });
         match need {
-            ClientNeed::Urgent => busy.quiet_until = now + QUIET_AFTER_URGENT,
-            ClientNeed::Awaited => busy.awaited_until = now + AWAITED_FOR,
-            ClientNeed::Nothing => {}
+            Priority::Urgent => busy.quiet_until = now + QUIET_AFTER_URGENT,
+            Priority::Awaited => busy.awaited_until = now + AWAITED_FOR,
+            Priority::Background => {}
         }
         let phase = now.duration_since(busy.since).as_millis() % PERIOD.as_millis();
         let has_turn = phase >= (PERIOD - TURN).as_millis();
@@ -75,9 +76,9 @@ mod tests {
     #[test]
     fn a_pull_pauses_large_background_downloads_only() {
         let (node, at) = (ClientActivity::default(), clock());
-        let leeway = |ms, size| node.update(at(ms), ClientNeed::Nothing, size);
+        let leeway = |ms, size| node.update(at(ms), Priority::Background, size);
         assert_eq!(leeway(0, LARGE), Leeway::Full);
-        node.update(at(0), ClientNeed::Awaited, LARGE);
+        node.update(at(0), Priority::Awaited, LARGE);
         assert_eq!(leeway(100, LARGE), Leeway::Paused);
         assert_eq!(leeway(100, SMALL_CONTENT), Leeway::OneTransfer);
         assert_eq!(leeway(250, LARGE), Leeway::Full);
@@ -86,8 +87,8 @@ mod tests {
     #[test]
     fn a_short_range_pauses_all_background_downloads_beyond_its_end() {
         let (node, at) = (ClientActivity::default(), clock());
-        node.update(at(0), ClientNeed::Urgent, LARGE);
-        let leeway = |ms| node.update(at(ms), ClientNeed::Nothing, 1);
+        node.update(at(0), Priority::Urgent, LARGE);
+        let leeway = |ms| node.update(at(ms), Priority::Background, 1);
         assert_eq!(leeway(1999), Leeway::Paused);
         assert_eq!(leeway(2000), Leeway::Full);
     }
@@ -96,8 +97,8 @@ mod tests {
     fn background_downloads_have_a_tenth_of_the_time_on_a_busy_node() {
         let (node, at) = (ClientActivity::default(), clock());
         let turns = (0..30_000).step_by(100).filter(|ms| {
-            node.update(at(*ms), ClientNeed::Urgent, LARGE);
-            node.update(at(*ms), ClientNeed::Nothing, LARGE) == Leeway::OneTransfer
+            node.update(at(*ms), Priority::Urgent, LARGE);
+            node.update(at(*ms), Priority::Background, LARGE) == Leeway::OneTransfer
         });
         let turns: Vec<_> = turns.collect();
         assert_eq!((turns.len(), turns[0]), (30, 9000));

@@ -29,7 +29,7 @@ use std::time::Duration;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
-use darner_proto::peer::AwaitedPieces;
+use darner_proto::peer::{AwaitedPieces, Priority};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, Parent, ReturnReason};
 
@@ -37,7 +37,7 @@ use crate::content::pulls::DownloadActivity;
 use crate::sources::swarm::ClusterCondition;
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use demand::DownloadDemand;
-pub use events::{ClientNeed, Leeway};
+pub use events::Leeway;
 pub use events::{DownloadAction, DownloadEvent, NodeUpstreamTotals, RequestEnd, SourceFailure};
 use exchange::PeerExchange;
 use report::ProgressReporter;
@@ -159,7 +159,7 @@ impl DownloadState {
         self.core.demand.has_readers()
     }
 
-    pub fn need(&self) -> ClientNeed {
+    pub fn need(&self) -> Priority {
         self.core.demand.need()
     }
 
@@ -371,7 +371,7 @@ impl DownloadState {
 
     /// When the download stops waiting for the cluster; `None` if no client waits, or upstream is being read.
     fn fallback_at(&self) -> Option<Duration> {
-        let waits = self.has_readers() && self.need() != ClientNeed::Nothing;
+        let waits = self.has_readers() && self.need().is_awaited();
         let may_fall_back = waits && self.upstream.can_fall_back();
         may_fall_back.then(|| self.stalls.fallback_at(self.activity()))
     }

@@ -14,7 +14,7 @@ use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
-use darner_proto::peer::{Availability, ENDS_IN, ResolveTarget, WAITING_REPORT_LIFETIME, Wait};
+use darner_proto::peer::{Availability, ENDS_IN, Priority, ResolveTarget, WAITING_REPORT_LIFETIME};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use tokio::sync::watch;
@@ -55,7 +55,7 @@ impl Subscriber {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         Self {
             id: child(headers),
-            is_awaited: Wait::of(|name| headers.contains_key(name)) != Wait::Background,
+            is_awaited: Priority::of(|name| headers.contains_key(name)).is_awaited(),
         }
     }
 }

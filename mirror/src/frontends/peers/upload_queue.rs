@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, MutexGuard};
@@ -122,7 +122,7 @@ impl UploadQueue {
     pub(super) async fn ask(
         &self,
         child: UploadChildId,
-        wait: Wait,
+        priority: Priority,
         holding: Holding<'_>,
         want: &[Range<u32>],
     ) -> Result<UploadSlot, NotSent> {
@@ -149,7 +149,7 @@ impl UploadQueue {
         self.apply(UploadEvent::Asked {
             request: slot.request,
             child,
-            wait,
+            priority,
             holding,
             want,
         });

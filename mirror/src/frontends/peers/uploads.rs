@@ -36,7 +36,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use darner_proto::id::TaskId;
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 
 use crate::content::downloads::SMALL_CONTENT;
 use background::BackgroundShare;
@@ -79,24 +79,27 @@ pub struct Uploads {
     sending: BTreeMap<u64, RunningUpload>,
 }
 
-/// How much a client needs the pieces of a request; the first is served first.
+/// The position of a request in the queue; the least is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum UploadClass {
-    Urgent,
-    Awaited,
-    /// Background work on small content, such as prefetched layers, which hardly takes bandwidth.
-    Prefetch,
-    Background,
+struct UploadRank {
+    priority: Priority,
+    /// Background work on large content. Prefetched layers are small, and hardly take bandwidth.
+    is_bulk: bool,
 }
 
-impl UploadClass {
-    fn of(wait: Wait, holding: &Holding<'_>) -> Self {
-        match wait {
-            Wait::Urgent => Self::Urgent,
-            Wait::Queued | Wait::Immediate => Self::Awaited,
-            Wait::Background if holding.geometry.size() <= SMALL_CONTENT => Self::Prefetch,
-            Wait::Background => Self::Background,
-        }
+impl UploadRank {
+    const AWAITED: Self = Self {
+        priority: Priority::Awaited,
+        is_bulk: false,
+    };
+
+    fn of(priority: Priority, holding: &Holding<'_>) -> Self {
+        let is_bulk = !priority.is_awaited() && holding.geometry.size() > SMALL_CONTENT;
+        Self { priority, is_bulk }
+    }
+
+    fn is_urgent(self) -> bool {
+        self.priority == Priority::Urgent
     }
 }
 
@@ -104,7 +107,7 @@ impl UploadClass {
 struct QueuedRequest {
     request: u64,
     child: UploadChildId,
-    class: UploadClass,
+    rank: UploadRank,
     task: TaskId,
     want: Vec<u32>,
     requested_at: Duration,
@@ -113,7 +116,7 @@ struct QueuedRequest {
 #[derive(Debug)]
 struct RunningUpload {
     child: UploadChildId,
-    class: UploadClass,
+    rank: UploadRank,
     bytes: u64,
     started_at: Duration,
 }
@@ -147,10 +150,10 @@ impl Uploads {
             UploadEvent::Asked {
                 request,
                 child,
-                wait,
+                priority,
                 holding,
                 want,
-            } => self.on_request(now, request, child, wait, &holding, want, &mut out),
+            } => self.on_request(now, request, child, priority, &holding, want, &mut out),
             UploadEvent::Sent { request } => self.upload_ended(now, request, true),
             UploadEvent::Gone { request } => self.upload_ended(now, request, false),
             UploadEvent::Tick => self.tick(now, &mut out),
@@ -164,7 +167,7 @@ impl Uploads {
     pub fn next(&self) -> Option<Duration> {
         // The first request times out first; a reservation may end before that.
         let first = self.waiting.front()?.requested_at + QUEUE_TIMEOUT;
-        let is_background = |one: &QueuedRequest| one.class == UploadClass::Background;
+        let is_background = |one: &QueuedRequest| one.rank.is_bulk;
         let first = match self.background.next() {
             Some(next) if self.waiting.iter().any(is_background) => first.min(next),
             _ => first,
@@ -205,7 +208,7 @@ impl Uploads {
         now: Duration,
         request: u64,
         child: UploadChildId,
-        wait: Wait,
+        priority: Priority,
         holding: &Holding<'_>,
         want: &[Range<u32>],
         out: &mut Vec<UploadAction>,
@@ -217,20 +220,16 @@ impl Uploads {
             out.push(UploadAction::NotHeld { request });
             return;
         }
-        let class = UploadClass::of(wait, holding);
+        let rank = UploadRank::of(priority, holding);
         let same = |one: &&QueuedRequest| {
-            let is_urgent = |class| class == UploadClass::Urgent;
             one.child == child
                 && one.task == holding.task
-                && is_urgent(one.class) == is_urgent(class)
+                && one.rank.is_urgent() == rank.is_urgent()
         };
         let of_child = self.waiting.iter().filter(same).count();
         let queue_capacity = self.queue_capacity();
-        // An immediate request can use a free slot however long the queue is, but no other request
-        // is dropped for it.
-        let may_queue = matches!(wait, Wait::Queued | Wait::Urgent);
         let full = self.waiting.len() >= queue_capacity
-            && !(may_queue && self.drop_request_after(class, out));
+            && !(priority.is_awaited() && self.drop_request_after(rank, out));
         if of_child >= WAITING_PER_CHILD || full {
             let again = self.pace.expected_wait();
             out.push(UploadAction::Busy { request, again });
@@ -239,36 +238,21 @@ impl Uploads {
         self.waiting.push_back(QueuedRequest {
             request,
             child,
-            class,
+            rank,
             task: holding.task,
             want,
             requested_at: now,
         });
-        // Children of older versions send such requests.
-        if wait == Wait::Immediate {
-            self.serve(now, out);
-            self.refuse_if_queued(request, out);
-        }
     }
 
-    /// Refuses a request that was not served immediately.
-    fn refuse_if_queued(&mut self, request: u64, out: &mut Vec<UploadAction>) {
-        let before = self.waiting.len();
-        self.waiting.retain(|one| one.request != request);
-        if self.waiting.len() < before {
-            let again = self.pace.expected_wait();
-            out.push(UploadAction::Busy { request, again });
-        }
-    }
-
-    /// Drops the request that would be served last, if its class comes after `class`.
-    fn drop_request_after(&mut self, class: UploadClass, out: &mut Vec<UploadAction>) -> bool {
+    /// Drops the request that would be served last, if its rank comes after `rank`.
+    fn drop_request_after(&mut self, rank: UploadRank, out: &mut Vec<UploadAction>) -> bool {
         let later = self
             .waiting
             .iter()
             .enumerate()
-            .filter(|(_, one)| one.class > class);
-        let last = later.max_by_key(|(_, one)| one.class).map(|(at, _)| at);
+            .filter(|(_, one)| one.rank > rank);
+        let last = later.max_by_key(|(_, one)| one.rank).map(|(at, _)| at);
         let Some(dropped) = last.and_then(|at| self.waiting.remove(at)) else {
             return false;
         };
@@ -306,7 +290,7 @@ impl Uploads {
             return self.waiting.retain(|one| one.request != request);
         };
         let took = now.saturating_sub(run.started_at);
-        self.background.ended(now, run.class, took);
+        self.background.ended(now, run.rank, took);
         if sent {
             let waits = !self.waiting.is_empty();
             self.pace.sent(now, run.bytes, took, waits);
@@ -357,12 +341,12 @@ impl Uploads {
             if let Some(reaction) = reaction {
                 self.pace.reacted(reaction);
             }
-            self.background.started(one.class);
+            self.background.started(one.rank);
             self.sending.insert(
                 one.request,
                 RunningUpload {
                     child: one.child,
-                    class: one.class,
+                    rank: one.rank,
                     bytes: spread.bytes(&pieces),
                     started_at: now,
                 },
@@ -392,21 +376,18 @@ impl Uploads {
         self.sending.len() < MIN_ACTIVE_UPLOADS
     }
 
-    /// First come, first served within a class. A source sends a second copy only while its uplink is idle, or if the
+    /// First come, first served within a rank. A source sends a second copy only while its uplink is idle, or if the
     /// copy is urgent.
     fn best_request(&self, now: Duration, ignore_reservations: bool) -> Option<(usize, ChosenRun)> {
         // A child that reads slowly must not occupy all slots.
         let per_child = (self.pace.slots() / 2).max(2) as usize;
-        let has_urgent = self
-            .waiting
-            .iter()
-            .any(|one| one.class == UploadClass::Urgent);
-        let mut best: Option<((UploadClass, u32), usize, ChosenRun)> = None;
+        let has_urgent = self.waiting.iter().any(|one| one.rank.is_urgent());
+        let mut best: Option<((UploadRank, u32), usize, ChosenRun)> = None;
         for (at, one) in self.waiting.iter().enumerate() {
             let Some(spread) = self.tasks.get(&one.task) else {
                 continue;
             };
-            if one.class == UploadClass::Background && !self.background.may_start(now) {
+            if one.rank.is_bulk && !self.background.may_start(now) {
                 continue;
             }
             let of_child = self.sending.values().filter(|run| run.child == one.child);
@@ -423,21 +404,21 @@ impl Uploads {
                 continue;
             };
             let waited = now.saturating_sub(one.requested_at);
-            let defers_copies = one.class != UploadClass::Urgent
+            let defers_copies = !one.rank.is_urgent()
                 && spread.has_unsent_pieces()
                 && waited < self.longest_deferral();
             let copies = if defers_copies { choice.sent } else { 0 };
             if copies > 0 && !self.is_idle() {
                 continue;
             }
-            let rank = match waited < MAX_DEFERRAL {
-                true => (one.class, copies),
-                false => (one.class.min(UploadClass::Awaited), copies),
+            let order = match waited < MAX_DEFERRAL {
+                true => (one.rank, copies),
+                false => (one.rank.min(UploadRank::AWAITED), copies),
             };
-            if best.as_ref().is_none_or(|(least, ..)| rank < *least) {
-                best = Some((rank, at, choice));
+            if best.as_ref().is_none_or(|(least, ..)| order < *least) {
+                best = Some((order, at, choice));
             }
-            if rank == (UploadClass::Awaited, 0) && !has_urgent {
+            if order == (UploadRank::AWAITED, 0) && !has_urgent {
                 break;
             }
         }

@@ -17,8 +17,8 @@ use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR};
 use darner_proto::id::{Host, HostId, Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
-    Availability, BUSY_FOR, CHILD, ENDS_IN, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX, ResolveReply,
-    ResolveRequest, Wait,
+    Availability, BUSY_FOR, CHILD, ENDS_IN, MAX_FRAME, PATH_PREFIX, PRIVATE_PREFIX, Priority,
+    ResolveReply, ResolveRequest,
 };
 use darner_proto::timeouts;
 use darner_proto::wire;
@@ -160,7 +160,7 @@ impl Peers {
         task: &TaskId,
         size: u64,
         origins: &[ContentOrigin],
-        wait: Wait,
+        priority: Priority,
     ) -> Result<impl Stream<Item = Result<Availability, PeerError>> + Send + use<>, PeerError> {
         let mut query = vec![("size", size.to_string())];
         let origins = match &self.private {
@@ -180,7 +180,7 @@ impl Peers {
         let mut peer_request =
             PeerRequest::new(Method::GET, format!("/tasks/{task}/availability?{query}"));
         locate(&mut peer_request.headers, origins)?;
-        runs::add_wait(&mut peer_request.headers, wait);
+        runs::add_priority(&mut peer_request.headers, priority);
         let response = self.send_with_timeout(host, peer_request).await?;
         Ok(futures_util::stream::try_unfold(
             (response, BytesMut::new()),
@@ -199,7 +199,7 @@ impl Peers {
     ) -> Result<(u64, Option<Duration>), PeerError> {
         let path = format!("/tasks/{task}/availability?size=0");
         let mut peer_request = PeerRequest::new(Method::GET, path);
-        runs::add_wait(&mut peer_request.headers, Wait::Background);
+        runs::add_priority(&mut peer_request.headers, Priority::Background);
         let mut response = self.send_with_timeout(host, peer_request).await?;
         let ends_in = header(&response, ENDS_IN).ok();
         let frame = next_frame(&mut response, &mut BytesMut::new()).await?;

@@ -17,7 +17,7 @@ use super::requester::UpstreamResponse;
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, RegistryClient};
 use crate::cache::LazyCache;
-use crate::sources::bandwidth::Urgency;
+use crate::sources::bandwidth::SharedPriority;
 
 /// How long a download can go on with the account before the registry is asked again.
 const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
@@ -39,11 +39,11 @@ impl RegistryClient {
         endpoint: &Endpoint,
         blob @ (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
-        urgency: &Urgency,
+        priority: &SharedPriority,
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
         let anonymous =
-            endpoint.ask_blob(blob, range, (Access::Anonymous, urgency), retry_policy)?;
+            endpoint.ask_blob(blob, range, (Access::Anonymous, priority), retry_policy)?;
         let opened = endpoint.blob(anonymous, range, size).await;
         if !endpoint.requester.has_credentials() {
             return opened;
@@ -75,7 +75,7 @@ impl RegistryClient {
             }
         }
         let on_account =
-            endpoint.ask_blob(blob, range, (Access::Configured, urgency), retry_policy)?;
+            endpoint.ask_blob(blob, range, (Access::Configured, priority), retry_policy)?;
         endpoint.blob(on_account, range, size).await
     }
 }

@@ -23,7 +23,7 @@ use super::timeouts::UpstreamRetryPolicy;
 use super::validate::{self, blob_range, content_length, content_range};
 use super::{Access, FetchedManifest, ManifestHead};
 use crate::cache::LazyCache;
-use crate::sources::bandwidth::Urgency;
+use crate::sources::bandwidth::SharedPriority;
 
 /// Every form of a manifest that a client may want, so that upstream converts nothing.
 pub const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
@@ -323,12 +323,12 @@ impl Endpoint {
         &self,
         (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
-        (access, urgency): (Access, &Urgency),
+        (access, priority): (Access, &SharedPriority),
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
         let outgoing = OutgoingRegistryRequest {
-            download: Some(urgency.clone()),
+            download: Some(priority.clone()),
             ..self.ask(
                 UpstreamRequestKind::Blob,
                 repository,

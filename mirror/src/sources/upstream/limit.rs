@@ -78,7 +78,7 @@ impl UpstreamSlots {
     /// Waits for a slot; `bulk` for the body of a blob that a client waits for.
     pub(super) async fn take(&self, bulk: bool) -> Result<UpstreamSlotPermit, UpstreamFault> {
         let download = bulk.then(|| DownloadRequest {
-            urgency: Default::default(),
+            priority: Default::default(),
             account: None,
         });
         self.take_for(download).await

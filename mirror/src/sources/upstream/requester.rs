@@ -25,7 +25,7 @@ use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens, repository_at};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
 use super::validate;
-use crate::sources::bandwidth::Urgency;
+use crate::sources::bandwidth::SharedPriority;
 
 /// How often a download queues again that the registry has refused as one too many.
 const MAX_REQUEUES: u32 = 4;
@@ -46,7 +46,7 @@ pub(super) struct OutgoingRegistryRequest {
     pub(super) kind: UpstreamRequestKind,
     pub(super) identity: RequestCredentials,
     /// Set for downloads into the store. They may queue for long, since their readers are told that they wait.
-    pub(super) download: Option<Urgency>,
+    pub(super) download: Option<SharedPriority>,
     pub(super) retry_policy: UpstreamRetryPolicy,
 }
 
@@ -82,7 +82,7 @@ impl OutgoingRegistryRequest {
             && self.method == Method::GET
             && !has_short_range(&self.headers);
         is_bulk.then(|| DownloadRequest {
-            urgency: self.download.clone().unwrap_or_default(),
+            priority: self.download.clone().unwrap_or_default(),
             account: match &self.identity {
                 RequestCredentials::Own(key)
                 | RequestCredentials::AnonymousClient(key)

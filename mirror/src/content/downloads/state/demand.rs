@@ -14,10 +14,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
 
-use super::{AwaitedPieces, ClientNeed, Leeway};
+use super::{AwaitedPieces, Leeway};
 
 /// A child repeats what its clients wait for within half of this time.
 const CHILD_DEMAND_LIFETIME: Duration = Duration::from_secs(2);
@@ -191,11 +191,11 @@ impl DownloadDemand {
         self.version
     }
 
-    pub(super) fn need(&self) -> ClientNeed {
+    pub(super) fn need(&self) -> Priority {
         match (self.urgent.is_empty(), self.awaited.is_empty()) {
-            (false, _) => ClientNeed::Urgent,
-            (true, false) => ClientNeed::Awaited,
-            (true, true) => ClientNeed::Nothing,
+            (false, _) => Priority::Urgent,
+            (true, false) => Priority::Awaited,
+            (true, true) => Priority::Background,
         }
     }
 
@@ -235,13 +235,13 @@ impl DownloadDemand {
     }
 
     /// How a parent is to queue a request for these pieces.
-    pub(super) fn wait_for(&self, pieces: &[u32]) -> Wait {
+    pub(super) fn priority_of(&self, pieces: &[u32]) -> Priority {
         if pieces.iter().all(|index| self.urgent.contains(*index)) {
-            Wait::Urgent
+            Priority::Urgent
         } else if pieces.iter().any(|index| self.awaited.contains(*index)) {
-            Wait::Queued
+            Priority::Awaited
         } else {
-            Wait::Background
+            Priority::Background
         }
     }
 }

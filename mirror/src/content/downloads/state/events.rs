@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
-use darner_proto::peer::{AwaitedPieces, Wait};
+use darner_proto::peer::{AwaitedPieces, Priority};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
@@ -19,15 +19,6 @@ pub struct NodeUpstreamTotals {
     pub bytes: u64,
     /// Reads under way.
     pub reads: u32,
-}
-
-/// How much clients need the missing pieces of a download, here or at a child.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientNeed {
-    Nothing,
-    Awaited,
-    /// A client waits for a short range.
-    Urgent,
 }
 
 /// What a download may do for pieces that no client waits for.
@@ -166,7 +157,7 @@ pub enum DownloadAction {
         parent: Arc<Host>,
         /// The acceptable pieces and their expected hashes.
         want: Vec<(u32, Arc<PieceRun>)>,
-        wait: Wait,
+        priority: Priority,
     },
     CancelFetch(u64),
     /// Ask a parent to fetch these pieces first.

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::id::{Host, HostId, SigningKey};
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, Parent};
@@ -66,7 +66,7 @@ struct ParentRequest {
     stage: ParentRequestStage,
     /// The pieces that it may still deliver, in order of preference.
     pieces: Vec<u32>,
-    wait: Wait,
+    priority: Priority,
     /// It duplicates a piece that is late at another parent.
     is_hedge: bool,
     /// All expected hashes are trusted.
@@ -469,19 +469,19 @@ impl PeerExchange {
         let with_hash = |index: &u32| Some((*index, self.expected.get(*index)?.clone()));
         let mut want: Vec<_> = pieces.iter().filter_map(with_hash).collect();
         want.sort_unstable_by_key(|(index, _)| *index);
-        let (number, wait) = (core.number(), core.demand.wait_for(&pieces));
+        let (number, priority) = (core.number(), core.demand.priority_of(&pieces));
         core.out.push(DownloadAction::Fetch {
             request: number,
             parent: link.host.clone(),
             want,
-            wait,
+            priority,
         });
         let request = ParentRequest {
             parent,
             stage: ParentRequestStage::Queued,
             trusted: self.expected.are_trusted(&pieces),
             pieces,
-            wait,
+            priority,
             is_hedge,
             progressed_at: core.now,
         };

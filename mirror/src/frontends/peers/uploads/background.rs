@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::UploadClass;
+use super::UploadRank;
 
 /// Bridges the gap between two requests of a child.
 const AWAITED_FOR: Duration = Duration::from_millis(250);
@@ -43,25 +43,18 @@ impl BackgroundShare {
         self.paused_until.take_if(|until| now >= *until);
     }
 
-    pub(super) fn started(&mut self, class: UploadClass) {
-        match class {
-            UploadClass::Urgent | UploadClass::Awaited => self.awaited += 1,
-            UploadClass::Prefetch => {}
-            UploadClass::Background => self.background += 1,
-        }
+    pub(super) fn started(&mut self, rank: UploadRank) {
+        self.awaited += u32::from(rank.priority.is_awaited());
+        self.background += u32::from(rank.is_bulk);
     }
 
-    pub(super) fn ended(&mut self, now: Duration, class: UploadClass, took: Duration) {
-        match class {
-            UploadClass::Urgent | UploadClass::Awaited => {
-                self.awaited -= 1;
-                self.awaited_until = Some(now + AWAITED_FOR);
-            }
-            UploadClass::Prefetch => {}
-            UploadClass::Background => {
-                self.background -= 1;
-                self.paused_until = Some(now + (took * PAUSE_FACTOR).min(MAX_PAUSE));
-            }
+    pub(super) fn ended(&mut self, now: Duration, rank: UploadRank, took: Duration) {
+        if rank.priority.is_awaited() {
+            self.awaited -= 1;
+            self.awaited_until = Some(now + AWAITED_FOR);
+        } else if rank.is_bulk {
+            self.background -= 1;
+            self.paused_until = Some(now + (took * PAUSE_FACTOR).min(MAX_PAUSE));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::TaskId;
-use darner_proto::peer::Wait;
+use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
 
 /// A child, identified by a hash of its host id.
@@ -39,7 +39,7 @@ pub enum UploadEvent<'a> {
         /// A new number, chosen by the driver.
         request: u64,
         child: UploadChildId,
-        wait: Wait,
+        priority: Priority,
         holding: Holding<'a>,
         /// In the child's order of preference.
         want: &'a [Range<u32>],

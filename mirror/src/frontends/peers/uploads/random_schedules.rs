@@ -15,7 +15,7 @@ const SLOTS: u32 = 3;
 enum UploadScheduleStep {
     Ask {
         child: u64,
-        wait: Wait,
+        priority: Priority,
         want: Range<u32>,
     },
     Gain(u32),
@@ -27,20 +27,19 @@ enum UploadScheduleStep {
     Pass(u64),
 }
 
-fn wait() -> impl Strategy<Value = Wait> {
+fn priority() -> impl Strategy<Value = Priority> {
     prop_oneof![
-        Just(Wait::Background),
-        Just(Wait::Queued),
-        Just(Wait::Urgent),
-        Just(Wait::Immediate)
+        Just(Priority::Background),
+        Just(Priority::Awaited),
+        Just(Priority::Urgent),
     ]
 }
 
 fn step() -> impl Strategy<Value = UploadScheduleStep> {
     prop_oneof![
-        4 => (0..5u64, wait(), 0..PIECES, 1..6u32).prop_map(|(child, wait, first, count)| UploadScheduleStep::Ask {
+        4 => (0..5u64, priority(), 0..PIECES, 1..6u32).prop_map(|(child, priority, first, count)| UploadScheduleStep::Ask {
             child,
-            wait,
+            priority,
             want: first..(first + count).min(PIECES),
         }),
         2 => (0..PIECES).prop_map(UploadScheduleStep::Gain),
@@ -108,13 +107,17 @@ impl UploadModel {
         }
         let held = self.held.clone();
         match step {
-            UploadScheduleStep::Ask { child, wait, want } => {
+            UploadScheduleStep::Ask {
+                child,
+                priority,
+                want,
+            } => {
                 self.last += 1;
                 self.open.insert(self.last, want.clone());
                 self.apply(UploadEvent::Asked {
                     request: self.last,
                     child: UploadChildId(child),
-                    wait,
+                    priority,
                     holding: holding(&held, self.source),
                     want: &[want],
                 });
@@ -185,7 +188,7 @@ proptest! {
         for piece in held {
             let before = world.last;
             for _ in 0..2 {
-                world.take(UploadScheduleStep::Ask { child: 9, wait: Wait::Background, want: piece..piece + 1 });
+                world.take(UploadScheduleStep::Ask { child: 9, priority: Priority::Background, want: piece..piece + 1 });
                 world.settle();
                 if world.served.contains(&world.last) {
                     break;

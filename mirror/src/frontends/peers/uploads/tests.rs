@@ -102,10 +102,10 @@ fn ask_for(
         UploadEvent::Asked {
             request,
             child: UploadChildId(child),
-            wait: if awaited {
-                Wait::Queued
+            priority: if awaited {
+                Priority::Awaited
             } else {
-                Wait::Background
+                Priority::Background
             },
             holding: holding(&held, true),
             want: &[want],
@@ -182,43 +182,6 @@ fn background_requests_are_served_last() {
 }
 
 #[test]
-fn immediate_requests_are_never_queued() {
-    let mut uploads = Uploads::new(1);
-    let held = PieceSet::full(4);
-    let at_once = |uploads: &mut Uploads, ms, request, child| {
-        let event = UploadEvent::Asked {
-            request,
-            child: UploadChildId(child),
-            wait: Wait::Immediate,
-            holding: holding(&held, false),
-            want: std::slice::from_ref(&(0..4)),
-        };
-        uploads.apply(at(ms), event)
-    };
-    let sent = at_once(&mut uploads, 1, 1, 1);
-    assert!(matches!(sent[..], [UploadAction::Send { request: 1, .. }]));
-    let refused = at_once(&mut uploads, 1, 2, 2);
-    assert!(matches!(
-        refused[..],
-        [UploadAction::Busy { request: 2, .. }]
-    ));
-    assert_eq!((uploads.sending(), uploads.waiting()), (1, 0));
-    assert_eq!(ask(&mut uploads, 1, 3, 3, 0..4), []);
-    assert_eq!(served(&mut uploads, 2, 1), [1, 3]);
-    // An immediate request does not displace a waiting one, even if the queue is full.
-    assert_eq!(ask(&mut uploads, 3, 10, 10, 0..4).len(), 1);
-    let mut next = 11;
-    while ask_for(&mut uploads, 3, next, next, 0..4, false).is_empty() {
-        next += 1;
-    }
-    let refused = at_once(&mut uploads, 3, 100, 100);
-    assert!(matches!(
-        refused[..],
-        [UploadAction::Busy { request: 100, .. }]
-    ));
-}
-
-#[test]
 fn background_requests_do_not_starve() {
     let mut uploads = Uploads::new(1);
     assert_eq!(ask(&mut uploads, 0, 1, 1, 0..1).len(), 1);
@@ -240,7 +203,7 @@ fn on_a_slow_link_too_a_source_sends_everything_once_before_anything_twice() {
         let event = UploadEvent::Asked {
             request: number,
             child: UploadChildId(number),
-            wait: Wait::Queued,
+            priority: Priority::Awaited,
             holding: holding(held, true),
             want: &want,
         };
@@ -304,14 +267,14 @@ fn ask_large(
     uploads: &mut Uploads,
     ms: u64,
     request: u64,
-    wait: Wait,
+    priority: Priority,
     piece: u32,
 ) -> Vec<UploadAction> {
     let held = PieceSet::full(100);
     let event = UploadEvent::Asked {
         request,
         child: UploadChildId(request),
-        wait,
+        priority,
         holding: holding(&held, true),
         want: &[piece..piece + 1],
     };
@@ -321,12 +284,12 @@ fn ask_large(
 #[test]
 fn an_urgent_request_passes_a_full_queue_even_for_a_second_copy() {
     let mut uploads = Uploads::new(3);
-    ask_large(&mut uploads, 0, 0, Wait::Queued, 99);
+    ask_large(&mut uploads, 0, 0, Priority::Awaited, 99);
     uploads.apply(at(1), UploadEvent::Sent { request: 0 });
     for piece in 1..=30 {
-        ask_large(&mut uploads, 5000, piece.into(), Wait::Queued, piece);
+        ask_large(&mut uploads, 5000, piece.into(), Priority::Awaited, piece);
     }
-    let displaced = ask_large(&mut uploads, 5001, 31, Wait::Urgent, 99);
+    let displaced = ask_large(&mut uploads, 5001, 31, Priority::Urgent, 99);
     assert!(matches!(
         displaced[..],
         [UploadAction::Busy { request: 30, .. }]
@@ -339,11 +302,14 @@ fn an_urgent_request_passes_a_full_queue_even_for_a_second_copy() {
 #[test]
 fn background_uploads_take_turns_with_pauses_while_a_client_is_served() {
     let mut uploads = Uploads::new(8);
-    ask_large(&mut uploads, 0, 1, Wait::Queued, 1);
-    assert_eq!(ask_large(&mut uploads, 0, 2, Wait::Background, 2).len(), 1);
+    ask_large(&mut uploads, 0, 1, Priority::Awaited, 1);
+    assert_eq!(
+        ask_large(&mut uploads, 0, 2, Priority::Background, 2).len(),
+        1
+    );
     for piece in 3..6 {
         assert_eq!(
-            ask_large(&mut uploads, 0, piece.into(), Wait::Background, piece),
+            ask_large(&mut uploads, 0, piece.into(), Priority::Background, piece),
             []
         );
     }

@@ -6,7 +6,7 @@ use bytes::BufMut;
 use darner_proto::id::{Host, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::{
-    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, THROTTLED, Wait,
+    AwaitedPieces, CHILD, CONTENT_SIZE, FIRST_PIECE, PIECE_COUNT, Priority, THROTTLED,
 };
 use darner_proto::timeouts;
 use http::{HeaderMap, HeaderValue, Method, Response};
@@ -52,13 +52,13 @@ impl Peers {
         host: &Host,
         task: &TaskId,
         want: &[Range<u32>],
-        wait: Wait,
+        priority: Priority,
     ) -> Result<PieceBody, PeerError> {
         let ranges = piece_list(want);
         let path = self.path(&format!("/tasks/{task}/pieces?want={ranges}"));
         let mut headers = HeaderMap::new();
         headers.insert(CHILD, self.me.clone());
-        add_wait(&mut headers, wait);
+        add_priority(&mut headers, priority);
         let key = self.private.as_ref().map(|private| &private.key);
         let pending = self.connections.ask(host, (&path, &headers), key);
         let answer = timeout(timeouts::PEER_RESPONSE.get(), pending).await;
@@ -87,8 +87,8 @@ fn piece_list(pieces: &[Range<u32>]) -> String {
     pieces.iter().map(inclusive).collect::<Vec<_>>().join(",")
 }
 
-pub(super) fn add_wait(headers: &mut HeaderMap, wait: Wait) {
-    if let Some(name) = wait.header() {
+pub(super) fn add_priority(headers: &mut HeaderMap, priority: Priority) {
+    if let Some(name) = priority.header() {
         headers.insert(name, HeaderValue::from_static("1"));
     }
 }

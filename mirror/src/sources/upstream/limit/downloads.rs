@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::super::Access;
 use super::{DEFAULT_WAIT, MAX_WAIT};
-use crate::sources::bandwidth::Urgency;
+use crate::sources::bandwidth::SharedPriority;
 
 /// Background downloads that start at once. Each answer allows one more, so a limit is met by one request and not by a burst.
 const FIRST_WINDOW: usize = 2;
@@ -35,7 +35,7 @@ pub(super) struct DownloadSlot {
 
 #[derive(Debug, Clone)]
 pub(in super::super) struct DownloadRequest {
-    pub(in super::super) urgency: Urgency,
+    pub(in super::super) priority: SharedPriority,
     /// `None` for a client's credentials.
     pub(in super::super) account: Option<Access>,
 }
@@ -62,7 +62,7 @@ struct ShownLimit {
 
 impl DownloadRequest {
     fn is_background(&self) -> bool {
-        !self.urgency.is_awaited()
+        !self.priority.is_awaited()
     }
 }
 
@@ -120,7 +120,7 @@ impl DownloadSlots {
 
     pub(super) async fn take(&self, request: DownloadRequest) -> DownloadSlot {
         let (state, changed) = &*self.0;
-        let urgency = request.urgency.clone();
+        let priority = request.priority.clone();
         let slot = {
             let mut state = state.lock();
             state.last_ticket += 1;
@@ -131,7 +131,7 @@ impl DownloadSlots {
         };
         loop {
             // Both are made before the check, so that they see any later change.
-            let (notified, reordered) = (pin!(changed.notified()), pin!(urgency.changed()));
+            let (notified, reordered) = (pin!(changed.notified()), pin!(priority.changed()));
             let now = Instant::now();
             if state.lock().start(now, slot.ticket) {
                 changed.notify_waiters();
@@ -198,6 +198,8 @@ impl Drop for DownloadSlot {
 
 #[cfg(test)]
 mod tests {
+    use darner_proto::peer::Priority;
+
     use futures_util::FutureExt as _;
     use futures_util::poll;
 
@@ -207,7 +209,11 @@ mod tests {
 
     fn request(is_awaited: bool) -> DownloadRequest {
         DownloadRequest {
-            urgency: Urgency::new(is_awaited),
+            priority: SharedPriority::new(if is_awaited {
+                Priority::Awaited
+            } else {
+                Priority::Background
+            }),
             account: ANONYMOUS,
         }
     }
@@ -234,10 +240,10 @@ mod tests {
         let slots = DownloadSlots::new(1);
         let running = fill(&slots, true);
         let (first, second) = (request(false), request(false));
-        let urgency = second.urgency.clone();
+        let priority = second.priority.clone();
         let (mut first, mut second) = (pin!(slots.take(first)), pin!(slots.take(second)));
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
-        urgency.set(true);
+        priority.set(Priority::Awaited);
         drop(running);
         assert!(poll!(&mut first).is_pending());
         assert!(poll!(&mut second).is_ready());

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_proto::peer::{AwaitedPieces, MAX_WANTED_RANGES, Wait};
+use darner_proto::peer::{AwaitedPieces, MAX_WANTED_RANGES, Priority};
 use darner_proto::piece_set::PieceSet;
 
 use super::link::{ParentLink, ParentStreamState};
@@ -46,7 +46,7 @@ impl PeerExchange {
         open.intersect(self.expected.known());
         // Any other queued request leaves the choice to the parent, which may pass these pieces over.
         let sure = self.requests.values().filter(|request| {
-            request.wait == Wait::Urgent || request.stage == ParentRequestStage::Receiving
+            request.priority == Priority::Urgent || request.stage == ParentRequestStage::Receiving
         });
         for index in sure.flat_map(|request| &request.pieces) {
             open.remove(*index);
@@ -71,7 +71,8 @@ impl PeerExchange {
 
     fn takes_urgent(&self, now: Duration, link: &ParentLink) -> bool {
         let requests = self.requests.values();
-        let urgent = requests.filter(|one| one.wait == Wait::Urgent && one.parent == link.host.id);
+        let urgent =
+            requests.filter(|one| one.priority == Priority::Urgent && one.parent == link.host.id);
         now >= link.busy_until && !link.is_dropped() && urgent.count() < PER_PARENT as usize
     }
 

@@ -1,7 +1,5 @@
 //! Work that no client waits for gives way to the pieces that clients wait for.
 
-use darner_proto::peer::Wait;
-
 use super::*;
 
 #[test]
@@ -53,20 +51,20 @@ fn one_range_of_upstream_is_read_at_a_time() {
 #[test]
 fn clients_here_or_at_a_child_make_a_download_awaited() {
     let mut download = download(4);
-    assert_eq!(download.need(), ClientNeed::Nothing);
+    assert_eq!(download.need(), Priority::Background);
     let (reader, piece) = (1, Some(0));
     download.apply(at(0), DownloadEvent::Cursor { reader, piece });
-    assert_eq!(download.need(), ClientNeed::Awaited);
+    assert_eq!(download.need(), Priority::Awaited);
     let piece = None;
     download.apply(at(1), DownloadEvent::Cursor { reader, piece });
     // The child's download may be a preheat too.
     download.apply(at(2), DownloadEvent::Followed { has_children: true });
-    assert_eq!(download.need(), ClientNeed::Nothing);
+    assert_eq!(download.need(), Priority::Background);
     download.apply(at(3), DownloadEvent::Wanted);
     download.apply(at(1000), DownloadEvent::Tick);
-    assert_eq!(download.need(), ClientNeed::Awaited);
+    assert_eq!(download.need(), Priority::Awaited);
     download.apply(at(2003), DownloadEvent::Tick);
-    assert_eq!(download.need(), ClientNeed::Nothing);
+    assert_eq!(download.need(), Priority::Background);
 }
 
 const PAUSED: DownloadEvent = DownloadEvent::Leeway(Leeway::Paused);
@@ -88,10 +86,10 @@ fn urgent(pieces: Range<u32>) -> AwaitedPieces {
 }
 
 /// The pieces of each request, and how the parent is to queue it.
-fn requests(actions: &[DownloadAction]) -> Vec<(Vec<u32>, Wait)> {
+fn requests(actions: &[DownloadAction]) -> Vec<(Vec<u32>, Priority)> {
     let request = |action: &DownloadAction| match action {
-        DownloadAction::Fetch { want, wait, .. } => {
-            Some((want.iter().map(|(index, _)| *index).collect(), *wait))
+        DownloadAction::Fetch { want, priority, .. } => {
+            Some((want.iter().map(|(index, _)| *index).collect(), *priority))
         }
         _ => None,
     };
@@ -113,7 +111,7 @@ fn a_range_at_the_end_is_all_that_a_parent_is_asked_for() {
     download.apply(at(0), parents(&[("seed", Role::Seed)]));
     let asked = requests(&download.apply(at(1), offer("seed", 0..240, true)));
     let expected = [vec![236, 237], vec![238, 239]];
-    assert_eq!(asked, expected.map(|pieces| (pieces, Wait::Urgent)));
+    assert_eq!(asked, expected.map(|pieces| (pieces, Priority::Urgent)));
 }
 
 #[test]
@@ -127,7 +125,7 @@ fn a_range_does_not_wait_for_the_requests_of_a_whole_pull() {
     // A queued request names this piece, but the parent may choose any other.
     let named = whole[1].0[5];
     let asked = requests(&download.apply(at(2), range(2, named..named + 1)));
-    assert_eq!(asked, [(vec![named], Wait::Urgent)]);
+    assert_eq!(asked, [(vec![named], Priority::Urgent)]);
 }
 
 #[test]
@@ -140,7 +138,7 @@ fn an_only_parent_has_no_choice_but_the_next_pieces() {
         download.apply(at(0), DownloadEvent::Arrived { index });
     }
     let asked = requests(&download.apply(at(1), offer("seed", 0..240, true)));
-    assert_eq!(asked[0], (vec![0], Wait::Queued));
+    assert_eq!(asked[0], (vec![0], Priority::Awaited));
 }
 
 #[test]
@@ -152,7 +150,7 @@ fn a_client_that_reads_in_order_gets_pieces_ahead_and_is_not_urgent() {
     for index in 0..64 {
         download.apply(at(1), DownloadEvent::Arrived { index });
     }
-    assert_eq!(download.need(), ClientNeed::Awaited);
+    assert_eq!(download.need(), Priority::Awaited);
     download.apply(at(2), parents(&[("seed", Role::Seed)]));
     let told = told(&download.apply(at(3), offer("seed", 0..1, true)));
     let (all, urgent) = (vec![64..160], Vec::new());
