@@ -10,7 +10,6 @@ use std::pin::Pin;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use darner_proto::timeouts;
 
 mod cluster;
 mod completion;
@@ -139,11 +138,6 @@ pub fn main() -> ExitCode {
     // Memory holds clients' credentials: disable core dumps, and let only root attach.
     let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     raise_file_limit();
-    if let Some(factor) =
-        std::env::var_os(timeouts::SCALE_VARIABLE).and_then(|text| text.to_str()?.parse().ok())
-    {
-        timeouts::scale(factor);
-    }
     // Fails only if a provider is installed already, which cannot happen here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let runtime = match tokio::runtime::Builder::new_multi_thread()

@@ -17,7 +17,12 @@ use crate::run::{self, say};
     boasters=5%         5 % of the nodes announce all pieces and have none\n  \
     scheduler@4s        the first scheduler restarts without its state\n  \
     seed@4s             one seed falls silent\n  \
-    upstream@4s         upstream becomes unreachable\n\n\
+    upstream@4s         upstream becomes unreachable\n  \
+    pause@4s..44s       upstream sends nothing during that time\n  \
+    route=50kB/s        the seeds' way to upstream has this rate\n  \
+    disk@4s..14s        the disk of a reader stalls; disk=20%@... for 20 % of the nodes\n  \
+    freeze@4s..7s       the process of a reader stands still; also with a share\n  \
+    restart@4s          a reader restarts with its store; also with a share\n\n\
     The cluster of Kraken's published figures:\n  \
     darner simulate --peers 2600 --size 3GB --layers 2 --link 300MB/s --seeds 5 --upstream 1.5GB/s\n\n\
     Exit status: 0 every node that could get its image has it, 1 some have not, 2 wrong usage.")]

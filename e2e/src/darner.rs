@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use darner_proto::timeouts;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -315,10 +314,6 @@ pub fn command() -> Result<Command> {
             command.env_remove(name);
         }
     }
-    command.env(
-        timeouts::SCALE_VARIABLE,
-        crate::scene::TIMEOUT_SCALE.get().to_string(),
-    );
     Ok(command)
 }
 

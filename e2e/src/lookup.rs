@@ -104,7 +104,13 @@ impl MemberQueries {
         let QueriedMember {
             session, owners, ..
         } = &mut self.targets[number];
-        session.send(NodeMessage::Find { request, key }).await?;
+        session
+            .send(NodeMessage::Find {
+                request,
+                key,
+                with_downloads: false,
+            })
+            .await?;
         loop {
             match session.receive().await? {
                 SchedulerMessage::Found {

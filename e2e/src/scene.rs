@@ -1,6 +1,5 @@
 //! Runs a test with a directory and a time limit, and prints the logs if it fails.
 
-use std::cell::Cell;
 use std::collections::HashSet;
 use std::fs;
 use std::io::Write as _;
@@ -23,11 +22,6 @@ const PRINTED_LINES: usize = 30;
 /// Longer lines are cut, so that the end of a failed run's output includes everything important.
 const PRINTED_WIDTH: usize = 400;
 
-thread_local! {
-    /// The factor for the timeouts of the processes that this test starts.
-    pub(crate) static TIMEOUT_SCALE: Cell<u32> = const { Cell::new(1) };
-}
-
 /// The files of a test. Kept if it fails.
 #[derive(Debug)]
 pub struct Scene {
@@ -41,18 +35,6 @@ pub struct Scene {
 /// If the test fails or hangs. The output of the scene's processes is printed first.
 pub fn run<T>(name: &str, test: impl AsyncFnOnce(&Scene) -> Result<T>) -> T {
     run_for(name, LIMIT, test)
-}
-
-/// As [`run`], for a test in which no process fails. Its processes wait longer for each other, so that a busy machine does
-/// not make them give each other up and read upstream twice.
-///
-/// # Panics
-/// As [`run`].
-pub fn run_healthy<T>(name: &str, test: impl AsyncFnOnce(&Scene) -> Result<T>) -> T {
-    let before = TIMEOUT_SCALE.replace(4);
-    let result = run(name, test);
-    TIMEOUT_SCALE.set(before);
-    result
 }
 
 /// As [`run`], with another time limit, for benchmarks.

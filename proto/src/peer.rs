@@ -117,33 +117,19 @@ pub struct Availability {
     pub complete: bool,
     /// Bytes received so far, including incomplete pieces.
     pub received_bytes: u64,
-    /// Why nothing arrives at the moment, if the peer knows that it is not stuck.
-    pub waiting: Option<Waiting>,
-    /// The time since the node that waits has reported it. That node may be several hops away.
-    pub waiting_age: Duration,
-    /// What the node that reads upstream has lately waited for most, and the age of that report.
-    pub reader_wait: Option<(WaitCause, Duration)>,
+    pub reader: ReaderReport,
 }
 
-/// How long a [`Waiting`] report is passed on from node to node. A hop takes up to a second, and four hops cross a swarm of
-/// thousands. Without this limit a report would circle in the swarm forever.
-pub const WAITING_REPORT_LIFETIME: Duration = Duration::from_secs(4);
-
-/// What a peer waits for while nothing arrives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waiting {
-    /// A slot for the registry, behind other reads, or the hashing of content on disk: it will have
-    /// the pieces.
-    Slot,
-    /// The registry's response, which may be a refusal.
-    Answer,
+/// What a node knows of the nodes that read upstream, which may be several hops away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReaderReport {
+    /// What a reader has lately waited for most, and the age of that report. It shows that the reader is alive.
+    pub wait: Option<(WaitCause, Duration)>,
+    /// The time since a lease holder received a byte; `None` before the first.
+    pub last_byte: Option<Duration>,
+    /// A reader has found the registry unavailable.
+    pub found_unavailable: bool,
 }
-
-/// A node answers a [`ResolveRequest`] within this time, if only to say that upstream has not
-/// answered yet.
-pub const RESOLVE_DEADLINE: Duration = Duration::from_millis(5500);
-/// A node that has not answered after this time is skipped.
-pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A request to an owner of a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -293,8 +279,40 @@ fn capped_backoff(ms: u32) -> Duration {
     Duration::from_millis(ms.into()).min(MAX_BACKOFF)
 }
 
+impl From<Option<WaitCause>> for wire::ReaderWait {
+    fn from(cause: Option<WaitCause>) -> Self {
+        match cause {
+            None => Self::Unspecified,
+            Some(WaitCause::Registry) => Self::Registry,
+            Some(WaitCause::Limit) => Self::Limit,
+            Some(WaitCause::Peer | WaitCause::Disk | WaitCause::Client) => Self::Other,
+        }
+    }
+}
+
+impl wire::ReaderWait {
+    /// To another node, a reader that waits for its disk or its children is a slow peer.
+    pub(crate) fn cause(self) -> Option<WaitCause> {
+        match self {
+            Self::Unspecified => None,
+            Self::Registry => Some(WaitCause::Registry),
+            Self::Limit => Some(WaitCause::Limit),
+            Self::Other => Some(WaitCause::Peer),
+        }
+    }
+}
+
 impl From<&Availability> for wire::Availability {
     fn from(frame: &Availability) -> Self {
+        let (cause, age) = frame.reader.wait.unzip();
+        let age_ms = age.map_or(0, millis);
+        let waiting = match cause {
+            None => wire::Waiting::Unspecified,
+            Some(WaitCause::Registry) if frame.reader.last_byte.is_none() => {
+                wire::Waiting::ForAnswer
+            }
+            Some(_) => wire::Waiting::ForTurn,
+        };
         Self {
             size: frame.size,
             piece_length: Geometry::of(frame.size).piece_length(),
@@ -302,21 +320,12 @@ impl From<&Availability> for wire::Availability {
             runs: frame.runs.iter().map(Into::into).collect(),
             complete: frame.complete,
             received_bytes: frame.received_bytes,
-            waiting: match frame.waiting {
-                None => wire::Waiting::Unspecified,
-                Some(Waiting::Slot) => wire::Waiting::ForTurn,
-                Some(Waiting::Answer) => wire::Waiting::ForAnswer,
-            }
-            .into(),
-            waiting_age_ms: millis(frame.waiting_age),
-            reader_wait: match frame.reader_wait {
-                None => wire::ReaderWait::Unspecified,
-                Some((WaitCause::Registry, _)) => wire::ReaderWait::Registry,
-                Some((WaitCause::Limit, _)) => wire::ReaderWait::Limit,
-                Some(_) => wire::ReaderWait::Other,
-            }
-            .into(),
-            reader_wait_age_ms: frame.reader_wait.map_or(0, |(_, age)| millis(age)),
+            waiting: waiting.into(),
+            waiting_age_ms: age_ms,
+            reader_wait: wire::ReaderWait::from(cause).into(),
+            reader_wait_age_ms: age_ms,
+            last_byte_ms: frame.reader.last_byte.map(millis),
+            found_unavailable: frame.reader.found_unavailable,
         }
     }
 }
@@ -329,18 +338,20 @@ impl TryFrom<wire::Availability> for Availability {
         if frame.size > MAX_SIZE || frame.piece_length != geometry.piece_length() {
             return Err(Invalid::new("availability", "cuts the content differently"));
         }
-        let waiting = match frame.waiting() {
+        let age = |ms: u32| Duration::from_millis(ms.into());
+        let of_earlier_version = match frame.waiting() {
             wire::Waiting::Unspecified => None,
-            wire::Waiting::ForTurn => Some(Waiting::Slot),
-            wire::Waiting::ForAnswer => Some(Waiting::Answer),
+            wire::Waiting::ForTurn => Some(WaitCause::Peer),
+            wire::Waiting::ForAnswer => Some(WaitCause::Registry),
         };
-        let reader_wait = match frame.reader_wait() {
-            wire::ReaderWait::Unspecified => None,
-            wire::ReaderWait::Registry => Some(WaitCause::Registry),
-            wire::ReaderWait::Limit => Some(WaitCause::Limit),
-            wire::ReaderWait::Other => Some(WaitCause::Peer),
+        let reader = ReaderReport {
+            wait: match frame.reader_wait().cause() {
+                Some(cause) => Some((cause, age(frame.reader_wait_age_ms))),
+                None => of_earlier_version.map(|cause| (cause, age(frame.waiting_age_ms))),
+            },
+            last_byte: frame.last_byte_ms.map(age),
+            found_unavailable: frame.found_unavailable,
         };
-        let reader_wait_age = Duration::from_millis(frame.reader_wait_age_ms.into());
         let runs = frame
             .runs
             .into_iter()
@@ -351,9 +362,7 @@ impl TryFrom<wire::Availability> for Availability {
             runs: runs.collect::<Result<_, _>>()?,
             complete: frame.complete,
             received_bytes: frame.received_bytes,
-            waiting,
-            waiting_age: Duration::from_millis(frame.waiting_age_ms.into()),
-            reader_wait: reader_wait.map(|cause| (cause, reader_wait_age)),
+            reader,
         })
     }
 }

@@ -9,6 +9,7 @@ use crate::id::{Host, HostId, SigningKey, TaskId};
 use crate::invalid::Invalid;
 use crate::name::Repository;
 use crate::piece_set::{PieceSet, ranges_from_wire, ranges_to_wire};
+use crate::pulls::WaitCause;
 use crate::wire;
 
 /// Longer lists are sent in several messages.
@@ -62,6 +63,8 @@ pub enum NodeMessage {
         /// Chosen by the node and repeated in the answer.
         request: u64,
         key: Digest,
+        /// Nodes that are still downloading the content are named too, after the holders.
+        with_downloads: bool,
     },
     /// Asks to be pinged by other nodes. Schedulers of earlier versions take it for a heartbeat.
     PingMe {
@@ -115,6 +118,11 @@ pub struct LeaseClaim {
     pub ranges: Vec<Range<u32>>,
 }
 
+impl LeaseClaim {
+    /// The number in the claim of a node that began to read while it had no scheduler.
+    pub const UNGRANTED: u64 = 0;
+}
+
 /// What has changed since the last report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
@@ -126,8 +134,12 @@ pub struct Progress {
     pub upstream_ranges: Option<bool>,
     /// How fast parents sent, for at most [`MAX_RATES`] of them.
     pub rates: Vec<ParentRate>,
-    /// The read is queued behind others of this node, or waits for a response from the registry.
+    /// The node is at work on its lease.
     pub queued: bool,
+    /// What it waits for meanwhile; `None` from earlier versions.
+    pub wait: Option<WaitCause>,
+    /// A client waits at the node, and no parent has a piece for it.
+    pub is_complaint: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -259,6 +271,8 @@ pub struct Lease {
     pub ranges: Vec<Range<u32>>,
     /// The lease expires after this long without progress.
     pub expires_ms: u32,
+    /// In a trial: the bytes that the node is to read as fast as it can, also if upstream ignores the ranges.
+    pub trial_bytes: Option<u64>,
     pub repositories: Vec<Repository>,
 }
 

@@ -12,7 +12,7 @@ use darner_proto::invalid::Invalid;
 use darner_proto::manager::Configuration;
 use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Tag};
 use darner_proto::peer::{
-    Availability, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved, Waiting,
+    Availability, ReaderReport, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget, Resolved,
 };
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
@@ -128,9 +128,14 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
         runs: vec![signer.sign(&digest, 3 << 20, 0, vec![[7; 32]; 3])],
         complete: false,
         received_bytes: 9,
-        waiting: Some(Waiting::Slot),
-        waiting_age: std::time::Duration::from_millis(1500),
-        reader_wait: None,
+        reader: ReaderReport {
+            wait: Some((
+                darner_proto::pulls::WaitCause::Limit,
+                std::time::Duration::from_millis(1500),
+            )),
+            last_byte: Some(std::time::Duration::from_secs(2)),
+            found_unavailable: true,
+        },
     };
     let good = [
         encoded::<wire::ResolveRequest>(&request),
@@ -194,6 +199,7 @@ fn mutated_control_messages_round_trip_or_are_refused() {
         lease: 7,
         ranges: std::iter::once(0..3).collect(),
         expires_ms: 9,
+        trial_bytes: None,
         repositories: vec![repository().unwrap()],
     });
     let trust = Trust {

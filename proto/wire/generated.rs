@@ -81,6 +81,40 @@ impl Role {
         }
     }
 }
+/// What a node that reads upstream waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReaderWait {
+    Unspecified = 0,
+    Registry = 1,
+    Limit = 2,
+    /// Its disk, or its children.
+    Other = 3,
+}
+impl ReaderWait {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "READER_WAIT_UNSPECIFIED",
+            Self::Registry => "READER_WAIT_REGISTRY",
+            Self::Limit => "READER_WAIT_LIMIT",
+            Self::Other => "READER_WAIT_OTHER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "READER_WAIT_UNSPECIFIED" => Some(Self::Unspecified),
+            "READER_WAIT_REGISTRY" => Some(Self::Registry),
+            "READER_WAIT_LIMIT" => Some(Self::Limit),
+            "READER_WAIT_OTHER" => Some(Self::Other),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeMessage {
     #[prost(
@@ -189,7 +223,8 @@ pub struct Join {
     pub sources: ::prost::alloc::vec::Vec<Source>,
     #[prost(message, repeated, tag = "4")]
     pub held: ::prost::alloc::vec::Vec<PieceRange>,
-    /// The lease under which the node was reading before it reconnected.
+    /// The lease under which the node was reading before it reconnected; number 0 if it began to read
+    /// while it had no scheduler.
     #[prost(message, optional, tag = "5")]
     pub lease: ::core::option::Option<LeaseClaim>,
 }
@@ -209,10 +244,15 @@ pub struct Progress {
     /// Rates of at most eight parents since the last report.
     #[prost(message, repeated, tag = "5")]
     pub rates: ::prost::alloc::vec::Vec<ParentRate>,
-    /// The read is queued behind others of this node, or waits for a response from the registry. Keeps
-    /// the lease alive.
+    /// The node is at work on its lease. Keeps the lease alive.
     #[prost(bool, tag = "6")]
     pub queued: bool,
+    /// What it waits for meanwhile. Earlier versions do not say, and are never challenged.
+    #[prost(enumeration = "ReaderWait", tag = "7")]
+    pub wait: i32,
+    /// A client waits at the node, and no parent has a piece for it.
+    #[prost(bool, tag = "8")]
+    pub complaint: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ParentRate {
@@ -253,6 +293,9 @@ pub struct Find {
     pub request: u64,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
+    /// Nodes that are still downloading the content are named too, after the holders.
+    #[prost(bool, tag = "3")]
+    pub with_downloads: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SchedulerMessage {
@@ -352,6 +395,10 @@ pub struct Lease {
     /// The size of the content, since the lease may be the first that the node hears of the task.
     #[prost(uint64, tag = "6")]
     pub size: u64,
+    /// In a trial: the bytes that the node is to read as fast as it can, also if upstream ignores the
+    /// ranges. Otherwise 0.
+    #[prost(uint64, tag = "7")]
+    pub trial_bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseRevoked {
@@ -2277,18 +2324,23 @@ pub struct Availability {
     /// Pieces that have become available since the last frame.
     #[prost(message, repeated, tag = "6")]
     pub available: ::prost::alloc::vec::Vec<PieceRange>,
-    /// Why nothing arrives at the moment, if the sender knows that it is not stuck.
+    /// For earlier versions: a coarser form of reader_wait, and its age.
     #[prost(enumeration = "Waiting", tag = "7")]
     pub waiting: i32,
-    /// The age of that report. Nodes pass on the reports of their parents until they expire.
     #[prost(uint32, tag = "8")]
     pub waiting_age_ms: u32,
-    /// What the node that reads upstream has lately waited for most, and the age of that report. Only
-    /// records of pulls use it.
+    /// What a node that reads upstream has lately waited for most, and the age of that report. Nodes
+    /// pass on the reports of their parents until they expire.
     #[prost(enumeration = "ReaderWait", tag = "9")]
     pub reader_wait: i32,
     #[prost(uint32, tag = "10")]
     pub reader_wait_age_ms: u32,
+    /// The time since a lease holder received a byte from upstream; missing before the first.
+    #[prost(uint32, optional, tag = "11")]
+    pub last_byte_ms: ::core::option::Option<u32>,
+    /// A reader has found the registry unavailable.
+    #[prost(bool, tag = "12")]
+    pub found_unavailable: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveRequest {
@@ -2382,39 +2434,6 @@ pub struct Withdrawal {
     /// Time since upstream's response.
     #[prost(uint64, tag = "2")]
     pub age_ms: u64,
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ReaderWait {
-    Unspecified = 0,
-    Registry = 1,
-    Limit = 2,
-    /// Its disk, or its children.
-    Other = 3,
-}
-impl ReaderWait {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "READER_WAIT_UNSPECIFIED",
-            Self::Registry => "READER_WAIT_REGISTRY",
-            Self::Limit => "READER_WAIT_LIMIT",
-            Self::Other => "READER_WAIT_OTHER",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "READER_WAIT_UNSPECIFIED" => Some(Self::Unspecified),
-            "READER_WAIT_REGISTRY" => Some(Self::Registry),
-            "READER_WAIT_LIMIT" => Some(Self::Limit),
-            "READER_WAIT_OTHER" => Some(Self::Other),
-            _ => None,
-        }
-    }
 }
 /// What a sender of pieces waits for while it has nothing new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -104,7 +104,7 @@ impl SchedulerRpc for SchedulerService {
         let caller = PeerCaller::of(&request);
         caller.require(PeerRole::NODES)?;
         let mut messages = request.into_inner();
-        let hello = tokio::time::timeout(timeouts::HELLO.get(), messages.message())
+        let hello = tokio::time::timeout(timeouts::HELLO, messages.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no Hello was received within 5 s"))??
             .ok_or_else(|| Status::invalid_argument("the stream ended before its Hello"))?;

@@ -16,6 +16,7 @@
 //! - [`inventory`]: which node holds which content.
 //! - [`tasks`]: downloads and their participants.
 //! - [`leases`]: which node reads upstream.
+//! - [`trials`]: whether another node would read faster.
 //! - [`overlay`]: which nodes of a task are neighbours.
 //! - [`parents`]: sends children their neighbours as parents.
 //! - [`search`]: queries to nodes whose inventory is incomplete.
@@ -35,6 +36,7 @@ mod pings;
 mod reputation;
 mod search;
 mod tasks;
+mod trials;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +54,7 @@ use parents::ParentUpdates;
 use reputation::Reputation;
 use search::HolderSearches;
 use tasks::ScheduledTask;
+use trials::Trials;
 
 /// The interval between ticks, and so the resolution of all timers.
 pub const TICK: Duration = Duration::from_millis(100);
@@ -174,6 +177,7 @@ pub struct SchedulerState {
     searches: HolderSearches,
     reputation: Reputation,
     failing_readers: FailingReaders,
+    trials: Trials,
     updates: ParentUpdates,
     next_lease: u64,
     out: Vec<SchedulerAction>,
@@ -196,6 +200,7 @@ impl SchedulerState {
             searches: HolderSearches::default(),
             reputation: Reputation::default(),
             failing_readers: FailingReaders::default(),
+            trials: Trials::default(),
             updates: ParentUpdates::default(),
             next_lease: options.first_lease,
             options,
@@ -303,7 +308,11 @@ impl SchedulerState {
                 lease,
                 reason,
             } => self.lease_returned(session, &task, lease, reason),
-            NodeMessage::Find { request, key } => self.find(session, request, key),
+            NodeMessage::Find {
+                request,
+                key,
+                with_downloads,
+            } => self.find(session, request, key, with_downloads),
             NodeMessage::PingMe { round } => self.order_pings(session, round),
             NodeMessage::Pinged { host, failure } => self.pinged(session, &host, failure),
         }
@@ -315,6 +324,7 @@ impl SchedulerState {
         };
         self.searches.forget(session);
         self.searches.drop_finds(session);
+        self.trials.forget(session);
         let tasks = &self.tasks;
         let held = self
             .inventory
@@ -353,7 +363,7 @@ impl SchedulerState {
         let passed = self
             .now
             .saturating_sub(std::mem::replace(&mut self.last_tick, self.now));
-        let silence = timeouts::KEEP_ALIVE.get() + self.lag;
+        let silence = timeouts::KEEP_ALIVE + self.lag;
         for session in self.hosts.silent_since(self.now.saturating_sub(silence)) {
             self.close(session, CloseReason::Silent);
         }
@@ -361,6 +371,8 @@ impl SchedulerState {
         self.reputation.prune(self.now);
         self.tick_searches();
         self.tick_leases();
+        // The pieces of a challenger whose lease has expired go back to the reader, before they are leased anew.
+        self.tick_trials();
         self.maintain_tasks();
     }
 

@@ -370,7 +370,7 @@ impl TlsIdentity {
             (Protocol::AnyHttp, _) => &current.any_http,
         };
         let handshake = TlsAcceptor::from(config.clone()).accept(ReadAhead::new(tcp));
-        let tls = timeout(timeouts::HANDSHAKE.get(), handshake)
+        let tls = timeout(timeouts::HANDSHAKE, handshake)
             .await
             .map_err(|_| PeerRefusal::Timeout)?
             .map_err(|error| {

@@ -39,11 +39,12 @@ impl World {
             control_plane: SimSchedulers::new(plan.schedulers)?,
             counts: SimCounters::default(),
             upstream_off: false,
+            last_thaw: 0,
             todo: VecDeque::new(),
             plan,
         };
         world.add_hosts()?;
-        world.network.add(world.plan.upstream, 1);
+        world.add_routes();
         world.plan_faults(pulls_start);
         world.schedule(pulls_start);
         Ok((world, pulls_start))
@@ -68,6 +69,10 @@ impl World {
                 zone,
                 behaviour: SimBehaviour::Honest,
                 gone: None,
+                is_restarting: false,
+                frozen_until: 0,
+                disk_stalled_until: 0,
+                partial: BTreeMap::new(),
                 sessions: Sessions::default(),
                 sessions_with: vec![None; usize::from(self.plan.schedulers)],
                 last_heartbeat: 0,
@@ -117,6 +122,18 @@ impl World {
                 SimFault::Boasters(share) => self.set_behaviour(share, SimBehaviour::Boaster),
                 SimFault::Scheduler(at) => self.fault_at(pulls_start, at, SimFaultEvent::Scheduler),
                 SimFault::Upstream(at) => self.fault_at(pulls_start, at, SimFaultEvent::Upstream),
+                SimFault::Pause(from, _) => {
+                    self.fault_at(pulls_start, from, SimFaultEvent::Pause(fault.duration()))
+                }
+                SimFault::Route(_) => {}
+                SimFault::Node(fault, None, at) => {
+                    self.fault_at(pulls_start, at, SimFaultEvent::Node(fault, None))
+                }
+                SimFault::Node(fault, Some(share), at) => {
+                    for host in self.some_hosts(share) {
+                        self.fault_at(pulls_start, at, SimFaultEvent::Node(fault, Some(host)));
+                    }
+                }
                 SimFault::Seed(at) => {
                     let seed = self.plan.rng.below(seeds.max(1) as u64);
                     let seed = u32::try_from(seed).unwrap_or(0);

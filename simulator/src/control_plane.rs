@@ -119,7 +119,8 @@ impl World {
 
     /// Opens the host's session, and sends its Hello and inventory.
     pub(crate) fn connect_to_scheduler(&mut self, host: u32, number: SchedulerNumber) {
-        if self.is_gone(host) || !self.control_plane.is_up(number) {
+        let is_open = self.nodes[host as usize].sessions_with[usize::from(number)].is_some();
+        if is_open || self.is_gone(host) || !self.control_plane.is_up(number) {
             return;
         }
         let session = SessionId(self.control_plane.sessions);

@@ -12,7 +12,7 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 
 use crate::exchange::Exchange;
-use crate::node::{ContentId, Download, SimBehaviour, SimOffer};
+use crate::node::{ContentId, Download, SimBehaviour, SimOffer, SimReaderNews};
 use crate::queue::Time;
 use crate::world::{SimEvent, SimPendingWork, World};
 
@@ -22,16 +22,14 @@ const READER: u64 = 1;
 impl World {
     /// The host's clients ask for their images.
     pub(crate) fn begin(&mut self, host: u32) {
-        if self.is_gone(host) {
-            return;
+        self.nodes[host as usize].started = Some(self.queue.now);
+        if !self.is_gone(host) {
+            self.pull_next_layers(host);
         }
-        let now = self.queue.now;
-        self.nodes[host as usize].started = Some(now);
-        self.pull_next_layers(host);
     }
 
     /// Starts the host's next layers, up to the number that it pulls concurrently.
-    fn pull_next_layers(&mut self, host: u32) {
+    pub(crate) fn pull_next_layers(&mut self, host: u32) {
         let wanted = &self.nodes[host as usize].wanted;
         let next_layers: Vec<_> = wanted
             .iter()
@@ -68,21 +66,29 @@ impl World {
         let source = described.source.clone();
         let node = &mut self.nodes[host as usize];
         let me = node.host.id.clone();
+        let restoring = node.partial.remove(&content).filter(|_| !clean);
+        let restoring = restoring.unwrap_or_else(|| held.clone());
         let join = Join {
             task: id,
             size: geometry.size(),
             repositories: vec![source.clone()],
-            held: held.clone(),
+            held: restoring.clone(),
             lease: lease.as_ref().map(|(_, lease)| LeaseClaim {
                 lease: lease.lease,
                 ranges: lease.ranges.clone(),
             }),
         };
         let sources = vec![source.into()];
-        let task = DownloadState::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
+        let mut task = DownloadState::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
+        task.set_restoring(restoring.clone());
+        if !restoring.is_empty() {
+            self.queue
+                .after(0, SimEvent::Restored(host, content, Box::new(restoring)));
+        }
         let download = Download {
             task,
             began: self.queue.now,
+            frozen_until: 0,
             parents: Vec::new(),
             exchanges: Vec::new(),
             signers: Vec::new(),
@@ -90,7 +96,8 @@ impl World {
             tainted: false,
             received: 0,
             wake: Time::MAX,
-            waited_at: None,
+            probe: None,
+            reader: SimReaderNews::default(),
         };
         node.downloads.insert(content, download);
         self.report_download_count(host);
@@ -158,6 +165,7 @@ impl World {
             .push_back(SimPendingWork::Input(host, SessionInput::Tick));
         self.tick_streams(host);
         self.tick_exchanges(host);
+        self.update_own_waits(host);
         let contents = self.nodes[host as usize].downloads.keys();
         for content in contents.copied().collect::<Vec<_>>() {
             self.task_event(host, content, TaskEvent::Tick);
@@ -201,8 +209,7 @@ impl World {
             }
             DownloadAction::Read { read, pieces, .. } => {
                 let id = self.open_exchange(self.exchange(host, content, read, pieces));
-                let wait = self.plan.upstream_latency;
-                self.queue.after(wait, SimEvent::ReadAnswered(id));
+                self.ask_upstream(host, SimEvent::ReadAnswered(id));
             }
             DownloadAction::CancelFetch(number) | DownloadAction::CancelRead(number) => {
                 self.cancel(host, content, number);
@@ -210,8 +217,7 @@ impl World {
             DownloadAction::Report(input) => {
                 self.todo.push_back(SimPendingWork::Input(host, input))
             }
-            // In the model, the registry is the same for all hosts.
-            DownloadAction::Probe { .. } => {}
+            DownloadAction::Probe { read, .. } => self.probe(host, content, read),
             // The model's clients all need the whole content, which parents then fetch anyway.
             DownloadAction::TellAwaited { .. } => {}
             // The model only counts doubts: a liar would not check its copy.

@@ -12,8 +12,8 @@ use crate::node::SimDeparture;
 use crate::queue::Time;
 use crate::world::{SimEvent, World};
 
-/// A scheduler is back this long after it ended.
-const RESTART: Time = 1_000_000_000;
+/// A scheduler or host is back this long after it ended.
+pub(crate) const RESTART: Time = 1_000_000_000;
 /// Hosts dial a scheduler again within this time.
 const REDIAL: Time = 1_000_000_000;
 /// Of several schedulers, the one that restarts.
@@ -39,6 +39,32 @@ pub(crate) enum SimFault {
     Seed(Duration),
     /// Upstream can no longer be reached.
     Upstream(Duration),
+    /// Upstream sends nothing for a time.
+    Pause(Duration, Duration),
+    /// The seeds' way to upstream has this rate.
+    Route(u64),
+    /// A passing fault of a share of the hosts or, with `None`, of one that reads upstream. It begins at the given time.
+    Node(SimNodeFault, Option<f64>, Duration),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum SimNodeFault {
+    /// Its disk writes nothing for this long.
+    Disk(Duration),
+    /// Its process stands still for this long.
+    Freeze(Duration),
+    Restart,
+}
+
+impl SimFault {
+    /// How long it lasts, if it passes.
+    pub(crate) fn duration(&self) -> Duration {
+        match *self {
+            Self::Pause(from, to) => to.saturating_sub(from),
+            Self::Node(SimNodeFault::Disk(lasts) | SimNodeFault::Freeze(lasts), ..) => lasts,
+            _ => Duration::ZERO,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -48,6 +74,10 @@ pub(crate) enum SimFaultEvent {
     SchedulerBack,
     Upstream,
     ReadsBreak,
+    Pause(Duration),
+    /// Without a host, it hits one that reads upstream.
+    Node(SimNodeFault, Option<u32>),
+    NodeBack(u32),
 }
 
 impl FromStr for SimFault {
@@ -61,6 +91,9 @@ impl FromStr for SimFault {
         let (kind, how) = what.split_once('=').unwrap_or((what, ""));
         let share = || parse_share(how);
         let moment = || when.ok_or_else(|| format!("{kind} needs a time: {kind}@4s"));
+        let span =
+            || parse_span(when.ok_or_else(|| format!("{kind} needs a time: {kind}@4s..14s"))?);
+        let hosts = || (!how.is_empty()).then(share).transpose();
         let fault = match kind {
             "die" | "leave" => {
                 let (from, to) = parse_span(when.unwrap_or("0s..10s"))?;
@@ -85,9 +118,20 @@ impl FromStr for SimFault {
             "scheduler" => Self::Scheduler(parse_time(moment()?)?),
             "seed" => Self::Seed(parse_time(moment()?)?),
             "upstream" => Self::Upstream(parse_time(moment()?)?),
+            "pause" => span().map(|(from, to)| Self::Pause(from, to))?,
+            "route" => Self::Route(crate::scenario::parse_rate(how)?),
+            "disk" | "freeze" => {
+                let (from, to) = span()?;
+                let fault = match kind {
+                    "disk" => SimNodeFault::Disk,
+                    _ => SimNodeFault::Freeze,
+                };
+                Self::Node(fault(to.saturating_sub(from)), hosts()?, from)
+            }
+            "restart" => Self::Node(SimNodeFault::Restart, hosts()?, parse_time(moment()?)?),
             _ => {
                 return Err(format!(
-                    "\"{kind}\" is none of die, leave, slow, liars, boasters, scheduler, seed, upstream"
+                    "\"{kind}\" is none of die, leave, slow, liars, boasters, scheduler, seed, upstream, pause, route, disk, freeze, restart"
                 ));
             }
         };
@@ -135,8 +179,9 @@ impl World {
             }
             SimFaultEvent::Upstream => {
                 self.upstream_off = true;
-                let upstream = self.upstream();
-                self.network.cut(upstream);
+                for route in self.routes() {
+                    self.network.cut(route);
+                }
                 let breaks = SimEvent::Fault(SimFaultEvent::ReadsBreak);
                 self.queue.after(READ_BREAKS, breaks);
             }
@@ -145,31 +190,45 @@ impl World {
                     self.end_read(read, Err(ReturnReason::Unavailable));
                 }
             }
+            SimFaultEvent::Pause(lasts) => self.pause_upstream(lasts),
+            SimFaultEvent::Node(fault, host) => {
+                let host = host.or_else(|| self.some_reader());
+                match (host.filter(|host| self.is_running(*host)), fault) {
+                    (None, _) => {}
+                    (Some(host), SimNodeFault::Disk(lasts)) => self.stall_disk(host, lasts),
+                    (Some(host), SimNodeFault::Freeze(lasts)) => self.freeze(host, lasts),
+                    (Some(host), SimNodeFault::Restart) => self.stop_for_restart(host),
+                }
+            }
+            SimFaultEvent::NodeBack(host) => self.start_again(host),
         }
     }
 
     fn host_fails(&mut self, host: u32, how: SimDeparture) {
         let node = &mut self.nodes[host as usize];
-        if node.gone.is_some() {
+        if node.gone.is_some() && !std::mem::take(&mut node.is_restarting) {
             return;
         }
-        node.gone = Some(how);
-        let downloads = std::mem::take(&mut node.downloads);
-        let measured = node.finished.is_none() && !node.failed;
-        if measured && self.is_measured(host) {
+        if node.finished.is_none() && !node.failed && self.is_measured(host) {
             self.counts.unfinished -= 1;
         }
+        self.stop_process(host, how);
+        if self.nodes[host as usize].host.role == Role::Seed {
+            self.counts.seeds_lost += 1;
+        }
+    }
+
+    pub(crate) fn stop_process(&mut self, host: u32, how: SimDeparture) {
+        let node = &mut self.nodes[host as usize];
+        node.gone = Some(how);
+        let downloads = std::mem::take(&mut node.downloads);
         let own = downloads.values().flat_map(|one| &one.exchanges);
-        let own = own.map(|(_, id)| id);
-        for exchange in own {
+        for (_, exchange) in own {
             self.close(*exchange);
         }
         self.network.cut(host);
         if how == SimDeparture::Left {
             self.connections_close(host);
-        }
-        if self.nodes[host as usize].host.role == Role::Seed {
-            self.counts.seeds_lost += 1;
         }
     }
 
@@ -211,7 +270,22 @@ mod tests {
             "scheduler@500ms".parse(),
             Ok(SimFault::Scheduler(second / 2))
         );
+        assert_eq!(
+            "pause@1s..3s".parse(),
+            Ok(SimFault::Pause(second, second * 3))
+        );
+        assert_eq!(
+            "disk@1s..3s".parse(),
+            Ok(SimFault::Node(SimNodeFault::Disk(second * 2), None, second))
+        );
+        assert_eq!(
+            "restart=50%@1s".parse(),
+            Ok(SimFault::Node(SimNodeFault::Restart, Some(0.5), second))
+        );
         for bad in [
+            "pause",
+            "route=fast",
+            "freeze=2@1s..2s",
             "",
             "die",
             "die=20",

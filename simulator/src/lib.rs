@@ -20,9 +20,12 @@ mod plan;
 mod plot;
 mod queue;
 mod report;
+mod restart;
 mod scenario;
+mod stall;
 mod transfer;
 mod uploader;
+mod upstream;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -42,8 +45,11 @@ const RUN_TIMEOUT: (f64, Duration) = (20.0, Duration::from_secs(120));
 /// The scenario's flags contradict each other.
 pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
     let plan = SimPlan::new(scenario)?;
-    let timeout =
-        RUN_TIMEOUT.1 + scenario.join + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
+    let stalls: Duration = plan.faults.iter().map(|fault| fault.duration()).sum();
+    let timeout = RUN_TIMEOUT.1
+        + scenario.join
+        + stalls
+        + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
     let began = Instant::now();
     let (mut world, pulls_start) = World::new(plan).map_err(|invalid| invalid.to_string())?;
     world.run(pulls_start.saturating_add(queue::nanos(timeout)));
@@ -55,5 +61,7 @@ pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
     ))
 }
 
+#[cfg(test)]
+mod random_schedules;
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,11 @@
 //! The model network: every host has an uplink and a downlink of a certain rate, the transfers on a
 //! link take turns chunk by chunk, and no transfer has more than a window of chunks on its way.
 //!
-//! Nothing is lost and the core is never full: what is measured is how well the rates are used.
+//! The core is never full: what is measured is how well the rates are used. Only an uplink with a queue loses packets.
 
 use std::collections::VecDeque;
 
-use crate::queue::{Queue, Time};
+use crate::queue::{Queue, SimRng, Time};
 
 /// Transfers take turns on a link by chunks of this size.
 const CHUNK: u64 = 256 << 10;
@@ -13,6 +13,8 @@ const CHUNK: u64 = 256 << 10;
 const CHUNK_TIME: Time = 50_000_000;
 /// Chunks of one transfer that are sent and have not been taken in: a TCP window of 1.5 MiB.
 const WINDOW: u32 = 6;
+/// Behind a full queue, one chunk in this many is lost. Its transfer waits for one, two or four times the queue's delay.
+const LOSS: u64 = 40;
 
 /// A transfer's slot, and a generation that tells reuses of the slot apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -29,6 +31,8 @@ pub(crate) enum SimLinkEvent {
     Reached(TransferId, u32),
     /// A chunk has passed the receiver's downlink.
     Passed(TransferId, u32),
+    /// A transfer goes on after a loss.
+    Retransmit(TransferId),
 }
 
 #[derive(Debug, PartialEq)]
@@ -63,12 +67,22 @@ struct SimLink {
     down: u64,
     send_queue: VecDeque<TransferId>,
     sending: Option<(TransferId, u32)>,
+    /// The uplink sends nothing until then.
+    up_free: Time,
     down_free: Time,
+    /// The delay of the uplink's queue when it is full, and the source of its losses.
+    queue: Option<(Time, SimRng)>,
 }
 
 impl SimLink {
     fn chunk(&self) -> u64 {
         (self.up * CHUNK_TIME / 1_000_000_000).clamp(1, CHUNK)
+    }
+
+    /// How long the transfer that has just sent a chunk waits, if the chunk is lost. A single transfer loses none.
+    fn loss(&mut self) -> Option<Time> {
+        let (delay, losses) = self.queue.as_mut().filter(|_| self.send_queue.len() > 1)?;
+        (losses.below(LOSS) == 0).then(|| *delay << losses.below(3))
     }
 }
 
@@ -98,13 +112,39 @@ impl Network {
             down: down.max(1),
             send_queue: VecDeque::new(),
             sending: None,
+            up_free: 0,
             down_free: 0,
+            queue: None,
         });
     }
 
     /// The host sends at another rate.
     pub(crate) fn set_up(&mut self, host: u32, up: u64) {
         self.links[host as usize].up = up.max(1);
+    }
+
+    /// Puts a queue in front of the host's uplink, which delays by `delay` when it is full.
+    pub(crate) fn set_queue(&mut self, host: u32, delay: Time, losses: SimRng) {
+        self.links[host as usize].queue = Some((delay, losses));
+    }
+
+    /// When a short message that the host sends now has left its uplink.
+    pub(crate) fn message_sent_at(&self, host: u32, now: Time) -> Time {
+        let link = &self.links[host as usize];
+        let full = link.queue.as_ref().filter(|_| link.sending.is_some());
+        link.up_free.max(now) + full.map_or(0, |(delay, _)| *delay)
+    }
+
+    /// The host sends nothing until then.
+    pub(crate) fn hold_uplink(&mut self, host: u32, until: Time) {
+        let link = &mut self.links[host as usize];
+        link.up_free = link.up_free.max(until);
+    }
+
+    /// The host takes in nothing until then, and its senders stop when their windows are full.
+    pub(crate) fn hold_downlink(&mut self, host: u32, until: Time) {
+        let link = &mut self.links[host as usize];
+        link.down_free = link.down_free.max(until);
     }
 
     pub(crate) fn send<E: From<SimLinkEvent>>(
@@ -158,6 +198,11 @@ impl Network {
             SimLinkEvent::Passed(id, bytes) => {
                 self.passed(queue, id)?;
                 return Some(SimTransferProgress::BytesArrived(id, bytes));
+            }
+            SimLinkEvent::Retransmit(id) => {
+                let from = self.get(id)?.from;
+                self.links[from as usize].send_queue.push_back(id);
+                self.next_chunk(queue, from);
             }
         }
         None
@@ -229,7 +274,12 @@ impl Network {
             } else {
                 queue.after(latency, SimLinkEvent::Reached(id, bytes).into());
             }
-            self.enqueue(id);
+            if self.enqueue(id)
+                && let Some(wait) = self.links[host as usize].loss()
+            {
+                self.links[host as usize].send_queue.pop_back();
+                queue.after(wait, SimLinkEvent::Retransmit(id).into());
+            }
         }
         self.next_chunk(queue, host);
         moved
@@ -282,7 +332,8 @@ impl Network {
             let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
             let link = &mut self.links[host as usize];
             link.sending = Some((id, bytes));
-            queue.after(time_for(bytes, link.up), SimLinkEvent::Sent(host).into());
+            let sent_at = link.up_free.max(queue.now) + time_for(bytes, link.up);
+            queue.at(sent_at, SimLinkEvent::Sent(host).into());
             return;
         }
     }

@@ -11,8 +11,11 @@ use darner_mirror::sources::swarm::sessions::Sessions;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::Repository;
+use darner_proto::peer::ReaderReport;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::pulls::WaitCause;
+use darner_proto::timeouts;
 use darner_scheduler::swarm::SessionId;
 
 use crate::exchange::ExchangeId;
@@ -128,6 +131,11 @@ pub(crate) struct SimNode {
     pub(crate) zone: u16,
     pub(crate) behaviour: SimBehaviour,
     pub(crate) gone: Option<SimDeparture>,
+    pub(crate) is_restarting: bool,
+    pub(crate) frozen_until: Time,
+    pub(crate) disk_stalled_until: Time,
+    /// The pieces that an earlier process wrote.
+    pub(crate) partial: BTreeMap<ContentId, PieceSet>,
     pub(crate) sessions: Sessions,
     /// The open session with each scheduler.
     pub(crate) sessions_with: Vec<Option<SessionId>>,
@@ -151,7 +159,10 @@ pub(crate) struct SimNode {
 #[derive(Debug)]
 pub(crate) struct Download {
     pub(crate) task: DownloadState,
+    /// When it began, plus the time that its clock has skipped.
     pub(crate) began: Time,
+    /// Its clock stands still until then.
+    pub(crate) frozen_until: Time,
     pub(crate) parents: Vec<SimFollowedParent>,
     /// By the task's numbers, which only grow.
     pub(crate) exchanges: Vec<(u64, ExchangeId)>,
@@ -164,8 +175,35 @@ pub(crate) struct Download {
     pub(crate) received: u64,
     /// When it is to be woken next.
     pub(crate) wake: Time,
-    /// The newest report from a parent that a read waits for upstream.
-    pub(crate) waited_at: Option<Time>,
+    /// The number of its probe that is under way.
+    pub(crate) probe: Option<u64>,
+    pub(crate) reader: SimReaderNews,
+}
+
+/// What a host knows of the readers of a content, with the times of the model's clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SimReaderNews {
+    pub(crate) wait: Option<(WaitCause, Time)>,
+    pub(crate) last_byte_at: Option<Time>,
+}
+
+impl SimReaderNews {
+    /// Keeps the newer of each.
+    pub(crate) fn merge(&mut self, other: Self) {
+        let both = self.wait.into_iter().chain(other.wait);
+        self.wait = both.max_by_key(|(_, at)| *at);
+        self.last_byte_at = self.last_byte_at.max(other.last_byte_at);
+    }
+
+    pub(crate) fn report(self, now: Time) -> ReaderReport {
+        let age = |at| Duration::from_nanos(now.saturating_sub(at));
+        let wait = self.wait.map(|(cause, at)| (cause, age(at)));
+        ReaderReport {
+            wait: wait.filter(|(_, age)| *age < timeouts::READER_REPORT_LIFETIME),
+            last_byte: self.last_byte_at.map(age),
+            found_unavailable: false,
+        }
+    }
 }
 
 /// A parent whose availability stream is open.
@@ -197,6 +235,13 @@ pub(crate) struct Follower {
     pub(crate) unannounced: Vec<u32>,
 }
 
+impl SimNode {
+    /// Until then it takes in no bytes, and does not blame its parents for that.
+    pub(crate) fn stalled_until(&self) -> Time {
+        self.frozen_until.max(self.disk_stalled_until)
+    }
+}
+
 impl Download {
     /// The exchange with the task's request number `number`.
     pub(crate) fn exchange(&self, number: u64) -> Option<ExchangeId> {
@@ -219,7 +264,7 @@ impl Download {
 
     /// The download's own clock.
     pub(crate) fn clock(&self, now: Time) -> Duration {
-        Duration::from_nanos(now - self.began)
+        Duration::from_nanos(now.max(self.frozen_until) - self.began)
     }
 }
 

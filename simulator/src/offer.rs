@@ -6,12 +6,13 @@ use std::rc::Rc;
 use darner_mirror::content::downloads::state::DownloadEvent as TaskEvent;
 use darner_mirror::frontends::peers::uploads::{UploadChildId, UploadEvent as Upload};
 use darner_proto::id::Role;
-use darner_proto::peer::WAITING_REPORT_LIFETIME;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;
 use darner_proto::timeouts;
 
-use crate::node::{ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent};
+use crate::node::{
+    ContentId, Download, Follower, SimBehaviour, SimDeparture, SimFollowedParent, SimReaderNews,
+};
 use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, World};
 
@@ -26,8 +27,7 @@ pub(crate) struct SimAvailabilityFrame {
     lacks_hashes: bool,
     received: u64,
     complete: bool,
-    /// When the parent, or a node that it has heard of, last waited for upstream's response.
-    waited_at: Option<Time>,
+    reader: SimReaderNews,
 }
 
 impl World {
@@ -36,7 +36,7 @@ impl World {
         let back = self.latency(parent, child);
         let (wait, failure) = match self.departure_of(parent) {
             Some(SimDeparture::Left) => (back, FailureKind::Unreachable),
-            Some(SimDeparture::Died) => (nanos(timeouts::CONNECT.get()), FailureKind::Unreachable),
+            Some(SimDeparture::Died) => (nanos(timeouts::CONNECT), FailureKind::Unreachable),
             None if self.offers(parent, content) => return self.follows(child, parent, content),
             None => (back, FailureKind::NotHeld),
         };
@@ -112,7 +112,7 @@ impl World {
             lacks_hashes: node.behaviour == SimBehaviour::Boaster,
             received: node.downloads.get(&content).map_or(1, |one| one.received),
             complete: false,
-            waited_at: None,
+            reader: self.reader_news(parent, content),
             available,
         }
     }
@@ -162,7 +162,6 @@ impl World {
         let full = offer.held.is_full();
         let common = Rc::new(SimAvailabilityFrame {
             complete: full,
-            waited_at: self.waiting_report(host, content).filter(|_| heartbeat),
             ..self.new_frame(host, content, runs(&fresh))
         });
         let mut stay = Vec::with_capacity(children.len());
@@ -210,16 +209,19 @@ impl World {
         }
     }
 
-    /// The time of the newest report that the host passes on of a read that waits for upstream.
-    fn waiting_report(&self, host: u32, content: ContentId) -> Option<Time> {
-        if self.waits_for_upstream(host, content) {
-            return Some(self.queue.now);
+    /// What the host waits for as a reader, or else what it has heard of other readers.
+    fn reader_news(&self, host: u32, content: ContentId) -> SimReaderNews {
+        let Some(download) = self.nodes[host as usize].downloads.get(&content) else {
+            return SimReaderNews::default();
+        };
+        let own = download
+            .task
+            .reader_wait()
+            .map(|cause| (cause, self.queue.now));
+        SimReaderNews {
+            wait: own.or(download.reader.wait),
+            ..download.reader
         }
-        let at = self.nodes[host as usize]
-            .downloads
-            .get(&content)?
-            .waited_at?;
-        (self.queue.now - at < nanos(WAITING_REPORT_LIFETIME)).then_some(at)
     }
 
     /// Whether the child has all pieces of the frame, so that its task would ignore it.
@@ -237,6 +239,11 @@ impl World {
         frame: Rc<SimAvailabilityFrame>,
     ) {
         let now = self.queue.now;
+        if self.is_any_frozen() && self.is_frozen(child) {
+            return self
+                .queue
+                .at(now, SimEvent::FrameArrived(child, content, frame));
+        }
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
         if !frame.complete
             && let Some(inbox) = inboxes.get_mut(child as usize)
@@ -290,7 +297,7 @@ impl World {
             return;
         };
         parents[at].active_at = now;
-        download.waited_at = download.waited_at.max(frame.waited_at);
+        download.reader.merge(frame.reader);
         let clock = download.clock(now);
         let Download {
             task,
@@ -309,13 +316,11 @@ impl World {
             available: frame.available.clone(),
             runs,
             received_bytes: frame.received,
+            reader: frame.reader.report(now),
         };
         let actions = task.apply(clock, offered);
         let ended = frame.complete.then(|| parents.swap_remove(at).id);
         self.task_decided(child, content, actions);
-        if frame.waited_at.is_some() {
-            self.task_event(child, content, TaskEvent::Waiting);
-        }
         if let Some(parent) = ended {
             let failure = None;
             self.task_event(child, content, TaskEvent::LinkClosed { parent, failure });
@@ -409,7 +414,7 @@ impl World {
             };
             let parents = download.parents.iter();
             let dead = parents.filter(|one| {
-                now - active_at(one) >= nanos(timeouts::AVAILABILITY_STREAM.get())
+                now - active_at(one) >= nanos(timeouts::AVAILABILITY_STREAM)
                     && self.nodes[one.parent as usize].behaviour != SimBehaviour::Boaster
             });
             silent.extend(dead.map(|one| (*content, one.parent)));

@@ -22,6 +22,7 @@ pub(crate) struct SimPlan {
     pub(crate) down: u64,
     pub(crate) up: u64,
     pub(crate) upstream: u64,
+    pub(crate) seed_limit: Option<u64>,
     pub(crate) store_rate: Option<u64>,
     pub(crate) slots: u32,
     pub(crate) ranges: bool,
@@ -31,6 +32,7 @@ pub(crate) struct SimPlan {
     /// Nanoseconds: within a zone, and between zones.
     pub(crate) latency: (u64, u64),
     pub(crate) upstream_latency: u64,
+    pub(crate) upstream_queue: Option<u64>,
     pub(crate) join: Duration,
     pub(crate) settle: Duration,
     pub(crate) faults: Vec<SimFault>,
@@ -60,6 +62,7 @@ impl SimPlan {
             down: args.link,
             up: args.up_link.unwrap_or(args.link),
             upstream: args.upstream,
+            seed_limit: args.seed_limit,
             store_rate: args.store,
             slots: args.upload_slots,
             ranges: !args.no_ranges,
@@ -67,6 +70,7 @@ impl SimPlan {
             layers_in_parallel: args.layers_at_once.map_or(layers, usize::from).max(1),
             latency: (crate::queue::nanos(near), crate::queue::nanos(far)),
             upstream_latency: crate::queue::nanos(args.upstream_latency),
+            upstream_queue: args.upstream_queue.map(crate::queue::nanos),
             join: args.join,
             settle: SETTLE,
             faults: args.fault.clone(),
@@ -82,6 +86,15 @@ impl SimPlan {
     /// Bytes of one image.
     pub(crate) fn image_bytes(&self) -> u64 {
         self.bytes() / self.images as u64
+    }
+
+    /// The rate of the seeds' own way to upstream, if they do not use that of the mirrors.
+    pub(crate) fn seed_route(&self) -> Option<u64> {
+        let routes = self.faults.iter().filter_map(|fault| match fault {
+            SimFault::Route(rate) => Some(*rate),
+            _ => None,
+        });
+        routes.chain(self.seed_limit).min()
     }
 
     /// The least time in seconds that any scheme needs, with the capacity that the faults leave:
@@ -102,13 +115,17 @@ impl SimPlan {
                 SimFault::Liars(share) => uploaders -= share,
                 SimFault::Boasters(share) => uploaders -= share,
                 SimFault::Seed(_) => seeds -= 1.0,
-                SimFault::Scheduler(_) | SimFault::Upstream(_) => {}
+                SimFault::Scheduler(_)
+                | SimFault::Upstream(_)
+                | SimFault::Pause(..)
+                | SimFault::Route(_)
+                | SimFault::Node(..) => {}
             }
         }
         let (up, down) = (self.up as f64, self.down as f64);
         let peers = self.peers as f64;
         let entry = if seeds > 0.0 {
-            (self.upstream as f64).min(seeds * down)
+            (self.upstream.min(self.seed_limit.unwrap_or(u64::MAX)) as f64).min(seeds * down)
         } else {
             (self.upstream as f64).min(peers * down)
         };

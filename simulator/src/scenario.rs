@@ -43,6 +43,12 @@ pub struct SimScenario {
     /// What upstream sends to all readers together
     #[arg(long, value_name = "BYTES/s", default_value = "1GB/s", value_parser = parse_rate)]
     pub(crate) upstream: u64,
+    /// Delay of the queue in front of upstream's link when it is full; transfers then lose packets
+    #[arg(long, value_name = "TIME", value_parser = fault::parse_time)]
+    pub(crate) upstream_queue: Option<Duration>,
+    /// The operator's limit on what the seeds read upstream, all together
+    #[arg(long, value_name = "BYTES/s", value_parser = parse_rate)]
+    pub(crate) seed_limit: Option<u64>,
     /// Upstream ignores range requests and sends whole layers
     #[arg(long)]
     pub(crate) no_ranges: bool,
@@ -102,7 +108,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
     }
 }
 
-fn parse_rate(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     let rate = values::rate(text)?.for_flag();
     if rate < 1000 {
         return Err("a rate is at least 1kB/s".to_owned());

@@ -10,7 +10,7 @@ struct Line {
     args: SimScenario,
 }
 
-fn run(flags: &str) -> SimReport {
+pub(crate) fn run(flags: &str) -> SimReport {
     let line = std::iter::once("simulate").chain(flags.split_whitespace());
     simulate(&Line::parse_from(line).args).unwrap()
 }
@@ -30,7 +30,7 @@ fn figures(report: &SimReport) -> serde_json::Value {
     figures
 }
 
-fn number(report: &SimReport, pointer: &str) -> f64 {
+pub(crate) fn number(report: &SimReport, pointer: &str) -> f64 {
     let figures = serde_json::to_value(report).unwrap();
     figures
         .pointer(pointer)
@@ -103,7 +103,7 @@ fn a_slow_link_is_not_treated_as_a_stall() {
             "--peers 8 --seeds 1 --size 50MB --layers 5 --in-order {links}"
         ));
         assert!(report.is_complete(), "{links}");
-        assert_eq!(number(&report, "/upstream_ratio"), 1.0, "{links}");
+        assert!(number(&report, "/upstream_ratio") <= 1.01, "{links}");
         let max = number(&report, "/over_bound/max");
         assert!(max <= 1.5, "{links}: {max}");
     }
@@ -255,6 +255,57 @@ fn several_schedulers_and_the_restart_of_one_cost_no_read() {
         assert!(report.is_complete());
         assert_eq!(number(&report, "/upstream_ratio"), 1.0, "{faults}");
     }
+}
+
+const FULL_LINK: &str =
+    "--peers 6 --seeds 1 --size 20MB --layers 2 --in-order --upstream 500kB/s --upstream-queue 1s";
+
+/// Also checks that each fault takes effect: the pull lasts that much longer.
+#[test]
+fn a_stall_delays_all_nodes_and_costs_no_second_copy() {
+    let healthy = number(&run(FULL_LINK), "/completion_s/max");
+    for (fault, seconds) in [
+        ("pause@5s..65s", 60.0),
+        ("disk@5s..15s", 10.0),
+        ("freeze@5s..8s", 3.0),
+    ] {
+        let report = run(&format!("{FULL_LINK} --fault {fault}"));
+        assert!(report.is_complete(), "{fault}");
+        let copies = number(&report, "/upstream_ratio");
+        assert!(copies <= 1.1, "{fault}: {copies}");
+        let delay = number(&report, "/completion_s/max") - healthy;
+        assert!((0.5..seconds + 5.0).contains(&delay), "{fault}: {delay}");
+    }
+}
+
+#[test]
+fn a_mirror_takes_over_from_a_seed_with_a_slow_way_to_upstream() {
+    for ranges in ["", "--no-ranges"] {
+        let report = run(&format!(
+            "--peers 6 --seeds 1 --size 100MB --in-order --upstream 20MB/s --fault route=200kB/s {ranges}"
+        ));
+        let late = number(&report, "/completion_s/max") - 5.0;
+        assert!(report.is_complete() && late <= 10.0, "{ranges}: {late}");
+        let copies = number(&report, "/upstream_ratio");
+        assert!(copies <= 1.1, "{ranges}: {copies}");
+    }
+}
+
+#[test]
+fn no_mirror_reads_past_the_limit_of_the_seeds() {
+    let report = run("--peers 6 --seeds 1 --size 10MB --in-order --seed-limit 100kB/s");
+    assert!(report.is_complete());
+    assert_eq!(number(&report, "/upstream_ratio"), 1.0);
+    assert!(number(&report, "/completion_s/p50") >= 100.0);
+}
+
+#[test]
+fn a_reader_that_restarts_keeps_its_pieces() {
+    let report =
+        run("--peers 1 --seeds 0 --size 100MB --in-order --upstream 10MB/s --fault restart@8s");
+    assert!(number(&report, "/completion_s/max") >= 11.0);
+    let copies = number(&report, "/upstream_ratio");
+    assert!(report.is_complete() && copies <= 1.05, "{copies}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use darner_mirror::content::downloads::state::{DownloadEvent as TaskEvent, Reque
 use darner_mirror::frontends::peers::uploads::UploadEvent as Upload;
 use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
-use darner_proto::scheduler::{FailureKind, ReturnReason};
+use darner_proto::scheduler::FailureKind;
 use darner_proto::timeouts;
 
 use crate::exchange::{Exchange, ExchangeId};
@@ -20,8 +20,6 @@ use crate::world::{SimEvent, World};
 const STALL_TIMEOUT: Time = 2_000_000_000;
 /// A transfer that takes longer reports progress before its piece is complete.
 const PROGRESS_AFTER: Time = 500_000_000;
-/// A read reports that it is waiting for upstream after this long.
-const WAITING_EVERY: Time = 1_000_000_000;
 
 impl World {
     pub(crate) fn open_exchange(&mut self, exchange: Exchange) -> ExchangeId {
@@ -154,6 +152,9 @@ impl World {
         }
         if let Some(download) = self.nodes[child as usize].downloads.get_mut(&content) {
             download.received += u64::from(bytes);
+            if parent.is_none() && download.task.reads_for_all() {
+                download.reader.last_byte_at = Some(now);
+            }
         }
         if parent.is_none() {
             let bytes = u64::from(bytes);
@@ -244,57 +245,6 @@ impl World {
         }
     }
 
-    /// Whether the host has asked upstream for some of the content, some time ago, and has no answer.
-    pub(crate) fn waits_for_upstream(&self, host: u32, content: ContentId) -> bool {
-        let download = self.nodes[host as usize].downloads.get(&content);
-        let open = download.into_iter().flat_map(|one| &one.exchanges);
-        let mut open = open.filter_map(|(_, id)| self.exchanges.get(*id));
-        open.any(|one| {
-            let waits = one.parent.is_none() && one.answered.is_none();
-            waits && self.queue.now - one.active_at >= WAITING_EVERY
-        })
-    }
-
-    /// Upstream answers a read.
-    pub(crate) fn read_answered(&mut self, id: ExchangeId) {
-        if self.upstream_off {
-            return self.end_read(id, Err(ReturnReason::Unavailable));
-        }
-        let now = self.queue.now;
-        let Some(exchange) = self.exchanges.get_mut(id) else {
-            return;
-        };
-        let (child, content, read) = (exchange.child, exchange.content, exchange.number);
-        let geometry = self.contents[usize::from(content)].geometry;
-        let ranged = self.plan.ranges;
-        if !ranged {
-            exchange.pieces = 0..geometry.pieces();
-            exchange.piece = 0;
-        }
-        let pieces = exchange.pieces.clone();
-        exchange.answered = Some(now);
-        let bytes = geometry.bytes_of_run(pieces.start, pieces.end - pieces.start);
-        let ends = (self.upstream(), child);
-        let bytes = bytes.end - bytes.start;
-        let transfer = self.network.send(&mut self.queue, ends, bytes, 0);
-        self.exchanges.carry(id, transfer);
-        self.counts.upstream_requests += 1;
-        self.task_event(child, content, TaskEvent::ReadAnswered { read, ranged });
-    }
-
-    /// The link of upstream comes after those of the hosts.
-    pub(crate) fn upstream(&self) -> u32 {
-        u32::try_from(self.nodes.len()).unwrap_or(u32::MAX)
-    }
-
-    pub(crate) fn end_read(&mut self, id: ExchangeId, result: Result<(), ReturnReason>) {
-        if let Some(exchange) = self.close(id) {
-            let read = exchange.number;
-            let ended = TaskEvent::ReadEnded { read, result };
-            self.task_event(exchange.child, exchange.content, ended);
-        }
-    }
-
     pub(crate) fn end_exchange(&mut self, id: ExchangeId, end: RequestEnd) {
         if let Some(exchange) = self.close(id) {
             let request = exchange.number;
@@ -304,8 +254,11 @@ impl World {
     }
 
     pub(crate) fn cancel(&mut self, host: u32, content: ContentId, number: u64) {
-        let download = self.nodes[host as usize].downloads.get(&content);
-        if let Some(id) = download.and_then(|one| one.exchange(number)) {
+        let Some(download) = self.nodes[host as usize].downloads.get_mut(&content) else {
+            return;
+        };
+        download.probe.take_if(|probe| *probe == number);
+        if let Some(id) = download.exchange(number) {
             self.close(id);
         }
     }
@@ -332,7 +285,7 @@ impl World {
         Some(exchange)
     }
 
-    /// Times out silent parents, and reports slow transfers and waiting reads to their tasks.
+    /// Times out silent parents, and reports slow transfers to their tasks.
     pub(crate) fn tick_exchanges(&mut self, host: u32) {
         let now = self.queue.now;
         let downloads = self.nodes[host as usize].downloads.values();
@@ -345,24 +298,20 @@ impl World {
             let last_arrival = one
                 .transfer
                 .map_or(0, |id| self.network.last_batched_arrival(id));
-            let silent = now - one.active_at.max(last_arrival.min(now));
+            let excused_until = self.nodes[host as usize].stalled_until();
+            let silent = now.saturating_sub(one.active_at.max(last_arrival).max(excused_until));
             match one.answered {
                 Some(_) if silent >= STALL_TIMEOUT => late.push(*id),
                 Some(at) if now - at >= PROGRESS_AFTER && silent < PROGRESS_AFTER => {
                     slow.push(one.content);
                 }
-                None if silent >= nanos(timeouts::PEER_RESPONSE.get()) => late.push(*id),
+                None if silent >= nanos(timeouts::PEER_RESPONSE) => late.push(*id),
                 _ => {}
             }
         }
         slow.dedup();
         for content in slow {
             self.task_event(host, content, TaskEvent::PartialPiece);
-        }
-        let contents = self.nodes[host as usize].downloads.keys().copied();
-        let waiting = contents.filter(|content| self.waits_for_upstream(host, *content));
-        for content in waiting.collect::<Vec<_>>() {
-            self.task_event(host, content, TaskEvent::Waiting);
         }
         for id in late {
             self.counts.timeouts += 1;

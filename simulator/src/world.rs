@@ -9,6 +9,7 @@ use darner_mirror::content::downloads::state::{
     DownloadAction, DownloadEvent as TaskEvent, RequestEnd,
 };
 use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
+use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::SessionId;
 
@@ -61,6 +62,12 @@ pub(crate) enum SimEvent {
     Written(ExchangeId, u32),
     /// Upstream's response, or its failure, arrives.
     ReadAnswered(ExchangeId),
+    /// The byte for the probe with this number arrives.
+    ProbeAnswered(u32, ContentId, u64),
+    /// A host has checked the pieces that it wrote before a restart.
+    Restored(u32, ContentId, Box<PieceSet>),
+    /// An input that a frozen host has not seen yet.
+    Input(u32, Box<SessionInput>),
     Fault(SimFaultEvent),
 }
 
@@ -90,6 +97,8 @@ pub(crate) struct World {
     pub(crate) control_plane: SimSchedulers,
     pub(crate) counts: SimCounters,
     pub(crate) upstream_off: bool,
+    /// No host is frozen from then on.
+    pub(crate) last_thaw: Time,
     pub(crate) todo: VecDeque<SimPendingWork>,
 }
 
@@ -103,7 +112,10 @@ impl World {
             if self.queue.now > limit {
                 break;
             }
-            self.dispatch(event);
+            match self.thaw_for(&event) {
+                Some(thaw) => self.queue.at(thaw, event),
+                None => self.dispatch(event),
+            }
             while let Some(todo) = self.todo.pop_front() {
                 self.carry_out(todo);
             }
@@ -145,6 +157,13 @@ impl World {
             SimEvent::UploadTimer(host) => self.upload_timer(host),
             SimEvent::Written(id, piece) => self.written(id, piece),
             SimEvent::ReadAnswered(id) => self.read_answered(id),
+            SimEvent::ProbeAnswered(host, content, number) => {
+                self.probe_answered(host, content, number)
+            }
+            SimEvent::Restored(host, content, pieces) => self.restored(host, content, &pieces),
+            SimEvent::Input(host, input) => {
+                self.todo.push_back(SimPendingWork::Input(host, *input))
+            }
             SimEvent::Fault(failing) => self.fail(failing),
         }
     }
@@ -153,6 +172,10 @@ impl World {
         match todo {
             SimPendingWork::Task(host, content, action) => self.do_task(host, content, action),
             SimPendingWork::Session(host, output) => self.do_session(host, output),
+            SimPendingWork::Input(host, input) if self.is_frozen(host) => {
+                let thaw = self.nodes[host as usize].frozen_until;
+                self.queue.at(thaw, SimEvent::Input(host, Box::new(input)));
+            }
             SimPendingWork::Input(host, input) => {
                 let outputs = self.nodes[host as usize].sessions.apply(input);
                 let todo = outputs

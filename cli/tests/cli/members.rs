@@ -517,7 +517,14 @@ impl MembershipSimulation {
         let request = self.lookup_count;
         self.lookups.insert(request, key);
         self.at(LOOKUP_TIMEOUT, SimEvent::Overdue(request));
-        self.input(requester, SessionInput::Find { request, key });
+        self.input(
+            requester,
+            SessionInput::Find {
+                request,
+                key,
+                with_downloads: false,
+            },
+        );
     }
 
     fn found(&mut self, request: u64, holders: &[Host]) {

@@ -229,6 +229,8 @@ impl Fleet {
                 upstream_ranges: None,
                 rates: self.rates(node),
                 queued: false,
+                wait: None,
+                is_complaint: false,
             };
             self.send(node, &NodeMessage::Progress(progress)).await?;
             self.nodes[node].pieces += run;

@@ -46,7 +46,7 @@ fn max_requests(bytes: u64) -> usize {
 }
 
 fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {
-    scene::run_healthy(name, async |scene| {
+    scene::run(name, async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
         let image = &upstream.images.big;
@@ -95,7 +95,7 @@ async fn check_sources(cluster: &TestCluster, image: &TestImage) -> Result<()> {
 
 #[test]
 fn without_seeds_one_mirror_reads_upstream_for_the_cluster() {
-    scene::run_healthy("cluster_without_seeds", async |scene| {
+    scene::run("cluster_without_seeds", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(0).mirrors(4);
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
@@ -108,7 +108,7 @@ fn without_seeds_one_mirror_reads_upstream_for_the_cluster() {
 
 #[test]
 fn an_index_and_a_tiny_image_are_shared_between_nodes() {
-    scene::run_healthy("cluster_small_images", async |scene| {
+    scene::run("cluster_small_images", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(2).mirrors(3);
         let cluster = TestCluster::start(scene, &upstream, shape).await?;

@@ -47,7 +47,7 @@ fn a_healthy_cluster_reads_one_copy() {
         ("gossip", ClusterLayout::Gossip, ContentKind::Image),
         ("no_room", ClusterLayout::Seeds(1), ContentKind::WithoutRoom),
     ] {
-        scene::run_healthy(&format!("state_healthy_{name}"), async |scene| {
+        scene::run(&format!("state_healthy_{name}"), async |scene| {
             let (_, copies) = compare(scene, layout, ClusterFault::None, kind).await?;
             ensure!(copies == 1.0, "{copies} copies");
             Ok(())

@@ -65,7 +65,7 @@ fn compare(remainder: usize) -> Result<()> {
     let mut seeds: Vec<_> = replayed.map_or_else(|| (0..runs).collect(), |seed| vec![seed]);
     seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);
     for seeds in seeds.chunks(SEEDS_PER_SCENE) {
-        scene::run_healthy(
+        scene::run(
             &format!("comparison_from_seed_{}", seeds[0]),
             async |scene| {
                 let runs = run_seeds(scene, SHAPES[remainder], seeds).await?;

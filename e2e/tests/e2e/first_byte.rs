@@ -175,7 +175,9 @@ fn a_mirror_waiting_for_its_seed_does_not_also_read_a_slow_registry() {
         }
         let requests = upstream.request_log().of_blob(&blob.digest);
         let sent: u64 = requests.iter().map(|request| request.bytes).sum();
-        ensure!(sent == blob.size, "{}", upstream.request_log().describe());
+        // The pieces of a trial may be on their way to the seed too, once the registry is fast again.
+        let most = blob.size + 2 * MIN_PIECE_LENGTH;
+        ensure!(sent <= most, "{}", upstream.request_log().describe());
         Ok(())
     });
 }

@@ -106,7 +106,11 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
                 let key = Digest::sha256(&number.to_be_bytes());
                 let request = number;
                 if session
-                    .send(NodeMessage::Find { request, key })
+                    .send(NodeMessage::Find {
+                        request,
+                        key,
+                        with_downloads: false,
+                    })
                     .await
                     .is_err()
                 {

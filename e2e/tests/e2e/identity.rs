@@ -217,7 +217,7 @@ fn joining_under_the_name_of_a_live_member_is_refused() {
 
 #[test]
 fn a_real_client_pulls_through_a_cluster_with_certificates() {
-    scene::run_healthy("identity_client", async |scene| {
+    scene::run("identity_client", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
         let image = &upstream.images.middle;

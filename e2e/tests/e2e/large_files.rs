@@ -49,7 +49,7 @@ async fn read(request: RequestBuilder, range: Range<usize>) -> Result<Bytes> {
 
 #[test]
 fn a_file_leaves_its_server_once_and_only_when_a_client_wants_more_than_its_ends() {
-    scene::run_healthy("large_files", async |scene| {
+    scene::run("large_files", async |scene| {
         let content = Bytes::from(noise(1, SIZE));
         let served = content.clone();
         let server = MockServer::start(move |request| in_ranges_only(request, &served));
@@ -86,7 +86,7 @@ fn a_file_leaves_its_server_once_and_only_when_a_client_wants_more_than_its_ends
 
 #[test]
 fn a_wrong_header_is_not_continued_with_right_bytes() {
-    scene::run_healthy("wrong_peek", async |scene| {
+    scene::run("wrong_peek", async |scene| {
         let content = Bytes::from(noise(1, SIZE));
         let (served, is_first) = (content.clone(), AtomicBool::new(true));
         let server = MockServer::start(move |request| {

@@ -15,7 +15,7 @@ const LIMIT: &str = "200 KB";
 
 #[test]
 fn pulls_succeed_from_a_rate_limited_seed() {
-    scene::run_healthy("limits_images", async |scene| {
+    scene::run("limits_images", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(0)).await?;
         let nodes = [

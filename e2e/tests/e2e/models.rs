@@ -86,7 +86,7 @@ fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
 
 #[test]
 fn files_that_revisions_and_repositories_share_are_read_and_stored_once() {
-    scene::run_healthy("models_shared", async |scene| {
+    scene::run("models_shared", async |scene| {
         let hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(0).mirrors(2)).await?;
         let [first, second] = &cluster.mirrors[..] else {
@@ -240,7 +240,7 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
 
 #[test]
 fn a_gated_model_loads_under_an_old_or_differently_capitalised_name() {
-    scene::run_healthy("models_renamed", async |scene| {
+    scene::run("models_renamed", async |scene| {
         let hub = ModelHub::start()?;
         let node = start_node(scene, &hub).await?;
         let names = [format!("{GATED}{}", hub::OLD_SUFFIX), GATED.to_lowercase()];
@@ -406,7 +406,7 @@ fn a_model_is_preheated_on_every_node() {
 
 #[test]
 fn a_gated_model_is_preheated_with_the_nodes_token() {
-    scene::run_healthy("models_preheat_gated", async |scene| {
+    scene::run("models_preheat_gated", async |scene| {
         let hub = ModelHub::start()?;
         let upstream = TestUpstream::start(scene).await?;
         let token = scene.path("hub.token");

@@ -18,7 +18,7 @@ use darner_e2e::{machine, scene, wait};
 
 #[test]
 fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
-    scene::run_healthy("every_registry", async |scene| {
+    scene::run("every_registry", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let authority = TestAuthority::new(scene, "authority")?;
         let pair = authority.certify("registry", &[HOST])?;

@@ -19,21 +19,21 @@ const OTHER: &str = "deep/other file é";
 
 #[test]
 fn s3_objects_are_read_once_and_credentials_stay_with_the_client() {
-    scene::run_healthy("objects_s3", async |scene| {
+    scene::run("objects_s3", async |scene| {
         check_read_once(scene, ObjectStorage::s3().await?).await
     });
 }
 
 #[test]
 fn google_objects_are_read_once_and_credentials_stay_with_the_client() {
-    scene::run_healthy("objects_google", async |scene| {
+    scene::run("objects_google", async |scene| {
         check_read_once(scene, ObjectStorage::google(scene).await?).await
     });
 }
 
 #[test]
 fn azure_objects_are_read_once_and_credentials_stay_with_the_client() {
-    scene::run_healthy("objects_azure", async |scene| {
+    scene::run("objects_azure", async |scene| {
         check_read_once(scene, ObjectStorage::azure().await?).await
     });
 }

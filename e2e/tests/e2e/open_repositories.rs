@@ -52,7 +52,7 @@ async fn check_is_closed(node: &Darner, image: &TestImage) -> Result<()> {
 
 #[test]
 fn skopeo_reads_an_open_repository_only_at_nodes_that_open_it() {
-    scene::run_healthy("open_repositories", async |scene| {
+    scene::run("open_repositories", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(BASIC.to_owned())));
         let (open, closed) = (&upstream.images.middle, &upstream.images.tiny);

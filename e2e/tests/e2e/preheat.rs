@@ -236,7 +236,7 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
 
 #[test]
 fn a_job_is_cancelled_and_retried() {
-    scene::run_healthy("preheat_cancel", async |scene| {
+    scene::run("preheat_cancel", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = cluster(scene, &upstream).await?;
         let image = &upstream.images.middle;
@@ -262,7 +262,7 @@ fn a_job_is_cancelled_and_retried() {
 
 #[test]
 fn a_file_is_on_every_node_and_its_server_was_read_once() {
-    scene::run_healthy("preheat_file", async |scene| {
+    scene::run("preheat_file", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = 20 * (1 << 20) + 3;
         let digest = web.put("signed/model.bin", size, 1, 100)?;

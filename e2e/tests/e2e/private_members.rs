@@ -172,9 +172,7 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
             runs: vec![signer.sign(&layer.digest, layer.size, 0, vec![[7; 32]; pieces as usize])],
             complete: true,
             received_bytes: layer.size,
-            waiting: None,
-            waiting_age: std::time::Duration::ZERO,
-            reader_wait: None,
+            reader: Default::default(),
         });
         let length = u32::try_from(frame.encoded_len())?.to_be_bytes();
         let frame = Bytes::from([&length[..], &frame.encode_to_vec()].concat());
@@ -218,7 +216,11 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
         // The scheduler knows the holder by the task, and not by the digest.
         let mut holders = async |key| {
             session
-                .send(NodeMessage::Find { request: 1, key })
+                .send(NodeMessage::Find {
+                    request: 1,
+                    key,
+                    with_downloads: false,
+                })
                 .await
                 .ok()?;
             loop {

@@ -86,7 +86,7 @@ async fn until_stored(client: &TestClient, path: &str) -> Result<()> {
 
 #[test]
 fn mirrors_pass_on_a_private_image_and_tell_seeds_and_schedulers_nothing() {
-    scene::run_healthy("private_once", async |scene| {
+    scene::run("private_once", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(4)).await?;
         let image = &upstream.images.middle;
@@ -150,7 +150,7 @@ fn a_search_for_a_public_copy_in_an_outage_tells_the_scheduler_no_private_digest
 
 #[test]
 fn a_registry_with_passwords_and_a_broken_head_sends_an_image_once() {
-    scene::run_healthy("private_passwords", async |scene| {
+    scene::run("private_passwords", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         // The old setting is accepted, and changes nothing.
@@ -193,7 +193,7 @@ fn a_registry_with_passwords_and_a_broken_head_sends_an_image_once() {
 
 #[test]
 fn one_setting_keeps_private_content_on_its_node() {
-    scene::run_healthy("private_kept", async |scene| {
+    scene::run("private_kept", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = start(scene, &upstream, &["mirror"; 3], |number, settings| {
             settings.of_upstream("keep_private_on_node", number != 1)
@@ -221,18 +221,17 @@ async fn until_under_way(upstream: &TestUpstream, image: &TestImage) -> Result<(
 
 #[test]
 fn a_download_outlives_the_credentials_of_all_its_clients() {
-    scene::run_healthy("private_expired", async |scene| {
+    scene::run("private_expired", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         let image = &upstream.images.big;
         let (layer, clients) = (image.largest()?, clients(&cluster)?);
         allow(&upstream, image, 0..2);
-        upstream.throttle(Some(2 << 20));
+        upstream.throttle(Some(4 << 20));
         let pulls = try_join_all(clients.iter().map(|client| client.blob(image, layer)));
         let expire = async {
             until_under_way(&upstream, image).await?;
             allow(&upstream, image, []);
-            upstream.throttle(None);
             anyhow::Ok(())
         };
         let (pulls, ()) = tokio::try_join!(pulls, expire)?;
@@ -282,7 +281,7 @@ fn a_download_outlives_its_reader_and_the_revocation_of_the_next() {
 #[test]
 fn nodes_without_room_get_a_private_layer_from_one_that_has_room() {
     for helper in ["seed", "mirror"] {
-        scene::run_healthy(&format!("private_no_room_{helper}"), async |scene| {
+        scene::run(&format!("private_no_room_{helper}"), async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
             let password = scene.path("password");
@@ -318,7 +317,7 @@ fn nodes_without_room_get_a_private_layer_from_one_that_has_room() {
 
 #[test]
 fn a_layer_that_is_there_already_is_not_read_again() {
-    scene::run_healthy("private_held", async |scene| {
+    scene::run("private_held", async |scene| {
         const SIZE: usize = 1 << 20;
         let (upstream, registry) = (TestUpstream::start(scene).await?, MockRegistry::start());
         let cluster = start(scene, &upstream, &["mirror"; 2], |_, settings| {

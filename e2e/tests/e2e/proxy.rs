@@ -37,7 +37,7 @@ fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
 
 #[test]
 fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
-    scene::run_healthy("proxy_curl", async |scene| {
+    scene::run("proxy_curl", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = 40 * MIB + 5;
         let digest = web.put("signed/file", size, 1, 100)?;
@@ -260,7 +260,7 @@ async fn check_private_pull(
 
 #[test]
 fn dockerd_pulls_a_private_image_of_another_registry() {
-    scene::run_healthy("proxy_dockerd", async |scene| {
+    scene::run("proxy_dockerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let settings = up_settings(scene, &upstream)?.set("proxy.listen", "127.0.0.1:0");
@@ -308,7 +308,7 @@ async fn authority(scene: &Scene) -> Result<(PathBuf, PathBuf)> {
 
 #[test]
 fn dockerd_pulls_through_intercepted_https() {
-    scene::run_healthy("proxy_intercepted", async |scene| {
+    scene::run("proxy_intercepted", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic(BASIC.to_owned()));
         let (certificate, key) = authority(scene).await?;

@@ -44,7 +44,7 @@ fn index(web: &Web, wheel: &str, digest: &Digest) -> Result<()> {
 
 #[test]
 fn pip_installs_what_the_cluster_read_once() {
-    scene::run_healthy("proxy_pip", async |scene| {
+    scene::run("proxy_pip", async |scene| {
         let web = Web::start(scene, "0").await?;
         let name = "demo-1.0-py3-none-any.whl";
         let wheel = scene.path(name);
@@ -152,7 +152,7 @@ fn empty_apt_root(scene: &Scene, web: &Web, node: &Darner) -> Result<PathBuf> {
 
 #[test]
 fn apt_downloads_what_the_cluster_read_once() {
-    scene::run_healthy("proxy_apt", async |scene| {
+    scene::run("proxy_apt", async |scene| {
         let web = Web::start(scene, "0").await?;
         let size = repository(scene, &web).await?;
         let cluster = start_cluster(scene, &web).await?;
@@ -173,7 +173,7 @@ fn apt_downloads_what_the_cluster_read_once() {
 
 #[test]
 fn containerd_pulls_through_it_without_any_mirror_configured() {
-    scene::run_healthy("proxy_containerd", async |scene| {
+    scene::run("proxy_containerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?.set("proxy.listen", "127.0.0.1:0");
         let up = Darner::start(scene, "up", "up", &settings).await?;

@@ -74,7 +74,7 @@ mod timed {
 
     #[test]
     fn a_slow_pull_names_the_registry_or_the_limit() {
-        scene::run_healthy("answers_slow", async |scene| {
+        scene::run("answers_slow", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let image = &upstream.images.middle;
             let rate = image.largest()?.size / 6;
@@ -148,7 +148,7 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
 
 #[test]
 fn savings_match_the_registry_s_own_count_and_survive_a_crash_of_the_manager() {
-    scene::run_healthy("answers_savings", async |scene| {
+    scene::run("answers_savings", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let zoned = |name: &str, settings: TestSettings| {
             let zone = toml::Value::from(&name[name.len() - 1..]);

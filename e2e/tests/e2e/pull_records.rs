@@ -142,7 +142,7 @@ async fn lone_node(scene: &Scene, settings: TestSettings) -> Result<Darner> {
 
 #[test]
 fn a_slow_registry_behind_a_seed_a_slow_seed_and_a_slow_client_are_told_apart() {
-    scene::run_healthy("records_waits", async |scene| {
+    scene::run("records_waits", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let own_zone = |name: &str, settings| in_zone(settings, name);
         let (_cluster, [seed, node]) =
@@ -196,7 +196,7 @@ fn a_limit_is_named_wherever_it_is_set() {
         ("seed", "limits.upload", "[limits] upload"),
         ("seed", "limits.upstream", "node that reads the registry"),
     ] {
-        scene::run_healthy(&format!("records_{setting}"), async |scene| {
+        scene::run(&format!("records_{setting}"), async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let (image, layer) = (&upstream.images.multi, upstream.images.multi.largest()?);
             let rate = i64::try_from(layer.size / (DELAY.as_secs() + 1))?;
@@ -218,7 +218,7 @@ fn a_limit_is_named_wherever_it_is_set() {
 
 #[test]
 fn private_pulls_are_counted_by_zone_and_named_only_with_the_token() {
-    scene::run_healthy("records_private", async |scene| {
+    scene::run("records_private", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Basic("Basic YTpi".to_owned()));
         let by_initial = |name: &str, settings| in_zone(settings, &name[..1]);
@@ -261,7 +261,7 @@ fn private_pulls_are_counted_by_zone_and_named_only_with_the_token() {
 
 #[test]
 fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
-    scene::run_healthy("records_clients", async |scene| {
+    scene::run("records_clients", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let node = lone_node(scene, mirror_settings(scene, &upstream, "node")?).await?;
         let containerd = Containerd::start(scene, "containerd", &node.url("registry")?).await?;
@@ -360,7 +360,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
 
 #[test]
 fn the_parallel_ranges_of_containerd_count_once() {
-    scene::run_healthy("records_ranges", async |scene| {
+    scene::run("records_ranges", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let settings = mirror_settings(scene, &upstream, "node")?;
         let node = lone_node(scene, settings.set("log.filter", "info,access=debug")).await?;
@@ -397,7 +397,7 @@ fn the_parallel_ranges_of_containerd_count_once() {
 
 #[test]
 fn a_download_of_a_model_is_one_record() {
-    scene::run_healthy("records_models", async |scene| {
+    scene::run("records_models", async |scene| {
         let (upstream, hub) = (TestUpstream::start(scene).await?, ModelHub::start()?);
         let settings = hub.add_as_upstream(mirror_settings(scene, &upstream, "node")?);
         let node = lone_node(scene, settings).await?;
@@ -437,7 +437,7 @@ fn a_download_of_a_model_is_one_record() {
 
 #[test]
 fn preheats_are_recorded_and_mistyped_ones_degrade_nothing() {
-    scene::run_healthy("records_preheats", async |scene| {
+    scene::run("records_preheats", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let closed = darner_e2e::machine::fixed_port()?;
         let settings = up_settings(scene, &upstream)?.route(&closed);

@@ -100,7 +100,7 @@ async fn check_range(
 
 #[test]
 fn ranges_of_a_blob_that_is_not_cached_yet_are_served_and_right() {
-    scene::run_healthy("answers_ranges", async |scene| {
+    scene::run("answers_ranges", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let client = TestClient::new(&up, NAME)?;

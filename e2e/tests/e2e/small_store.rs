@@ -75,7 +75,7 @@ fn a_blob_on_a_seed_is_pulled_without_upstream() {
 
 #[test]
 fn a_cold_blob_is_read_from_upstream_once() {
-    scene::run_healthy("no_room_anywhere_but_at_seeds", async |scene| {
+    scene::run("no_room_anywhere_but_at_seeds", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let (_cluster, small) = start(scene, &upstream, seeds(2), 3).await?;
         let image = &upstream.images.middle;

@@ -104,7 +104,7 @@ async fn check_sent_once(
 
 #[test]
 fn a_strict_registry_is_read_once_for_all_clients() {
-    scene::run_healthy("strict_read", async |scene| {
+    scene::run("strict_read", async |scene| {
         let strict =
             StrictRegistry::start(scene, &RegistryAccess::Open, SecondHost::Mirror).await?;
         let settings = strict.with_client_tls(up_settings_at(scene, &strict.url())?);

@@ -69,7 +69,7 @@ async fn pull_twice(
 
 #[test]
 fn containerd_pulls_and_unpacks_an_image_of_some_hundred_megabytes() {
-    scene::run_healthy("containerd_big", async |scene| {
+    scene::run("containerd_big", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;

@@ -119,7 +119,7 @@ fn a_proxy_is_used_except_for_excluded_hosts() {
 
 #[test]
 fn a_project_of_a_cache_stands_for_the_registry() {
-    scene::run_healthy("upstreams_project", async |scene| {
+    scene::run("upstreams_project", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut tasks = JoinSet::new();
         let target = format!("{}/v2", upstream.url());

@@ -63,7 +63,11 @@ impl SchedulerObserver {
         self.last_request += 1;
         let (request, key) = (self.last_request, self.blob.digest);
         self.session
-            .send(NodeMessage::Find { request, key })
+            .send(NodeMessage::Find {
+                request,
+                key,
+                with_downloads: false,
+            })
             .await?;
         loop {
             match self.session.receive().await? {

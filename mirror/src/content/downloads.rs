@@ -15,6 +15,7 @@ mod parent;
 pub(crate) mod pass_through;
 mod priority;
 pub(crate) mod read;
+mod restore;
 mod scope;
 pub mod shared;
 pub mod state;
@@ -606,7 +607,7 @@ impl Downloads {
             shared,
             events,
             stops,
-            // The upstream reader applies the limits itself, so that it can report when it is throttled.
+            // The upstream reader applies the limits itself, so that the meter shows when it is throttled.
             upstreams: parts.upstreams.clone().limited(unlimited),
             swarm: parts.swarm.clone(),
             peers: scope.client(&parts.peers),

@@ -38,9 +38,8 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
-use darner_proto::peer::{
-    FailureCause, RESOLVE_DEADLINE, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
-};
+use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
+use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
 use tokio::time::{Instant, timeout};
@@ -51,7 +50,6 @@ use check::CheckMethod;
 pub(crate) use children::links;
 use coalescing::{EarlierAnswers, NODE_PACING, UPSTREAM_PACING};
 pub(crate) use freshness::MAX_STALE_AGE;
-pub(crate) use lookup::UPSTREAM_TIMEOUT;
 use nodes::OtherNodes;
 use outage_probe::OutageProbe;
 use records::{Records, StalenessLimit, public_stale_for};
@@ -263,8 +261,11 @@ impl Resolver {
         }
         let answer = match request.mode {
             ResolveMode::Owner => {
-                let answer =
-                    timeout(RESOLVE_DEADLINE, self.join(repository, target, Asker::Peer)).await;
+                let answer = timeout(
+                    timeouts::OWNER_DEADLINE,
+                    self.join(repository, target, Asker::Peer),
+                )
+                .await;
                 answer.unwrap_or_else(|_| FailureCause::Pending.into())
             }
             ResolveMode::Held => {
@@ -285,7 +286,7 @@ impl Resolver {
             ResolveMode::Recheck => {
                 drop(
                     timeout(
-                        RESOLVE_DEADLINE,
+                        timeouts::OWNER_DEADLINE,
                         self.search(repository, target, Asker::Client, true),
                     )
                     .await,

@@ -17,6 +17,7 @@
 mod blocks;
 pub(crate) mod files;
 mod listed;
+mod no_room;
 mod open;
 pub(crate) mod pass_through;
 mod peek;

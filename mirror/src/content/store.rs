@@ -50,6 +50,7 @@ mod wrong_bytes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -239,6 +240,12 @@ impl ContentStore {
     pub async fn put(&self, digest: &Digest, bytes: Bytes) -> Result<(), StoreError> {
         let (inner, digest) = (self.inner.clone(), *digest);
         blocking(move || inner.put(&digest, &bytes)).await?
+    }
+
+    /// Whether `size` bytes fit only when downloads have ended, or by evicting content that was used within `recent`.
+    pub fn is_room_in_use(&self, size: u64, recent: Duration) -> bool {
+        let since_ms = now_ms().saturating_sub(recent.as_millis() as u64);
+        self.inner.capacity.is_room_in_use(size, since_ms)
     }
 
     /// Starts the download of `size` bytes, joins one in progress, or continues one that was

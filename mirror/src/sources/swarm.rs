@@ -8,6 +8,7 @@
 mod failures;
 pub mod keepers;
 mod key;
+mod last_step;
 mod link;
 pub mod peers;
 mod port_check;
@@ -32,9 +33,10 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use failures::{COSTLY_WAIT, ClusterCondition, ClusterFailures, ClusterService};
+pub use failures::{ClusterFailures, ClusterService};
 use keepers::SchedulerSelector;
 pub use key::{Prover, SwarmKey};
+pub use last_step::{ClusterCondition, ClusterFinding, ClusterWait, LastStep, Turn, WaitingNode};
 use link::{SchedulerLinkEvent, SchedulerSession};
 pub use peers::{PeerError, Peers};
 pub use port_check::PortCheck;
@@ -169,12 +171,21 @@ impl SwarmHandle {
 
     /// Asks the schedulers for the holders of `key`; empty if none answers within two seconds.
     pub async fn find(&self, key: &Digest) -> Vec<Host> {
+        self.find_nodes(key, false).await
+    }
+
+    /// Like [`SwarmHandle::find`]. With `with_downloads`, nodes that are downloading the content follow the holders.
+    pub async fn find_nodes(&self, key: &Digest, with_downloads: bool) -> Vec<Host> {
         let request = self.next_find.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         self.finds.lock().insert(request, answer);
-        self.send_input(SessionInput::Find { request, key: *key })
-            .await;
-        let found = tokio::time::timeout(timeouts::FIND_HOLDERS.get(), answered).await;
+        self.send_input(SessionInput::Find {
+            request,
+            key: *key,
+            with_downloads,
+        })
+        .await;
+        let found = tokio::time::timeout(timeouts::FIND_HOLDERS, answered).await;
         self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
     }

@@ -51,6 +51,7 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
             },
             NodeBody::Find(find) => Self::Find {
                 request: find.request,
+                with_downloads: find.with_downloads,
                 key: Digest::from_wire(&find.key)?,
             },
         })
@@ -97,6 +98,8 @@ impl TryFrom<wire::Progress> for Progress {
                 wire::RangeSupport::Yes => Some(true),
                 wire::RangeSupport::No => Some(false),
             },
+            wait: progress.wait().cause(),
+            is_complaint: progress.complaint,
             rates: rates(progress.rates)?,
             queued: progress.queued,
         })
@@ -188,6 +191,7 @@ impl TryFrom<wire::Lease> for Lease {
             lease: lease.lease,
             ranges: ranges_from_wire(&lease.ranges)?,
             expires_ms: lease.expires_ms,
+            trial_bytes: Some(lease.trial_bytes).filter(|bytes| *bytes > 0),
             repositories: sources(lease.sources)?,
         })
     }

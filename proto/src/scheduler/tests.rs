@@ -52,6 +52,8 @@ fn node_messages() -> Vec<NodeMessage> {
             upstream_bytes: 77,
             upstream_ranges: Some(true),
             queued: true,
+            wait: None,
+            is_complaint: false,
             rates: vec![ParentRate {
                 parent: "m-2".parse().expect("valid"),
                 bytes_per_second: 125_000_000,
@@ -74,6 +76,7 @@ fn node_messages() -> Vec<NodeMessage> {
         NodeMessage::Find {
             request: 3,
             key: task,
+            with_downloads: false,
         },
     ]
 }
@@ -97,6 +100,7 @@ fn scheduler_messages() -> Vec<SchedulerMessage> {
             lease: 2,
             ranges: vec![0..2, 3..4],
             expires_ms: 5000,
+            trial_bytes: None,
             repositories: Vec::new(),
         }),
         SchedulerMessage::LeaseRevoked { task, lease: 2 },

@@ -50,7 +50,12 @@ impl From<&NodeMessage> for wire::NodeMessage {
                 lease: *lease,
                 reason: wire::LeaseReturnReason::from(*reason).into(),
             }),
-            NodeMessage::Find { request, key } => NodeBody::Find(wire::Find {
+            NodeMessage::Find {
+                request,
+                key,
+                with_downloads,
+            } => NodeBody::Find(wire::Find {
+                with_downloads: *with_downloads,
                 request: *request,
                 key: wire_digest(key),
             }),
@@ -88,6 +93,8 @@ impl From<&Progress> for wire::Progress {
             upstream_ranges: ranges.into(),
             rates: progress.rates.iter().map(Into::into).collect(),
             queued: progress.queued,
+            wait: wire::ReaderWait::from(progress.wait).into(),
+            complaint: progress.is_complaint,
         }
     }
 }
@@ -189,6 +196,7 @@ impl From<&Lease> for wire::Lease {
             ranges: ranges_to_wire(&lease.ranges),
             size: lease.size,
             expires_ms: lease.expires_ms,
+            trial_bytes: lease.trial_bytes.unwrap_or(0),
             sources: lease.repositories.iter().map(Into::into).collect(),
         }
     }

@@ -1,5 +1,5 @@
-//! Hosts that cannot reach a registry which other hosts can reach. Their leases only delay each layer, so they get theirs
-//! last.
+//! Hosts that cannot reach a registry which other hosts can reach, or only slowly. Their leases only delay each layer, so they
+//! get theirs last.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +29,13 @@ impl FailingReaders {
             let record = self.records.entry((host.clone(), registry.clone()));
             let (failures, at) = record.or_default();
             (*failures, *at) = (failures.saturating_add(1), now);
+        }
+    }
+
+    /// A trial has shown that another host reads much faster.
+    pub(super) fn lost_trial(&mut self, now: Duration, host: &HostId, registry: &RegistryName) {
+        for _ in 0..FAILURES {
+            self.failed(now, host, registry);
         }
     }
 

@@ -20,11 +20,9 @@ use darner_proto::scheduler::{self, LeaseClaim, Progress, ReturnReason, Schedule
 use darner_proto::timeouts;
 
 use super::hosts::ConnectedNode;
+use super::trials::ReaderPace;
 use super::{SchedulerMetricEvent, SchedulerState, SessionId};
 
-/// A disconnected node has this long to reconnect before its pieces and its lease are read again. By then its children
-/// have reported what they got from it: nodes report twice a second.
-const ORPHAN_GRACE: Duration = Duration::from_millis(700);
 /// Bytes that a reader may have in flight. Splitting a lease leaves them with the reader, or they would be read twice.
 const READ_AHEAD: u64 = 64 << 20;
 /// Past readers of a task whose keys are kept.
@@ -42,6 +40,8 @@ pub(super) struct GrantedLease {
     /// How many sources the lease was granted with.
     sources: usize,
     state: GrantedLeaseState,
+    pub(super) pace: ReaderPace,
+    trial_bytes: Option<u64>,
 }
 
 /// The state of a lease. In either state it ends when it is completed, returned or revoked.
@@ -65,19 +65,19 @@ enum GrantedLeaseState {
 }
 
 impl GrantedLease {
-    fn is_orphaned(&self) -> bool {
+    pub(super) fn is_orphaned(&self) -> bool {
         matches!(self.state, GrantedLeaseState::Orphaned { .. })
     }
 
     fn extend_deadline(&mut self, now: Duration) {
         if let GrantedLeaseState::Reading { deadline } = &mut self.state {
-            *deadline = now + timeouts::LEASE.get();
+            *deadline = now + timeouts::LEASE;
         }
     }
 
     /// The holder's session has ended.
     fn orphan(&mut self, now: Duration) {
-        let until = now + ORPHAN_GRACE;
+        let until = now + timeouts::RECONNECT;
         self.state = GrantedLeaseState::Orphaned { until };
     }
 
@@ -86,7 +86,7 @@ impl GrantedLease {
         self.holder = session;
         let was_orphaned = self.is_orphaned();
         if was_orphaned {
-            let deadline = now + timeouts::LEASE.get();
+            let deadline = now + timeouts::LEASE;
             self.state = GrantedLeaseState::Reading { deadline };
         }
         was_orphaned
@@ -102,9 +102,19 @@ impl GrantedLease {
 }
 
 impl SchedulerState {
-    fn grant(&mut self, id: &TaskId, reader: SessionId, granted: PieceSet) {
+    pub(super) fn grant(&mut self, id: &TaskId, reader: SessionId, granted: PieceSet) {
+        self.grant_for_trial(id, reader, granted, None);
+    }
+
+    pub(super) fn grant_for_trial(
+        &mut self,
+        id: &TaskId,
+        reader: SessionId,
+        granted: PieceSet,
+        trial_bytes: Option<u64>,
+    ) {
         let number = self.next_lease;
-        let deadline = self.now + timeouts::LEASE.get();
+        let deadline = self.now + timeouts::LEASE;
         let (Some(task), Some(node)) = (self.tasks.get_mut(id), self.hosts.get_mut(reader)) else {
             return;
         };
@@ -133,12 +143,33 @@ impl SchedulerState {
             missing,
             sources: task.repositories.len(),
             state: GrantedLeaseState::Reading { deadline },
+            pace: ReaderPace::new(self.now),
+            trial_bytes,
         });
         self.searches.close(id);
         // The reader is a trusted signer now.
         self.queue_all(id);
         self.count(SchedulerMetricEvent::LeaseGranted(role));
         self.send_lease(id, reader);
+    }
+
+    /// Adds pieces to the lease of `reader`, or takes some away. Does nothing if it has none.
+    pub(super) fn change_lease(
+        &mut self,
+        id: &TaskId,
+        reader: SessionId,
+        change: impl Fn(&mut PieceSet),
+    ) {
+        let leases = self.tasks.get_mut(id).map(|task| &mut task.leases);
+        if let Some(lease) = leases
+            .into_iter()
+            .flatten()
+            .find(|one| one.holder == reader)
+        {
+            change(&mut lease.granted);
+            change(&mut lease.missing);
+            self.send_lease(id, reader);
+        }
     }
 
     fn send_lease(&mut self, id: &TaskId, reader: SessionId) {
@@ -153,7 +184,8 @@ impl SchedulerState {
             size: task.size,
             lease: lease.number,
             ranges: lease.granted.runs(),
-            expires_ms: u32::try_from(timeouts::LEASE.get().as_millis()).unwrap_or(u32::MAX),
+            expires_ms: u32::try_from(timeouts::LEASE.as_millis()).unwrap_or(u32::MAX),
+            trial_bytes: lease.trial_bytes,
             repositories: task.repositories.clone(),
         });
         self.send(reader, message);
@@ -183,6 +215,9 @@ impl SchedulerState {
         let Some(lease) = task.leases.iter_mut().find(|one| one.holder == session) else {
             return;
         };
+        lease
+            .pace
+            .reported(now, progress.upstream_bytes, progress.wait);
         if gained {
             if let Some(Repository { registry, .. }) = task.repositories.first() {
                 for host in task.sourcing.without_upstream() {
@@ -197,7 +232,7 @@ impl SchedulerState {
         }
         let has_progress =
             gained || progress.upstream_bytes > 0 || progress.upstream_ranges.is_some();
-        // A queued read keeps its lease: another node would use the same path and start later.
+        // A reader that waits keeps its lease. Only a trial shows whether another node would do better.
         if has_progress || progress.queued {
             lease.extend_deadline(now);
         }
@@ -232,9 +267,9 @@ impl SchedulerState {
 // Finds a reader for pieces that no node holds.
 //
 // When no candidate is left, the task is *exhausted*. All participants get `NoSource`, and for a moment so do nodes
-// that join. A thousand pulls of missing content thus cost upstream two requests. It is two because upstream may
-// refuse one reader and accept another: the first may have a wrong credential, an old address, or another mirror of
-// the registry in its settings.
+// that join. A thousand pulls of missing content thus cost upstream three leases at most, the last of them a mirror's.
+// Upstream may refuse one reader and accept another: the first may have a wrong credential, an old address, or another
+// mirror of the registry in its settings.
 
 /// Readers tried in a row without one piece gained.
 const MAX_TRIES: u32 = 4;
@@ -250,7 +285,7 @@ const EXHAUSTED_RESEND: Duration = Duration::from_secs(1);
 /// The state of the search for a reader.
 ///
 /// ```text
-/// seeking --(refused twice, or no candidate left)--> exhausted
+/// seeking --(refused again, or no candidate left)--> exhausted
 ///    ^                                                   |
 ///    +---(a node joins with a new source, or later)------+
 /// ```
@@ -420,8 +455,9 @@ impl SchedulerState {
     }
 
     /// Possible readers, best first: seeds in the task's weighted rendezvous order, then participants in join order.
-    /// Hosts that have failed come last. Only participants can read private content.
-    fn candidates(&self, id: &TaskId) -> Vec<SessionId> {
+    /// Hosts that have failed come last, and so do all seeds once two readers have failed: seeds often share their way to
+    /// upstream. Only participants can read private content.
+    pub(super) fn candidates(&self, id: &TaskId) -> Vec<SessionId> {
         let Some(task) = self.tasks.get(id) else {
             return Vec::new();
         };
@@ -443,13 +479,16 @@ impl SchedulerState {
             .filter(|(tries, ..)| *tries < MAX_TRIES_PER_HOST)
             .map(|(tries, host, session)| (tries + u32::from(is_failing(host)), session))
             .collect();
-        ranked.sort_by_key(|(tries, _)| *tries);
+        let doubts_seeds = task.sourcing.search().is_some_and(|one| one.tries >= 2);
+        ranked.sort_by_key(|&(tries, node)| {
+            (tries, doubts_seeds && tries == 0 && self.is_seed(node))
+        });
         ranked.into_iter().map(|(_, session)| session).collect()
     }
 
     /// Delays new leases after a node with pieces has left, because it may reconnect at once.
     pub(super) fn wait_for_reconnect(&mut self, id: &TaskId) {
-        let until = self.now + ORPHAN_GRACE;
+        let until = self.now + timeouts::RECONNECT;
         if let Some(task) = self.tasks.get_mut(id) {
             task.sourcing.wait(until);
         }
@@ -602,11 +641,7 @@ impl SchedulerState {
             given.insert(index);
         }
         let holder = lease.holder;
-        if let Some(task) = self.tasks.get_mut(id) {
-            task.leases[0].granted.subtract(&given);
-            task.leases[0].missing.subtract(&given);
-        }
-        self.send_lease(id, holder);
+        self.change_lease(id, holder, |pieces| pieces.subtract(&given));
         for (other, share) in others.iter().zip(divide(&given, &weights)) {
             self.grant(id, *other, share);
         }
@@ -648,6 +683,7 @@ impl SchedulerState {
             lease: 0,
             ranges: Vec::new(),
             expires_ms: 0,
+            trial_bytes: None,
             repositories: task.repositories.clone(),
         });
         self.send(seed, invitation);
@@ -789,7 +825,11 @@ impl SchedulerState {
             return;
         };
         self.count(SchedulerMetricEvent::LeaseReturned);
-        let now = self.now;
+        // The other reader goes on, so the search for a reader has not failed.
+        if self.trials.is_challenger(id, session) {
+            return self.judge_trial(id);
+        }
+        let (now, is_seed) = (self.now, self.is_seed(session));
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };
@@ -800,7 +840,9 @@ impl SchedulerState {
             ReturnReason::Refused if id.is_private_task() => sourcing.rule_out(&lease.host, reason),
             // Upstream may have it in a repository that this reader had not heard of.
             ReturnReason::Refused if has_new_sources => sourcing.failed(&lease.host, 1, reason),
-            ReturnReason::Refused if sourcing.was_refused() && task.leases.is_empty() => {
+            ReturnReason::Refused
+                if sourcing.was_refused() && task.leases.is_empty() && !is_seed =>
+            {
                 return self.exhaust(id, reason);
             }
             ReturnReason::Refused | ReturnReason::Reader => {

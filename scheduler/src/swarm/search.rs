@@ -49,6 +49,7 @@ struct PendingHolderLookup {
     session: SessionId,
     request: u64,
     key: Digest,
+    with_downloads: bool,
     deadline: Duration,
 }
 
@@ -122,7 +123,7 @@ impl SchedulerState {
             }
         }
         let search = HolderSearch {
-            until: self.now.max(self.settled) + timeouts::HOLDER_QUERY.get(),
+            until: self.now.max(self.settled) + timeouts::HOLDER_QUERY,
             waiting,
         };
         self.searches.open.insert(*key, search);
@@ -145,8 +146,14 @@ impl SchedulerState {
         }
     }
 
-    pub(super) fn find(&mut self, session: SessionId, request: u64, key: Digest) {
-        let holders = self.found(&key, session);
+    pub(super) fn find(
+        &mut self,
+        session: SessionId,
+        request: u64,
+        key: Digest,
+        with_downloads: bool,
+    ) {
+        let holders = self.found(&key, session, with_downloads);
         let is_full = self.searches.is_full(session);
         if !holders.is_empty() || is_full || self.all_holders_known(&key) {
             return self.send(session, SchedulerMessage::Found { request, holders });
@@ -155,33 +162,41 @@ impl SchedulerState {
             session,
             request,
             key,
-            deadline: self.now + timeouts::HOLDER_SEARCH.get(),
+            with_downloads,
+            deadline: self.now + timeouts::HOLDER_SEARCH,
         });
     }
 
     /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
-    /// all holders. No seed fetches private content on demand, so there the nodes that download it count too.
-    fn found(&self, key: &Digest, session: SessionId) -> Vec<Host> {
+    /// all holders. The nodes that download it follow, if they are asked for. No seed fetches private content on demand, so
+    /// there they always do.
+    fn found(&self, key: &Digest, session: SessionId, with_downloads: bool) -> Vec<Host> {
         let Some(asker) = self.hosts.get(session).map(|node| node.overlay_node) else {
             return Vec::new();
         };
         let holders = self.inventory.holders(key);
-        let task = self.tasks.get(key).filter(|_| key.is_private_task());
+        let task = self
+            .tasks
+            .get(key)
+            .filter(|_| with_downloads || key.is_private_task());
         let downloading = task.iter().flat_map(|task| &task.order).copied();
         let downloading = downloading.filter(|one| !holders.contains(*one));
-        let mut holders: Vec<_> = holders
+        let mut found: Vec<_> = holders
             .sample(mix(session.0, 0), MAX_CONSIDERED)
             .chain(downloading.take(MAX_FOUND))
             .filter(|holder| *holder != session && !self.is_banned(*holder))
             .filter_map(|holder| Some((holder, self.hosts.get(holder)?)))
             .collect();
-        holders.sort_by_key(|(holder, node)| {
+        found.sort_by_key(|(holder, node)| {
             (
+                !holders.contains(*holder),
+                // Without seeds, only a node that is named counts as a signer.
+                !self.is_reading(key, *holder),
                 Reverse(asker.nearness(&node.overlay_node)),
                 mix(session.0, holder.0),
             )
         });
-        let nearest = holders.into_iter().take(MAX_FOUND);
+        let nearest = found.into_iter().take(MAX_FOUND);
         nearest.map(|(_, node)| node.host.clone()).collect()
     }
 
@@ -193,7 +208,7 @@ impl SchedulerState {
         let finds = std::mem::take(&mut self.searches.finds);
         for find in finds {
             let holders = if find.key == *key {
-                self.found(key, find.session)
+                self.found(key, find.session, find.with_downloads)
             } else {
                 Vec::new()
             };
@@ -263,6 +278,6 @@ impl SchedulerState {
         // Expire old searches, so that their keys can be queried again.
         self.searches
             .open
-            .retain(|_, search| now < search.until + timeouts::HOLDER_QUERY.get());
+            .retain(|_, search| now < search.until + timeouts::HOLDER_QUERY);
     }
 }

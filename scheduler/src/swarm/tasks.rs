@@ -5,6 +5,7 @@ mod availability;
 mod participant;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, Role, SigningKey, TaskId};
@@ -46,6 +47,8 @@ pub(super) struct ScheduledTask {
     pub(super) readers: Vec<(HostId, SigningKey)>,
     /// Sessions whose pieces do not count, because no other participant can get them.
     pub(super) excluded: BTreeSet<SessionId>,
+    /// When a participant last complained that its client waits.
+    pub(super) complaint_at: Option<Duration>,
     /// How many seeds have been invited to replicate the content.
     pub(super) seeds_invited: usize,
     availability: PieceCopyCounts,
@@ -67,6 +70,7 @@ impl ScheduledTask {
             readers: Vec::new(),
             excluded: BTreeSet::new(),
             overlay: Overlay::new(id, pieces),
+            complaint_at: None,
             seeds_invited: 0,
             availability: PieceCopyCounts::new(pieces),
             size_disputes: ConflictingSizes::new(),
@@ -222,7 +226,12 @@ impl SchedulerState {
                 }
             }
         }
+        self.trials
+            .count_bytes(self.now, id, session, progress.upstream_bytes);
         self.reader_progressed(id, session, progress, gained);
+        if progress.is_complaint {
+            self.complained(id);
+        }
         self.maintain_task(id);
     }
 

@@ -23,6 +23,7 @@ mod pings;
 mod private;
 mod pull;
 mod simulation;
+mod trials;
 mod view;
 
 const FIRST_LEASE: u64 = 1000;
@@ -107,6 +108,8 @@ fn gained(ranges: &[Range<u32>]) -> NodeMessage {
         upstream_ranges: None,
         rates: Vec::new(),
         queued: false,
+        wait: None,
+        is_complaint: false,
     })
 }
 
@@ -118,6 +121,8 @@ fn read(bytes: u64, upstream_ranges: Option<bool>) -> NodeMessage {
         upstream_ranges,
         rates: Vec::new(),
         queued: false,
+        wait: None,
+        is_complaint: false,
     })
 }
 

@@ -107,7 +107,7 @@ impl Connector {
     async fn connect(&self, authority: &Authority) -> Result<PeerStream, ConnectError> {
         let host = authority.host().trim_matches(['[', ']']);
         let port = authority.port_u16().ok_or(ConnectError::Address)?;
-        let tcp = timeout(timeouts::CONNECT.get(), TcpStream::connect((host, port))).await;
+        let tcp = timeout(timeouts::CONNECT, TcpStream::connect((host, port))).await;
         let tcp = tcp.map_err(|_| ConnectError::Timeout)?;
         let tcp = tcp.map_err(ConnectError::Tcp)?;
         if let Err(error) = tcp.set_nodelay(true) {
@@ -124,7 +124,7 @@ impl Connector {
         };
         let name = session_name(authority.as_str());
         let handshake = TlsConnector::from(config.clone()).connect(name, ReadAhead::new(tcp));
-        let tls = timeout(timeouts::HANDSHAKE.get(), handshake)
+        let tls = timeout(timeouts::HANDSHAKE, handshake)
             .await
             .map_err(|_| ConnectError::Timeout)?
             .map_err(ConnectError::Tls)?;

@@ -93,7 +93,7 @@ pub(super) async fn open(
     let identity = identity.map_err(|source| unusable(&files, source))?;
     let endpoint = Endpoint::from_shared(manager.clone())
         .map_err(|_| IdentityError::Join(JoinError::Address(manager.clone())))?
-        .connect_timeout(timeouts::HANDSHAKE.get());
+        .connect_timeout(timeouts::HANDSHAKE);
     let connector = identity.connector(Protocol::Grpc, PeerRole::MANAGER);
     let renewing = ManagerIssuer {
         channel: endpoint.connect_with_connector_lazy(connector),
@@ -231,7 +231,7 @@ impl ClusterJoin {
         Ok(Self {
             manager: Endpoint::from_shared(manager.to_owned())
                 .map_err(|_| IdentityError::Join(JoinError::Address(manager.to_owned())))?
-                .connect_timeout(timeouts::HANDSHAKE.get())
+                .connect_timeout(timeouts::HANDSHAKE)
                 .timeout(ANSWER_TIMEOUT),
             token: JoinToken::read(path, role).map_err(|source| {
                 let path = path.clone();
@@ -345,7 +345,7 @@ fn connect(uri: Uri, config: Arc<ClientConfig>, is_known: bool) -> Connecting {
         let tcp = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
         let name = session_name(authority.as_str());
         let handshake = TlsConnector::from(config).connect(name, tcp);
-        let tls = timeout(timeouts::HANDSHAKE.get(), handshake).await??;
+        let tls = timeout(timeouts::HANDSHAKE, handshake).await??;
         let certificate = tls.get_ref().1.peer_certificates();
         let certificate = certificate.and_then(|chain| chain.first());
         let peer = certificate.and_then(|certificate| Peer::of(certificate).ok());

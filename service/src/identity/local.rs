@@ -151,7 +151,7 @@ impl LocalTlsServer {
     pub async fn accept(&self, tcp: TcpStream) -> io::Result<PeerStream> {
         let config = self.config(SystemTime::now()).map_err(io::Error::other)?;
         let handshake = TlsAcceptor::from(config).accept(ReadAhead::new(tcp));
-        let tls = timeout(timeouts::HANDSHAKE.get(), handshake).await;
+        let tls = timeout(timeouts::HANDSHAKE, handshake).await;
         let tls = tls.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         Ok(PeerStream::secured(tls.into(), None, None))
     }

@@ -64,6 +64,7 @@ impl SchedulerLie {
                 lease: number + 1,
                 ranges: Vec::new(),
                 expires_ms: 4000,
+                trial_bytes: None,
                 repositories: Vec::new(),
             }),
         })

@@ -38,7 +38,7 @@ async fn check_looks(browser: &mut Browser, name: &str) -> Result<()> {
 
 #[test]
 fn the_console_explains_pulls_bypasses_savings_and_disks() {
-    scene::run_healthy("console_pulls", async |scene: &Scene| {
+    scene::run("console_pulls", async |scene: &Scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         let browser = &mut Browser::start(scene).await?;

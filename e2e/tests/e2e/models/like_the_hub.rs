@@ -48,7 +48,7 @@ fn api_calls(hub: &ModelHub, word: &str) -> usize {
 
 #[test]
 fn real_clients_get_the_same_results_directly_and_through_the_mirror() {
-    scene::run_healthy("models_calls", async |scene| {
+    scene::run("models_calls", async |scene| {
         let hub = ModelHub::start()?;
         hub.add(
             "models",
@@ -83,7 +83,7 @@ fn real_clients_get_the_same_results_directly_and_through_the_mirror() {
 
 #[test]
 fn eight_nodes_read_a_gated_model_from_the_hub_once() {
-    scene::run_healthy("models_gated_eight", async |scene| {
+    scene::run("models_gated_eight", async |scene| {
         let hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(0).mirrors(8)).await?;
         let downloads =
@@ -118,7 +118,7 @@ fn eight_nodes_read_a_gated_model_from_the_hub_once() {
 #[test]
 fn a_long_list_is_read_once_and_its_files_are_shared() {
     const FILES: usize = 1500;
-    scene::run_healthy("models_long_list", async |scene| {
+    scene::run("models_long_list", async |scene| {
         let mut hub = ModelHub::start()?;
         // Long paths make a list of several parts out of few files.
         let path = |number: usize| format!("{}/{number:01000}", number % 2);

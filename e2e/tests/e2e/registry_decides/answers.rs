@@ -39,7 +39,7 @@ fn check_refusal(step: &RuntimeStep, status: u16, registry: &SimulatedRegistry) 
 
 #[test]
 fn a_virtual_repository_gives_each_client_its_own_image() {
-    scene::run_healthy("decides_virtual", async |scene| {
+    scene::run("decides_virtual", async |scene| {
         let (private, public) = (image(1, 64), image(2, 64));
         let registry = registry(|state| fill_virtual(state, &private, Some(&public))).await?;
         let nodes = ComparedNodes::start(scene, NodesShape::WithSeed(2), &[&registry]).await?;
@@ -56,7 +56,7 @@ fn a_virtual_repository_gives_each_client_its_own_image() {
 
 #[test]
 fn a_head_that_finds_any_blob_opens_no_blob_of_another_tenant() {
-    scene::run_healthy("decides_other_tenant", async |scene| {
+    scene::run("decides_other_tenant", async |scene| {
         let (secret, own) = (image(1, 64), image(2, 64));
         let registry = registry(|state| {
             state.head = HeadVerdict::FindsAnyBlob;
@@ -84,7 +84,7 @@ fn a_head_that_finds_any_blob_opens_no_blob_of_another_tenant() {
 
 #[test]
 fn a_head_that_accepts_any_account_opens_no_image_of_another_tenant() {
-    scene::run_healthy("decides_any_account", async |scene| {
+    scene::run("decides_any_account", async |scene| {
         let secret = image(1, 64);
         let registry = registry(|state| {
             (state.head, state.denial) = (HeadVerdict::AcceptsAnyAccount, 403);
@@ -106,7 +106,7 @@ fn a_head_that_accepts_any_account_opens_no_image_of_another_tenant() {
 
 #[test]
 fn an_image_that_the_registry_blocks_is_refused_with_the_reason() {
-    scene::run_healthy("decides_blocked", async |scene| {
+    scene::run("decides_blocked", async |scene| {
         const OPEN: &str = "open/app";
         let images = [image(1, 64), image(2, 64), image(3, 64)];
         let registry = registry(|state| {
@@ -156,7 +156,7 @@ fn an_image_that_the_registry_blocks_is_refused_with_the_reason() {
 
 #[test]
 fn a_new_account_gets_nothing_of_a_deleted_image() {
-    scene::run_healthy("decides_deleted", async |scene| {
+    scene::run("decides_deleted", async |scene| {
         let (leaky, fixed) = (image(1, 64), image(2, 64));
         let registry = registry(|state| {
             state.scheme = AuthScheme::Passwords;
@@ -185,7 +185,7 @@ fn a_new_account_gets_nothing_of_a_deleted_image() {
 
 #[test]
 fn a_paid_account_gets_the_new_image_while_the_anonymous_quota_is_used_up() {
-    scene::run_healthy("decides_paid_account", async |scene| {
+    scene::run("decides_paid_account", async |scene| {
         let quotas = [UsedQuota::AnonymousPulls, UsedQuota::AnonymousRequests];
         let mut registries = Vec::new();
         for (number, quota) in quotas.iter().cycle().take(4).enumerate() {
@@ -214,7 +214,7 @@ fn a_paid_account_gets_the_new_image_while_the_anonymous_quota_is_used_up() {
 #[test]
 fn the_limit_of_one_owner_hides_no_push_of_another() {
     for is_public in [false, true] {
-        scene::run_healthy(&format!("decides_one_owner_{is_public}"), async |scene| {
+        scene::run(&format!("decides_one_owner_{is_public}"), async |scene| {
             let (old, new) = (image(1, 64), image(2, 64));
             let mut registry = registry(|state| {
                 state.push_public(PUBLIC, TAG, &old);
@@ -237,7 +237,7 @@ fn the_limit_of_one_owner_hides_no_push_of_another() {
 
 #[test]
 fn the_stale_answer_of_a_registry_cache_yields_to_the_registry() {
-    scene::run_healthy("decides_stale_cache", async |scene| {
+    scene::run("decides_stale_cache", async |scene| {
         let (old, new) = (image(1, 64), image(2, 64));
         // One registry, which the cache and the site reach by different routes.
         let fill = |state: &mut RegistryState| {
@@ -271,7 +271,7 @@ fn the_stale_answer_of_a_registry_cache_yields_to_the_registry() {
 
 #[test]
 fn a_plain_get_of_public_content_needs_no_credentials() {
-    scene::run_healthy("decides_plain_get", async |scene| {
+    scene::run("decides_plain_get", async |scene| {
         let images = [image(1, 64), image(2, 64), image(3, 64)];
         let repositories = ["public/by-tag", "public/by-digest", "public/blob"];
         let registry = registry(|state| {

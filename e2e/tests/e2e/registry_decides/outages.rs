@@ -22,7 +22,7 @@ fn a_held_public_image_is_served_with_a_warning() {
         .into_iter()
         .flat_map(|outage| [(outage, None), (outage, ALICE)]);
     for (number, (outage, account)) in situations.enumerate() {
-        scene::run_healthy(&format!("decides_outage_{number}"), async |scene| {
+        scene::run(&format!("decides_outage_{number}"), async |scene| {
             let held = image(1, 64);
             let registry = registry(|state| state.push_public(PUBLIC, TAG, &held)).await?;
             let mut mirror = mirror_of(scene, &registry).await?;
@@ -52,7 +52,7 @@ fn a_held_public_image_is_served_with_a_warning() {
 #[test]
 fn a_name_that_has_shown_credentials_another_digest_is_not_served() {
     for (number, outage) in OUTAGES.into_iter().enumerate() {
-        scene::run_healthy(&format!("decides_outage_virtual_{number}"), async |scene| {
+        scene::run(&format!("decides_outage_virtual_{number}"), async |scene| {
             let (private, public) = (image(1, 64), image(2, 64));
             let registry = registry(|state| fill_virtual(state, &private, Some(&public))).await?;
             let mut mirror = mirror_of(scene, &registry).await?;

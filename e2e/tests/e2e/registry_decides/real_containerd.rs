@@ -50,7 +50,7 @@ fn check_image(id: &str, image: &SimulatedImage, registry: &SimulatedRegistry) -
 
 #[test]
 fn containerd_gets_its_own_image_from_a_virtual_repository() {
-    scene::run_healthy("decides_containerd_virtual", async |scene| {
+    scene::run("decides_containerd_virtual", async |scene| {
         let (private, public) = (image(1, 64), image(2, 64));
         let registry = registry(|state| fill_virtual(state, &private, Some(&public))).await?;
         let mirror = mirror_of(scene, &registry).await?;
@@ -72,7 +72,7 @@ fn containerd_gets_its_own_image_from_a_virtual_repository() {
 #[test]
 fn containerd_with_a_paid_account_gets_the_new_image() {
     for (number, name) in ["docker.io", "registry.test"].into_iter().enumerate() {
-        scene::run_healthy(
+        scene::run(
             &format!("decides_containerd_paid_{number}"),
             async |scene| {
                 let (old, new) = (image(1, 64), image(2, 64));

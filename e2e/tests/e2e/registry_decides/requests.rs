@@ -44,7 +44,7 @@ fn check_cost(
 fn a_private_rollout_costs_one_more_read_of_each_layer_and_a_check_for_each_node() {
     const MIRRORS: usize = 4;
     const LAYERS: usize = 12;
-    scene::run_healthy("decides_rollout", async |scene| {
+    scene::run("decides_rollout", async |scene| {
         let registry = registry(|_| {}).await?;
         let nodes =
             ComparedNodes::start(scene, NodesShape::WithSeed(MIRRORS), &[&registry]).await?;
@@ -82,7 +82,7 @@ fn a_private_rollout_costs_one_more_read_of_each_layer_and_a_check_for_each_node
 fn compare_checks(name: &str, checks: &[(Option<&'static str>, &str, &str)], more: usize) {
     const REPEATS: usize = 3;
     for (number, shape) in SHAPES.into_iter().enumerate() {
-        scene::run_healthy(&format!("decides_{name}_{number}"), async |scene| {
+        scene::run(&format!("decides_{name}_{number}"), async |scene| {
             let (public, private) = (image(1, 64), image(2, 64));
             let registry = registry(|state| {
                 state.push_public(PUBLIC, TAG, &public);
@@ -142,7 +142,7 @@ fn a_public_image_of_docker_hub_costs_the_cluster_one_get_of_its_manifest() {
         .into_iter()
         .enumerate()
     {
-        scene::run_healthy(&format!("decides_hub_{number}"), async |scene| {
+        scene::run(&format!("decides_hub_{number}"), async |scene| {
             let image = image(1, 256);
             let mut registry = registry(|state| state.push_public(PUBLIC, TAG, &image)).await?;
             registry.name = "docker.io".to_owned();

@@ -46,7 +46,7 @@ async fn check_rollout(
 }
 
 fn check_delivery(name: &str, head: HeadVerdict, delivery: BlobDelivery) {
-    scene::run_healthy(&format!("decides_shared_{name}"), async |scene| {
+    scene::run(&format!("decides_shared_{name}"), async |scene| {
         let (kib, limit) = match delivery.ignores_range {
             true => (8 << 10, ONCE_WITH_CUT_SAMPLES),
             false => (1 << 10, ONCE),
@@ -104,7 +104,7 @@ fn a_layer_is_read_once_from_a_proxy_project_that_states_no_length() {
 
 #[test]
 fn a_layer_that_a_virtual_repository_hides_from_anonymous_clients_is_read_once() {
-    scene::run_healthy("decides_shared_virtual", async |scene| {
+    scene::run("decides_shared_virtual", async |scene| {
         let image = image(1, 1 << 10);
         let registry = registry(|state| fill_virtual(state, &image, None)).await?;
         let nodes = ComparedNodes::start(scene, NodesShape::WithSeed(3), &[&registry]).await?;
@@ -114,7 +114,7 @@ fn a_layer_that_a_virtual_repository_hides_from_anonymous_clients_is_read_once()
 
 #[test]
 fn a_layer_is_shared_after_a_restart_of_its_holder() {
-    scene::run_healthy("decides_shared_restart", async |scene| {
+    scene::run("decides_shared_restart", async |scene| {
         let image = image(1, 1 << 10);
         let registry =
             registry(|state| state.push_private(PRIVATE, TAG, &image, &["alice"])).await?;
@@ -131,7 +131,7 @@ fn a_layer_is_shared_after_a_restart_of_its_holder() {
 
 #[test]
 fn a_second_registry_with_the_same_layer_sends_it_once() {
-    scene::run_healthy("decides_shared_two_registries", async |scene| {
+    scene::run("decides_shared_two_registries", async |scene| {
         let image = image(1, 1 << 10);
         let with_image = || {
             registry(|state| {

@@ -305,6 +305,6 @@ mod tests {
         assert!(links.add(&other, &digest, &link, LinkEvidence::Word));
         assert!(links.open(&alices, &digest).is_none());
         let restarted = links.store.begin(&digest, link.size).await.unwrap();
-        assert!(restarted.restored().0.is_empty());
+        assert!(restarted.restored().await.0.is_empty());
     }
 }

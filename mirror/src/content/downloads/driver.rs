@@ -1,5 +1,5 @@
 //! The asynchronous half of a download: waits for events, passes them to [`super::state`], and carries out the
-//! resulting actions. It makes no decisions.
+//! resulting actions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::{RegistryName, Repository};
-use darner_proto::peer::{Priority, Waiting};
+use darner_proto::peer::Priority;
 use darner_proto::piece_map::{PieceRun, PieceSigner, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::pulls::ByteSource;
@@ -19,19 +19,19 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::buffers::Buffers;
+use super::buffers::{Buffer, Buffers};
 use super::metrics::DownloadMetrics;
 use super::priority::ClientActivity;
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::state::{ClusterFinding, DownloadAction, DownloadEvent, DownloadState, Leeway};
+use super::state::{DownloadAction, DownloadEvent, DownloadState, Leeway};
 use super::upstream_totals::UpstreamIntake;
-use super::{DownloadScope, ServedFrom, fetch, read};
+use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
 use crate::content::store::StoreError;
 use crate::sources::bandwidth::{Bandwidth, SharedPriority};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
-use crate::sources::swarm::{ClusterService, Peers, SwarmHandle};
+use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 
 /// The resolution of a download's timers.
@@ -109,39 +109,15 @@ impl DownloadContext {
     fn count_received(&self, bytes: u64) {
         self.shared.change(|view| {
             view.received_bytes += bytes;
-            view.is_progressing = true;
+            view.has_begun = true;
         });
     }
 
-    /// Reports that this node's read is waiting for the registry and has not stalled.
-    pub(super) async fn report_waiting(&self, waiting: Waiting) {
-        self.waited(waiting, Duration::ZERO).await;
-    }
-
-    /// Records that a read, here or at another node, was waiting `age` ago. Children get the newest report.
-    pub(super) async fn waited(&self, waiting: Waiting, age: Duration) {
-        let Some(at) = Instant::now().checked_sub(age) else {
-            return;
-        };
-        self.shared.change(|view| {
-            if view.waiting.is_none_or(|(_, newest)| newest < at) {
-                view.waiting = Some((waiting, at));
-            }
-            view.is_progressing = true;
-        });
-        self.send(DownloadEvent::Waiting).await;
-    }
-
-    /// Waits for one of this node's own limits, and reports periodically that the download has not stalled.
-    pub(super) async fn throttled<T>(&self, waiting: impl Future<Output = T>) -> T {
-        tokio::pin!(waiting);
-        loop {
-            if let Ok(done) = tokio::time::timeout(HEARTBEAT_INTERVAL, &mut waiting).await {
-                return done;
-            }
-            self.report_waiting(Waiting::Slot).await;
-            self.send(DownloadEvent::PartialPiece).await;
-        }
+    /// An empty buffer for a piece. The pool runs out when hashing and writing fall behind.
+    pub(super) async fn buffer(&self, length: usize) -> Buffer {
+        self.meter
+            .during(Bottleneck::Disk, self.buffers.take(length))
+            .await
     }
 
     /// Waits until the limits on all that the node downloads, and on this download, allow `bytes` more.
@@ -150,13 +126,6 @@ impl DownloadContext {
         self.meter.during(Bottleneck::DOWNLOAD_LIMIT, of_node).await;
         let of_job = self.shared.pace.take(bytes);
         self.meter.during(Bottleneck::JOB_LIMIT, of_job).await;
-    }
-
-    /// Records that a parent is making progress.
-    pub(super) fn moves(&self) {
-        if !self.shared.view().is_progressing {
-            self.shared.change(|view| view.is_progressing = true);
-        }
     }
 
     /// Pieces have been verified and written.
@@ -201,6 +170,27 @@ pub(super) struct DownloadStart {
     pub(super) lease: Option<(HostId, Lease)>,
     /// Read from upstream only, because the previous attempt had a digest mismatch.
     pub(super) clean: bool,
+}
+
+/// The time for which the process has been running since a download began.
+struct RunningTime {
+    now: Duration,
+    read_at: Instant,
+}
+
+impl RunningTime {
+    fn start() -> Self {
+        Self {
+            now: Duration::ZERO,
+            read_at: Instant::now(),
+        }
+    }
+
+    fn now(&mut self) -> Duration {
+        let before = std::mem::replace(&mut self.read_at, Instant::now());
+        self.now += (self.read_at - before).min(super::state::MAX_CLOCK_STEP);
+        self.now
+    }
 }
 
 struct DownloadDriver {
@@ -305,7 +295,12 @@ async fn download(
     mut stops: mpsc::Receiver<DownloadFailure>,
 ) -> (Result<(), DownloadFailure>, Vec<ContentOrigin>) {
     let shared = context.shared.clone();
+    let mut restoring = shared.partial.unchecked();
     let held = shared.partial.held();
+    restoring.subtract(&held);
+    // No other node is to read what is on this disk.
+    let mut on_disk = held.clone();
+    on_disk.union(&restoring);
     if held.is_full() {
         return (Ok(()), start_params.origins);
     }
@@ -316,14 +311,15 @@ async fn download(
             true => repositories(&start_params.origins),
             false => Vec::new(),
         },
-        held: held.clone(),
+        held: on_disk,
         lease: start_params.lease.as_ref().map(|(_, lease)| LeaseClaim {
             lease: lease.lease,
             ranges: lease.ranges.clone(),
         }),
     };
-    let started = Instant::now();
+    let mut clock = RunningTime::start();
     let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
+    driver.restore(restoring);
     let (mut scheduler_events, reads_alone) = match context.scope {
         DownloadScope::Node => (mpsc::channel(1).1, true),
         _ => (context.swarm.join(join).await, start_params.clean),
@@ -337,22 +333,18 @@ async fn download(
     let mut actions = driver.update_priority(Duration::ZERO);
     actions.extend(driver.state.start(Duration::ZERO, reads_alone));
     let ended = loop {
-        let now = started.elapsed();
+        let now = clock.now();
         actions.extend(driver.update_priority(now));
         driver.record_cluster_finding();
         actions.extend(driver.share(now));
         if let Some(end) = driver.carry_out_all(actions).await {
             break end;
         }
-        match driver.state.download_activity() {
-            // Every download begins with a pause, while it looks for parents.
-            DownloadActivity::Paused if now < BACKGROUND_DELAY => {}
-            activity => context.meter.set_activity(activity),
-        }
+        driver.publish_activity(now);
         // A busy parent can be asked again sooner than the next tick.
         let delayed = (now < BACKGROUND_DELAY).then_some(BACKGROUND_DELAY);
         let wake = driver.state.wake_at().into_iter().chain(delayed).min();
-        let pause = wake.unwrap_or_default().saturating_sub(started.elapsed());
+        let pause = wake.unwrap_or_default().saturating_sub(clock.now());
         let event = tokio::select! {
             Some(mut event) = scheduler_events.recv() => {
                 // Any member can name a repository, to which the digest and a credential would go.
@@ -370,13 +362,17 @@ async fn download(
                     break Err(DownloadFailure::Stopping);
                 }
                 driver.update_cluster_condition();
+                driver.state.set_own_wait(context.meter.own_wait());
                 DownloadEvent::Tick
             }
             () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
             () = context.shutdown.cancelled() => break Err(DownloadFailure::Stopping),
         };
         driver.forget_ended(&event);
-        actions = driver.state.apply(started.elapsed(), event);
+        if matches!(event, DownloadEvent::ReadBytes { .. }) && driver.state.reads_for_all() {
+            shared.view().last_byte_at = Some(Instant::now());
+        }
+        actions = driver.state.apply(clock.now(), event);
     };
     driver.cancel_all();
     (ended, driver.state.origins().to_vec())
@@ -410,14 +406,35 @@ impl DownloadDriver {
         let mut leeway = context.activity.update(Instant::now(), need, size);
         if now < BACKGROUND_DELAY {
             leeway = Leeway::Paused;
-        } else if now >= HEARTBEAT_INTERVAL && self.state.is_lease_paused() {
-            // Children learn with the next heartbeat that this is no stall.
-            context.shared.view().waiting = Some((Waiting::Slot, Instant::now()));
         }
         if std::mem::replace(&mut self.leeway, leeway) == leeway {
             return Vec::new();
         }
         self.state.apply(now, DownloadEvent::Leeway(leeway))
+    }
+
+    /// Starts to check the pieces that an earlier process wrote.
+    fn restore(&mut self, pieces: PieceSet) {
+        if !pieces.is_empty() {
+            self.state.set_restoring(pieces.clone());
+            let stop = self.context.shutdown.cancellation();
+            self.spawn(stop, restore::restore(self.context.clone(), pieces));
+        }
+    }
+
+    fn publish_activity(&self, now: Duration) {
+        let activity = self.state.download_activity();
+        // Every download begins with a pause, while it looks for parents.
+        let is_paused = matches!(
+            activity,
+            DownloadActivity::Paused | DownloadActivity::ReadPaused
+        );
+        if !is_paused || now >= BACKGROUND_DELAY {
+            self.context.meter.set_activity(activity);
+        }
+        if activity.is_reader() {
+            self.context.shared.note(|view| view.has_reader = true);
+        }
     }
 
     /// The registry of the best source; `None` for a file.
@@ -433,13 +450,11 @@ impl DownloadDriver {
     }
 
     fn record_cluster_finding(&mut self) {
-        let Some(finding) = self.state.take_cluster_finding() else {
-            return;
-        };
-        let (failures, service) = (self.context.swarm.failures(), ClusterService::Content);
-        match finding {
-            ClusterFinding::Delivers => failures.delivered(service, self.registry()),
-            ClusterFinding::Fails => failures.failed(service, self.registry()),
+        if let Some(finding) = self.state.take_cluster_finding() {
+            self.context
+                .swarm
+                .failures()
+                .record(finding, self.registry());
         }
     }
 
@@ -541,7 +556,7 @@ impl DownloadDriver {
             }
             DownloadAction::Probe { read, origins } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
-                self.spawn(stop, read::probe(context, read, origins));
+                self.spawn(stop, read::probe(context, origins));
             }
             DownloadAction::CancelRead(read) => cancel(&mut self.reads, &read),
             DownloadAction::Report(input) => context.report(input).await,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
-use darner_proto::peer::{Priority, Waiting};
+use darner_proto::peer::{Priority, ReaderReport};
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::pulls::ByteSource;
 use darner_service::traces::TraceParent;
@@ -68,22 +68,14 @@ async fn follow(
         available: Vec::new(),
         runs: Vec::new(),
         received_bytes: 0,
+        reader: ReaderReport::default(),
     };
     context.send(answered).await;
     let mut frames = std::pin::pin!(frames);
     while let Some(frame) = frames.next().await {
         let frame = frame?;
-        context.meter.parent_announced(&frame);
-        if frame.received_bytes > 0 {
-            context.moves();
-        }
-        if let Some(waiting) = frame.waiting {
-            context.waited(waiting, frame.waiting_age).await;
-        }
-        if frame.waiting == Some(Waiting::Answer) && frame.received_bytes == 0 {
-            let age = frame.waiting_age;
-            context.send(DownloadEvent::ParentUnanswered { age }).await;
-        }
+        context.peers.reachability().responded(parent);
+        context.shared.parent_announced(&frame);
         let mut available = frame.available;
         let mut runs = frame.runs.into_iter().peekable();
         loop {
@@ -93,6 +85,7 @@ async fn follow(
                 available: std::mem::take(&mut available),
                 runs: batch.map(|run| check_trust(context, run)).collect(),
                 received_bytes: frame.received_bytes,
+                reader: frame.reader,
             };
             context.send(offered).await;
             if runs.peek().is_none() {
@@ -236,11 +229,11 @@ impl IncomingPieces<'_> {
     /// The next `length` bytes. Fails if the parent is too slow.
     async fn take(&mut self, length: usize) -> Result<Bytes, FetchError> {
         let context = self.context;
-        let mut piece = context.throttled(context.buffers.take(length)).await;
+        let mut piece = context.buffer(length).await;
         let (mut reported, mut reported_at) = (0, Instant::now());
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
-            let limits = |read| context.throttled(context.download_limits(read));
+            let limits = |read| context.download_limits(read);
             throughput
                 .read(&mut self.body, piece.room(length), limits)
                 .await?;

@@ -9,9 +9,9 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::DownloadEvent;
@@ -23,9 +23,6 @@ use crate::content::store::{FileSpan, MAX_SPAN, ReadablePiece};
 /// exempt, and so are all ranges of a verifying client while other pieces are missing. Any other range of a trusting
 /// client may resume a download. Files have no digest to wait for.
 pub const HELD_BACK: u64 = 64 << 10;
-/// After this long, headers are sent before the first byte if the download makes progress: a slow upstream is not a
-/// dead one.
-const EARLY_HEADERS_AFTER: Duration = Duration::from_secs(6);
 
 /// A reader of content that is still being downloaded.
 #[derive(Debug)]
@@ -165,13 +162,17 @@ impl DownloadFollower {
         }
     }
 
-    /// Waits until the first byte of `range` is available, or until a slow source shows progress, and returns the
-    /// source. The caller sets the timeout.
-    pub async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, DownloadError> {
+    /// Waits until the first byte of `range` is available, and returns its source. From `headers_at` on, a slow source that
+    /// is alive is enough. The caller sets the timeout.
+    pub async fn first_source(
+        &mut self,
+        range: Range<u64>,
+        headers_at: Instant,
+    ) -> Result<ServedFrom, DownloadError> {
         let piece = self.shared.geometry.piece_at(range.start);
         self.shared.view().awaited.insert(piece);
         self.cursor.move_to(piece).await;
-        let timer = tokio::time::sleep(EARLY_HEADERS_AFTER);
+        let timer = sleep_until(headers_at);
         tokio::pin!(timer);
         let mut timer_pending = true;
         loop {
@@ -257,7 +258,7 @@ impl DownloadFollower {
         let end = end.min(limit).min(range.end);
         if range.start >= end {
             return NextReadable::NotYet {
-                moving: view.is_progressing,
+                moving: view.is_worth_waiting_for(),
                 needs_all: range.start >= limit,
             };
         }

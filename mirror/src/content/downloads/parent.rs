@@ -133,7 +133,7 @@ pub(super) struct MinThroughputGuard {
 impl MinThroughputGuard {
     pub(super) fn begin() -> Self {
         Self {
-            deadline: Instant::now() + timeouts::PIECE_PROGRESS.get(),
+            deadline: Instant::now() + timeouts::PIECE_PROGRESS,
             in_window: 0,
         }
     }

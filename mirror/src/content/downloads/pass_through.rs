@@ -1,9 +1,11 @@
 //! Passes content through from other nodes when this node has no room to store it. Pieces are fetched one at a time and
 //! verified before any byte is sent.
 //!
-//! Complete holders are asked first, seeds before mirrors. If there are none, the content's owners among the seeds
-//! download it, so that upstream sends it once however many nodes have no room. A private blob also comes from the nodes that
-//! are downloading it, and a seed downloads it only with credentials of its own.
+//! Complete holders are asked first, seeds before mirrors, and then the nodes that are downloading the content. If there are none,
+//! the content's owners among the seeds download it, so that upstream sends it once however many nodes have no room. A seed
+//! downloads a private blob only with credentials of its own.
+
+mod watch;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,7 +31,8 @@ use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentCl
 use super::{DownloadScope, Downloads, ServedFrom, source_of};
 use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
 use crate::sources::swarm::peers::PieceBody;
-use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
+use crate::sources::swarm::{ClusterWait, PeerError, Peers, SwarmHandle};
+pub(crate) use watch::ClusterWatch;
 
 /// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
 /// them.
@@ -38,10 +41,8 @@ pub(super) const MAX_PASS_THROUGHS: usize = 64;
 const PIECE_BYTES_PER_TRANSFER: u64 = 2 << 20;
 /// How many owners that lack the content are asked to download it.
 const MAX_OWNERS_ASKED: usize = 2;
-/// Fail over to the next node when one makes no progress, or stays busy, for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a node that waits for the registry.
-const MAX_WAIT_FOR_READER: Duration = Duration::from_secs(30);
+/// Fail over to the next node when one stays busy for this long.
+const MAX_BUSY: Duration = Duration::from_secs(10);
 /// The minimum delay before retrying a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
@@ -52,6 +53,7 @@ const PRIVATE_FINDS: (u32, Duration) = (5, Duration::from_millis(200));
 pub(crate) struct PeerPassThrough {
     downloads: Downloads,
     meter: MeteredDownload,
+    watch: ClusterWatch,
     scope: DownloadScope,
     peers: Peers,
     task: TaskId,
@@ -86,6 +88,7 @@ impl Downloads {
         (digest, size): (&Digest, u64),
         origin: Option<&ContentOrigin>,
         bytes: Range<u64>,
+        watch: ClusterWatch,
     ) -> PeerPassThrough {
         let swarm = &self.parts().swarm;
         let task = scope.task(digest);
@@ -93,9 +96,10 @@ impl Downloads {
             DownloadScope::Private(_) if origin.is_some() => {
                 (find_private(swarm, &task).await, swarm.owners())
             }
-            DownloadScope::Public | DownloadScope::Private(_) => {
-                (swarm.find(&task).await, swarm.owners())
-            }
+            DownloadScope::Public | DownloadScope::Private(_) => (
+                swarm.find_nodes(&task, origin.is_some()).await,
+                swarm.owners(),
+            ),
             DownloadScope::Node => (Vec::new(), Vec::new()),
         };
         let signers = signers(&owners, &holders);
@@ -120,6 +124,7 @@ impl Downloads {
         PeerPassThrough {
             downloads: self.clone(),
             meter: self.measure(*digest, origin),
+            watch,
             peers,
             scope,
             task,
@@ -171,14 +176,13 @@ impl PeerPassThrough {
     pub(crate) async fn next(&mut self, range: &Range<u64>) -> Option<(Bytes, ServedFrom)> {
         let index = self.geometry.piece_at(range.start);
         let bytes = self.geometry.bytes_of(index);
-        // From the second failure on, no further node is tried after this time.
-        let give_up_at = Instant::now() + timeouts::FALL_BACK_TO_UPSTREAM.get();
-        let mut failed = 0;
         while let Some(host) = self.hosts.front().cloned() {
             let error = match self.piece(&host, index).await {
                 Ok(piece) => {
                     let end = bytes.end.min(range.end);
                     let part = (range.start - bytes.start) as usize..(end - bytes.start) as usize;
+                    self.watch
+                        .note(|wait, now| wait.parent_delivered(now, true));
                     let from = ServedFrom::of(&host);
                     let length = piece.len() as u64;
                     self.downloads.parts().metrics.piece(from, length);
@@ -196,10 +200,7 @@ impl PeerPassThrough {
             }
             self.hosts.pop_front();
             self.offer = None;
-            failed += 1;
-            if failed > 1 && Instant::now() >= give_up_at {
-                break;
-            }
+            self.watch.note(ClusterWait::source_added);
         }
         None
     }
@@ -217,8 +218,8 @@ impl PeerPassThrough {
         self.meter.set_activity(DownloadActivity::Starved);
         let hash = self.offered(host, index).await?;
         self.meter.set_activity(DownloadActivity::Fetching);
-        let mut body = request_piece(self.client(host), index).await?;
-        let meter = &self.meter;
+        let mut body = request_piece(self.client(host), index, &self.watch).await?;
+        let (meter, watch) = (&self.meter, &self.watch);
         meter.set_parent_throttled(body.is_throttled);
         let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
         let bandwidth = &self.downloads.parts().bandwidth;
@@ -227,8 +228,12 @@ impl PeerPassThrough {
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {
             let left = length - piece.len();
-            let limit =
-                |read| meter.during(Bottleneck::DOWNLOAD_LIMIT, bandwidth.download.take(read));
+            let limit = |read| {
+                watch.note(ClusterWait::received);
+                watch.excused(
+                    meter.during(Bottleneck::DOWNLOAD_LIMIT, bandwidth.download.take(read)),
+                )
+            };
             throughput
                 .read(&mut body, (&mut piece).limit(left), limit)
                 .await?;
@@ -261,11 +266,20 @@ impl PeerPassThrough {
             }
             let frame = offer.frames.next().await.ok_or(PeerError::NotHeld)??;
             self.meter.parent_announced(&frame);
-            if frame.received_bytes > offer.received_bytes {
+            let has_progressed = frame.received_bytes > offer.received_bytes;
+            self.watch.note(|wait, now| {
+                wait.reader_reported(now, &frame.reader);
+                if has_progressed {
+                    wait.parent_is_live();
+                    wait.parent_progressed(now);
+                }
+            });
+            if has_progressed || frame.reader.wait.is_some() {
                 progressed_at = Instant::now();
             }
-            let limit = frame.waiting.map_or(STALL_TIMEOUT, |_| MAX_WAIT_FOR_READER);
-            if progressed_at.elapsed() > limit {
+            let is_idle =
+                self.hosts.len() > 1 && progressed_at.elapsed() > timeouts::OWNER_PROGRESS;
+            if is_idle || (frame.reader.found_unavailable && frame.received_bytes == 0) {
                 return Err(FetchError::Slow);
             }
             offer.received_bytes = frame.received_bytes;
@@ -305,13 +319,16 @@ impl PeerPassThrough {
 }
 
 /// Requests one piece, retrying while the host is busy.
-async fn request_piece(client: ParentClient<'_>, index: u32) -> Result<PieceBody, FetchError> {
+async fn request_piece(
+    client: ParentClient<'_>,
+    index: u32,
+    watch: &ClusterWatch,
+) -> Result<PieceBody, FetchError> {
     let started_at = Instant::now();
     loop {
         match client.pieces(&[index..index + 1], Priority::Awaited).await {
-            Err(FetchError::Peer(PeerError::Busy { again }))
-                if started_at.elapsed() < STALL_TIMEOUT =>
-            {
+            Err(FetchError::Peer(PeerError::Busy { again })) if started_at.elapsed() < MAX_BUSY => {
+                watch.note(ClusterWait::parent_is_busy);
                 sleep(again.unwrap_or_default().max(BUSY_PAUSE)).await;
             }
             answer => return answer,

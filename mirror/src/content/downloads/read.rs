@@ -11,10 +11,11 @@ use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::name::Repository;
-use darner_proto::peer::Waiting;
+use darner_proto::peer::FailureCause;
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::ReturnReason;
+use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
 use futures_util::stream::{Peekable, StreamExt as _};
@@ -33,11 +34,9 @@ use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErro
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a waiting read reports that it is alive; shorter than every stall timeout.
-const WAITING_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an unavailable registry is retried in the middle of a blob. A client that pulls the blob in one request
-/// would not notice such an outage either.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a registry that has broken off in a blob is retried while it answers with errors, as in a restart. A client that
+/// pulls the blob in one request would not notice that either.
+const RETRY_ERRORS_FOR: Duration = Duration::from_secs(20);
 /// The backoff starts at one second and grows by one with each retry, up to this many.
 const MAX_BACKOFF_STEPS: u32 = 4;
 /// Part of a piece is exposed early only if no more data is ready, because that costs an extra write and read; or if
@@ -45,7 +44,7 @@ const MAX_BACKOFF_STEPS: u32 = 4;
 const EXPOSE_THRESHOLD: u64 = MIN_PIECE_LENGTH;
 /// How often to yield to other tasks on this thread before concluding that no data is ready.
 const YIELDS: u32 = 2;
-/// Resumes without a single new byte before a source is given up.
+/// Connections in a row that the source closes without a new byte, before it is given up.
 const MAX_EMPTY_RESUMES: u32 = 5;
 
 /// Reads `pieces`, trying each origin in turn. An additional read (`is_additional`) does not wait for a connection slot.
@@ -92,21 +91,41 @@ pub(super) async fn read(
         return context.stop(DownloadFailure::Store).await;
     }
     context.received(reader.unreported).await;
+    if result == Err(ReturnReason::Unavailable) {
+        context.shared.view().found_unavailable = true;
+    }
     context
         .send(DownloadEvent::ReadEnded { read, result })
         .await;
 }
 
 /// Requests the first byte, and reports if one of `origins` sends it.
-pub(super) async fn probe(context: Arc<DownloadContext>, read: u64, origins: Vec<ContentOrigin>) {
-    let mut reader = UpstreamRangeReader::new(context, read, 0..1);
-    reader.end = 1;
+pub(super) async fn probe(context: Arc<DownloadContext>, origins: Vec<ContentOrigin>) {
+    let content = (&context.shared.digest, context.shared.geometry.size());
     for origin in &origins {
-        if let Ok(mut body) = reader.opened(origin).await
-            && let Some(Ok(_)) = body.stream.next().await
+        if sends_first_byte(
+            &context.upstreams,
+            context.credentials.as_ref(),
+            origin,
+            content,
+        )
+        .await
         {
-            return reader.context.send(DownloadEvent::ProbeAnswered).await;
+            return context.send(DownloadEvent::ProbeAnswered).await;
         }
+    }
+}
+
+/// The probe of a download or pass-through.
+pub(super) async fn sends_first_byte(
+    upstreams: &Upstreams,
+    credentials: Option<&CredentialCache>,
+    origin: &ContentOrigin,
+    (digest, size): (&Digest, u64),
+) -> bool {
+    match open_origin(upstreams, credentials, origin, digest, (0..1, size)).await {
+        Ok(mut body) => matches!(body.stream.next().await, Some(Ok(_))),
+        Err(_) => false,
     }
 }
 
@@ -297,7 +316,8 @@ impl UpstreamRangeReader {
                 Err(ReadError::Upstream(error))
                     if retry_outages && self.may_wait_out(&error, &outage) =>
                 {
-                    self.wait_out(&mut outage).await;
+                    outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
+                    tokio::time::sleep(Duration::from_secs(outage.pauses.into())).await;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -306,37 +326,42 @@ impl UpstreamRangeReader {
                 break;
             }
             if self.offset > before {
-                outage = ReadOutage::default();
+                (outage, empty_resumes) = (ReadOutage::default(), 0);
+            } else if !broke
+                .as_ref()
+                .is_some_and(|error| retry_outages && error.is_silence())
+            {
+                empty_resumes += 1;
             }
-            empty_resumes = if self.offset > before {
-                0
-            } else {
-                empty_resumes + 1
-            };
-            if empty_resumes > MAX_EMPTY_RESUMES {
+            if empty_resumes > MAX_EMPTY_RESUMES
+                || outage.since.elapsed() >= timeouts::SILENT_REGISTRY
+            {
                 return Err(ReadError::NoProgress);
             }
+            let broke = broke.map(|error| error.to_string());
             tracing::debug!(task = %self.context.shared.digest, offset = self.offset, broke, "resuming an upstream read");
         }
         Ok(())
     }
 
+    /// A direct pull waits while the registry is silent, but not if it cannot connect in the first place.
     fn may_wait_out(&self, error: &UpstreamError, outage: &ReadOutage) -> bool {
-        let has_started = self.context.shared.view().received_bytes > 0;
-        let soon = outage.since.elapsed() < OUTAGE_TIMEOUT;
-        (has_started || error.short_limit().is_some()) && soon && error.is_retryable()
-    }
-
-    async fn wait_out(&self, outage: &mut ReadOutage) {
-        outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
-        for _ in 0..outage.pauses {
-            tokio::time::sleep(WAITING_REPORT_INTERVAL).await;
-            self.context.report_waiting(Waiting::Slot).await;
+        let (view, lasted) = (self.context.shared.view(), outage.since.elapsed());
+        if error.is_silence() {
+            let is_connected = error.failure_cause() == FailureCause::TimedOut;
+            return (is_connected || view.has_begun) && lasted < timeouts::SILENT_REGISTRY;
         }
+        let has_broken_off = !view.read_at.is_empty();
+        (has_broken_off || error.short_limit().is_some())
+            && error.is_retryable()
+            && lasted < RETRY_ERRORS_FOR
     }
 
-    /// Reads until the connection ends, and returns why it ended.
-    async fn one_connection(&mut self, origin: &ContentOrigin) -> Result<String, ReadError> {
+    /// Reads until the connection ends, and returns the error that ended it, if any.
+    async fn one_connection(
+        &mut self,
+        origin: &ContentOrigin,
+    ) -> Result<Option<UpstreamError>, ReadError> {
         let body = self.open(origin).await?;
         self.context.shared.change(|view| {
             if !view.read_at.contains(origin) {
@@ -363,12 +388,12 @@ impl UpstreamRangeReader {
             {
                 self.expose(index).await?;
             }
-            let Some(chunk) = self.next_chunk(&mut stream).await else {
+            let Some(chunk) = stream.next().await else {
                 break;
             };
             let mut chunk = match chunk {
                 Ok(chunk) => chunk,
-                Err(error) => return Ok(error.to_string()),
+                Err(error) => return Ok(Some(error)),
             };
             self.received(chunk.len() as u64).await;
             self.throttle(chunk.len() as u64).await;
@@ -378,7 +403,7 @@ impl UpstreamRangeReader {
             let _ = chunk.split_to(usize::try_from(skipped).unwrap_or(chunk.len()));
             self.take(chunk).await?;
         }
-        Ok("end of the body".to_owned())
+        Ok(None)
     }
 
     /// Upstream sends the whole content. This read then replaces all others, also those of earlier pieces.
@@ -392,49 +417,31 @@ impl UpstreamRangeReader {
         self.end = shared.geometry.size();
     }
 
-    /// The next bytes. Registries may pause in the middle of a blob. Meanwhile the read reports that it waits, so that
-    /// the scheduler does not revoke its lease.
-    async fn next_chunk(
-        &self,
-        stream: &mut Peekable<ByteStream>,
-    ) -> Option<Result<Bytes, UpstreamError>> {
-        loop {
-            match tokio::time::timeout(WAITING_REPORT_INTERVAL, stream.next()).await {
-                Ok(next) => return next,
-                Err(_) => self.context.report_waiting(Waiting::Answer).await,
-            }
-        }
-    }
-
     /// Waits until the bandwidth limits allow `bytes` more.
     async fn throttle(&self, bytes: u64) {
         let DownloadContext {
             bandwidth, meter, ..
         } = &*self.context;
-        let limits = async {
-            let upstream = bandwidth.upstream.take(bytes);
-            meter.during(Bottleneck::UPSTREAM_LIMIT, upstream).await;
-            self.context.download_limits(bytes).await;
-        };
-        self.context.throttled(limits).await;
+        let upstream = bandwidth.upstream.take(bytes);
+        meter.during(Bottleneck::UPSTREAM_LIMIT, upstream).await;
+        self.context.download_limits(bytes).await;
     }
 
-    /// Opens the rest of the range upstream. While it waits for a connection slot or a response, it reports
-    /// periodically that it has not stalled.
+    /// Opens the rest of the range upstream.
     async fn open(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
-        let is_queued = !self.context.upstreams.has_room(origin);
-        let _queued = is_queued.then(|| self.context.meter.block(Bottleneck::CONNECTION_LIMIT));
-        let opening = self.opened(origin);
-        tokio::pin!(opening);
-        loop {
-            match tokio::time::timeout(WAITING_REPORT_INTERVAL, &mut opening).await {
-                Ok(opened) => return opened,
-                Err(_) if self.context.upstreams.has_room(origin) => {
-                    self.context.report_waiting(Waiting::Answer).await;
-                }
-                Err(_) => self.context.report_waiting(Waiting::Slot).await,
+        let is_queued = || !self.context.upstreams.has_room(origin);
+        let mut queued =
+            is_queued().then(|| self.context.meter.block(Bottleneck::CONNECTION_LIMIT));
+        let mut opening = std::pin::pin!(self.opened(origin));
+        // A read that has got its slot waits for the registry.
+        while queued.is_some() {
+            if let Ok(opened) = tokio::time::timeout(timeouts::PROGRESS_REPORT, &mut opening).await
+            {
+                return opened;
             }
+            queued.take_if(|_| !is_queued());
         }
+        opening.await
     }
 
     /// Sends the request with the operator's credential or, for private content, with a client's credential that
@@ -457,14 +464,14 @@ impl UpstreamRangeReader {
         .await
     }
 
-    /// Reports received bytes in batches.
+    /// Reports received bytes in batches, and the last ones before their piece.
     async fn received(&mut self, bytes: u64) {
         self.span.count("darner.bytes", bytes);
         self.unreported += bytes;
         let due = self
             .reported_at
             .is_none_or(|reported_at| reported_at.elapsed() >= REPORT_INTERVAL);
-        if due || self.unreported >= REPORT_BYTES {
+        if due || self.unreported >= REPORT_BYTES || self.offset + bytes >= self.end {
             self.reported_at = Some(Instant::now());
             let unreported = std::mem::take(&mut self.unreported);
             self.context.received(unreported).await;
@@ -481,9 +488,7 @@ impl UpstreamRangeReader {
                 Some(piece) => piece,
                 None => {
                     let length = usize::try_from(left).unwrap_or(now);
-                    self.context
-                        .throttled(self.context.buffers.take(length))
-                        .await
+                    self.context.buffer(length).await
                 }
             };
             piece.extend(&bytes.split_to(now));

@@ -12,7 +12,7 @@ use std::time::Instant;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
-use darner_proto::peer::Waiting;
+use darner_proto::peer::{Availability, ReaderReport};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
@@ -50,16 +50,26 @@ pub struct DownloadView {
     pub read_at: Vec<ContentOrigin>,
     /// Bytes received, whole pieces or not.
     pub received_bytes: u64,
-    /// Whether this node or a parent has received bytes or is waiting for the registry: the source may be slow, but is
-    /// not dead.
-    pub is_progressing: bool,
-    /// The newest report that a read waits, here or at another node, and when it was made.
-    pub waiting: Option<(Waiting, Instant)>,
+    /// Whether this node or another has received bytes.
+    pub has_begun: bool,
+    /// Whether a reader has been at work, here or at another node.
+    pub has_reader: bool,
+    /// When a lease holder last received a byte.
+    pub last_byte_at: Option<Instant>,
+    /// Whether a reader has found the registry unavailable.
+    pub found_unavailable: bool,
     /// Whether a trusting client may have bytes that the digest has not confirmed.
     pub has_sent_unverified: bool,
     /// Whether an earlier download of it had wrong bytes, so that a range may be the rest of those.
     pub follows_mismatch: bool,
     pub phase: SharedDownloadPhase,
+}
+
+impl DownloadView {
+    /// Whether a client should wait for its first byte beyond its deadline: the source may be slow, but is not dead.
+    pub(super) fn is_worth_waiting_for(&self) -> bool {
+        self.has_begun || (self.has_reader && !self.found_unavailable)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -99,14 +109,16 @@ impl SharedDownload {
                     .iter()
                     .map(|index| length(&geometry.bytes_of(index)))
                     .sum(),
-                is_progressing: false,
-                waiting: None,
+                has_begun: false,
+                has_reader: false,
+                last_byte_at: None,
+                found_unavailable: false,
                 from: vec![ServedFrom::Store; pieces],
                 awaited: BTreeSet::new(),
                 reads: false,
                 read_at: Vec::new(),
                 // An earlier process may have sent them.
-                has_sent_unverified: !held.is_empty(),
+                has_sent_unverified: !held.is_empty() || !partial.unchecked().is_empty(),
                 follows_mismatch: false,
                 phase: SharedDownloadPhase::Arriving,
             }),
@@ -136,6 +148,42 @@ impl SharedDownload {
         let changed = change(&mut self.view());
         self.version.send_modify(|version| *version += 1);
         changed
+    }
+
+    /// What children are told of the readers.
+    pub fn reader_report(&self) -> ReaderReport {
+        let (wait, view) = (self.meter.reader_wait(), self.view());
+        ReaderReport {
+            wait,
+            last_byte: view.last_byte_at.map(|at| at.elapsed()),
+            found_unavailable: view.found_unavailable,
+        }
+    }
+
+    /// Keeps a parent's report, to pass it on unchanged.
+    pub(super) fn parent_announced(&self, frame: &Availability) {
+        self.meter.parent_announced(frame);
+        let reader = frame.reader;
+        let last_byte_at = reader
+            .last_byte
+            .and_then(|age| Instant::now().checked_sub(age));
+        self.note(|view| {
+            view.last_byte_at = view.last_byte_at.max(last_byte_at);
+            view.has_begun |= frame.received_bytes > 0 || last_byte_at.is_some();
+            view.has_reader |= reader.wait.is_some();
+            view.found_unavailable |= reader.found_unavailable;
+        });
+    }
+
+    /// Changes the view, and wakes the watchers only if that gives clients a reason to wait.
+    pub(super) fn note(&self, change: impl FnOnce(&mut DownloadView)) {
+        let mut view = self.view();
+        let before = view.is_worth_waiting_for();
+        change(&mut view);
+        if view.is_worth_waiting_for() && !before {
+            drop(view);
+            self.change(|_| ());
+        }
     }
 
     /// Ends the download without the content.

@@ -13,15 +13,16 @@
 //!
 //! - [`exchange`]: parents, and which pieces are requested from which.
 //! - [`upstream`]: the lease, and the range requests that it is cut into.
-//! - [`stalls`]: when to fall back, and when to give up.
+//! - [`ClusterWait`]: when to complain, to fall back, and to give up.
+//! - [`no_scheduler`]: which nodes to ask while there is no scheduler.
 //! - [`report`]: progress for the scheduler.
 //! - [`demand`]: the pieces that clients wait for.
 
 mod demand;
 mod events;
 mod exchange;
+mod no_scheduler;
 mod report;
-mod stalls;
 mod upstream;
 
 use std::time::Duration;
@@ -31,19 +32,28 @@ use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::peer::{AwaitedPieces, Priority};
 use darner_proto::piece_set::PieceSet;
+use darner_proto::pulls::WaitCause;
 use darner_proto::scheduler::{FailureKind, Parent, ReturnReason};
+use darner_proto::timeouts;
 
+use super::SMALL_CONTENT;
 use crate::content::pulls::DownloadActivity;
-use crate::sources::swarm::ClusterCondition;
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
+use crate::sources::swarm::{ClusterCondition, ClusterFinding, ClusterWait, LastStep, WaitingNode};
 use demand::DownloadDemand;
 pub use events::Leeway;
 pub use events::{DownloadAction, DownloadEvent, NodeUpstreamTotals, RequestEnd, SourceFailure};
 use exchange::PeerExchange;
-use report::ProgressReporter;
-pub use stalls::ClusterFinding;
-use stalls::{FallbackStep, NoSchedulerFallback, SourceActivity, StallTimers};
-use upstream::{LeaseKind, UpstreamReader};
+use no_scheduler::{FallbackStep, NoSchedulerFallback};
+use report::{ProgressReporter, ReportedStatus};
+use upstream::{OwnRead, UpstreamReader};
+
+/// A longer gap between two events means that this process was paused. The download's clock skips the rest: the silence of
+/// other nodes in that time is no evidence.
+pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
+/// The wait for trusted hashes of small content, once every parent has announced pieces: its clients lose little by waiting
+/// for the whole digest.
+const TRUSTED_HASHES_OF_SMALL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct DownloadState {
@@ -52,7 +62,13 @@ pub struct DownloadState {
     /// The scheduler's newest list, until the download has a use for parents.
     new_parents: Option<Vec<Parent>>,
     upstream: UpstreamReader,
-    stalls: StallTimers,
+    wait: ClusterWait,
+    /// The number of the probe that is under way.
+    probe: Option<u64>,
+    /// What this node's own transfers wait for.
+    own_wait: Option<WaitCause>,
+    /// Pieces of an earlier process that have turned out corrupt, until the scheduler is told.
+    lost: Vec<u32>,
     /// `None` while the task has a scheduler.
     fallback: Option<NoSchedulerFallback>,
     /// The scheduler's verdict that no node can deliver, while this node tries upstream nevertheless.
@@ -68,6 +84,8 @@ struct DownloadCore {
     me: HostId,
     geometry: Geometry,
     held: PieceSet,
+    /// Pieces that an earlier process wrote, and that are being checked.
+    restoring: PieceSet,
     demand: DownloadDemand,
     /// The time of the current event.
     now: Duration,
@@ -102,6 +120,7 @@ impl DownloadState {
             me,
             geometry,
             held,
+            restoring: PieceSet::empty(geometry.pieces()),
             demand: DownloadDemand::new(geometry),
             now,
             last_number: 0,
@@ -111,7 +130,10 @@ impl DownloadState {
             exchange: PeerExchange::new(&core),
             new_parents: None,
             upstream: UpstreamReader::new(&core, origins),
-            stalls: StallTimers::new(now),
+            wait: ClusterWait::new(now),
+            probe: None,
+            own_wait: None,
+            lost: Vec::new(),
             fallback: None,
             no_source: None,
             reporter: ProgressReporter::new(&core),
@@ -123,26 +145,37 @@ impl DownloadState {
     /// When the next busy parent can be retried, or the short wait for a failing cluster ends. The driver should send
     /// [`DownloadEvent::Tick`] then.
     pub fn wake_at(&self) -> Option<Duration> {
-        let is_failing = self.stalls.condition == ClusterCondition::Failing;
-        let fallback_at = self.fallback_at().filter(|_| is_failing);
+        let is_failing = self.wait.condition == ClusterCondition::Failing;
+        let fallback_at = (is_failing && self.may_fall_back())
+            .then(|| self.wait.contact_lost_at(self.as_waiting_node()));
         let retry_at = self.exchange.next_retry(self.core.now);
         retry_at.into_iter().chain(fallback_at).min()
     }
 
     /// Sets how long the download waits for the cluster.
     pub fn set_cluster_condition(&mut self, condition: ClusterCondition) {
-        self.stalls.condition = condition;
+        self.wait.condition = condition;
+    }
+
+    /// Sets what this node's own transfers wait for.
+    pub fn set_own_wait(&mut self, cause: Option<WaitCause>) {
+        self.own_wait = cause;
+    }
+
+    /// Names the pieces that an earlier process wrote. None is fetched before its [`DownloadEvent::Restored`].
+    pub fn set_restoring(&mut self, pieces: PieceSet) {
+        self.core.restoring = pieces;
     }
 
     /// What the download has found out about the cluster since the last call.
     pub fn take_cluster_finding(&mut self) -> Option<ClusterFinding> {
-        self.stalls.finding.take()
+        self.wait.take_finding()
     }
 
     /// Whether an offer from a parent can cause no action before the next other event. The simulator delivers offers in
     /// batches then.
     pub fn is_saturated(&self) -> bool {
-        !self.upstream.has_lease() && self.exchange.is_saturated(&self.core)
+        !self.upstream.has_duty() && self.exchange.is_saturated(&self.core)
     }
 
     pub fn held(&self) -> &PieceSet {
@@ -168,14 +201,32 @@ impl DownloadState {
         self.core.demand.awaits_all()
     }
 
-    /// Whether it has a lease, and leaves it unread for the sake of other downloads.
-    pub fn is_lease_paused(&self) -> bool {
-        self.upstream.has_lease() && self.core.demand.is_paused()
+    /// Whether other nodes rely on this node's reads, so that they are told of its bytes.
+    pub fn reads_for_all(&self) -> bool {
+        self.upstream.reads_for_all()
+    }
+
+    /// What it waits for as a reader; `None` if it has nothing to read.
+    pub fn reader_wait(&self) -> Option<WaitCause> {
+        let cause = if self.upstream.is_reading() {
+            self.own_wait.unwrap_or(WaitCause::Registry)
+        } else if self.core.demand.is_paused() {
+            WaitCause::Limit
+        } else {
+            WaitCause::Peer
+        };
+        self.upstream.has_duty().then_some(cause)
     }
 
     pub(crate) fn download_activity(&self) -> DownloadActivity {
         if self.upstream.is_reading() {
             DownloadActivity::ReadingUpstream
+        } else if !self.core.restoring.is_empty() {
+            DownloadActivity::Restoring
+        } else if self.upstream.has_duty() && self.core.demand.is_paused() {
+            DownloadActivity::ReadPaused
+        } else if self.upstream.has_duty() && self.upstream.waits_for_children(&self.core) {
+            DownloadActivity::AwaitingChildren
         } else if self.exchange.has_requests() {
             DownloadActivity::Fetching
         } else if self.core.demand.is_paused() {
@@ -197,7 +248,7 @@ impl DownloadState {
     pub fn start(&mut self, now: Duration, clean: bool) -> Vec<DownloadAction> {
         self.core.now = now;
         if clean {
-            self.upstream.take_lease(&self.core, LeaseKind::Own);
+            self.upstream.begin_own_read(&mut self.core, OwnRead::Clean);
         }
         self.advance()
     }
@@ -216,16 +267,30 @@ impl DownloadState {
                 available,
                 runs,
                 received_bytes,
+                reader,
             } => {
-                self.stalls.has_live_parent |= match runs.is_empty() {
-                    true => received_bytes > 0,
-                    false => runs.iter().any(|(_, is_trusted)| *is_trusted),
-                };
+                let is_trusted = runs.iter().any(|(_, is_trusted)| *is_trusted);
+                if is_trusted || (runs.is_empty() && received_bytes > 0) {
+                    self.wait.parent_is_live();
+                }
                 if self
                     .exchange
                     .offered(core, &parent, &available, runs, received_bytes)
                 {
-                    self.stalls.progressed(now);
+                    self.wait.parent_progressed(now);
+                }
+                self.wait.reader_reported(now, &reader);
+                let is_offered = || is_trusted && self.upstream.is_reading_any(core, &available);
+                let is_needless = match self.upstream.own_read() {
+                    None | Some(OwnRead::Clean) => false,
+                    // The reports may be of its own bytes.
+                    Some(OwnRead::Unscheduled) => is_offered(),
+                    Some(OwnRead::Fallback { .. }) => {
+                        is_offered() || self.wait.has_reader_resumed(now, &reader)
+                    }
+                };
+                if is_needless && self.wait.yields(now) {
+                    self.upstream.end_own_read(core);
                 }
             }
             DownloadEvent::LinkClosed { parent, failure } => {
@@ -239,35 +304,30 @@ impl DownloadState {
             }
             // A report would have the next seed read what this node is about to read itself.
             DownloadEvent::ParentUnreachable(_)
-                if self.stalls.condition == ClusterCondition::Failing => {}
+                if self.wait.condition == ClusterCondition::Failing => {}
             DownloadEvent::ParentUnreachable(parent) => {
                 let kind = FailureKind::Unreachable;
                 core.report(SessionInput::ParentFailed(core.id, parent, kind));
             }
-            DownloadEvent::ParentUnanswered { age } => {
-                self.stalls.reader_unanswered(now.saturating_sub(age));
-            }
-            DownloadEvent::ProbeAnswered => self.stalls.probe_answered(now),
-            DownloadEvent::PartialPiece => self.stalls.progressed(now),
-            DownloadEvent::Waiting => self.waiting(),
+            DownloadEvent::ProbeAnswered => self.wait.probe_answered(now),
+            DownloadEvent::PartialPiece => self.wait.received(now),
+            DownloadEvent::Restored { index, is_intact } => self.restored(index, is_intact),
             DownloadEvent::Chosen { request, pieces } => {
                 self.exchange.chosen(core, request, pieces)
             }
             DownloadEvent::Arrived { index } => {
                 self.no_source = None;
-                self.stalls
-                    .parent_delivered(!self.exchange.accepts_untrusted_hashes());
-                self.upstream.parent_delivered(core);
+                self.wait
+                    .parent_delivered(now, !self.exchange.accepts_untrusted_hashes());
+                if matches!(self.upstream.own_read(), Some(OwnRead::Fallback { .. })) {
+                    self.upstream.end_own_read(core);
+                }
                 self.gain(index);
             }
             DownloadEvent::RequestEnded { request, end } => {
                 let was_running = self.exchange.request_ended(core, request, end);
-                // A busy parent has the pieces and a slow uplink: a read of the registry would be one too many.
-                if was_running
-                    && matches!(end, RequestEnd::Busy { .. })
-                    && !self.upstream.has_lease()
-                {
-                    self.waiting();
+                if was_running && matches!(end, RequestEnd::Busy { .. }) {
+                    self.wait.parent_is_busy(now);
                 }
             }
             DownloadEvent::ReadAnswered { read, ranged } => {
@@ -276,12 +336,14 @@ impl DownloadState {
             DownloadEvent::NoRoom { read } => self.upstream.no_slot(now, read),
             DownloadEvent::ReadBytes { bytes, node } => {
                 self.reporter.read(bytes);
-                self.stalls.progressed(now);
-                self.upstream.bytes_read(now, node);
+                self.wait.received(now);
+                if self.upstream.bytes_read(core, bytes, node) {
+                    self.reporter.finished_trial();
+                }
             }
             DownloadEvent::ReadPiece { index } => {
                 self.upstream.piece_read(core, index);
-                self.stalls.upstream_delivered();
+                self.wait.upstream_delivered(now);
                 self.gain(index);
             }
             DownloadEvent::ReadEnded { read, result } => {
@@ -319,11 +381,14 @@ impl DownloadState {
             TaskEvent::Parents { parents, signers } => {
                 self.new_parents = Some(parents);
                 self.follow_new_parents();
-                self.exchange.set_signers(&mut self.core, signers);
+                // A new signer may be a new reader.
+                if self.exchange.set_signers(&mut self.core, signers) {
+                    self.wait.source_added(self.core.now);
+                }
             }
             TaskEvent::Lease(lease) => {
                 if self.upstream.leased(core, lease) {
-                    self.stalls.source_added(core.now);
+                    self.wait.source_added(core.now);
                 }
             }
             TaskEvent::LeaseRevoked(number) => self.upstream.revoked(core, number),
@@ -346,7 +411,7 @@ impl DownloadState {
         if let Some(parents) = self.new_parents.take_if(is_needed)
             && self.exchange.set_parents(&mut self.core, parents)
         {
-            self.stalls.source_added(self.core.now);
+            self.wait.source_added(self.core.now);
         }
     }
 
@@ -354,7 +419,7 @@ impl DownloadState {
         let ended = self.upstream.read_ended(&mut self.core, read, result);
         let has_failed = self.upstream.has_read_failed();
         if has_failed {
-            self.stalls.read_failed();
+            self.wait.read_failed();
         }
         let no_source = self.no_source.filter(|_| has_failed && self.is_idle());
         if let Some(reason) = ended.err().or(no_source) {
@@ -362,30 +427,67 @@ impl DownloadState {
         }
     }
 
-    fn activity(&self) -> SourceActivity {
-        SourceActivity {
+    fn as_waiting_node(&self) -> WaitingNode {
+        WaitingNode {
+            turn: self.exchange.turn(&self.core),
+            can_complain: self.fallback.is_none(),
             has_requests: self.exchange.has_requests(),
             has_read_failed: self.upstream.has_read_failed(),
         }
     }
 
-    /// When the download stops waiting for the cluster; `None` if no client waits, or upstream is being read.
-    fn fallback_at(&self) -> Option<Duration> {
-        let waits = self.has_readers() && self.need().is_awaited();
-        let may_fall_back = waits && self.upstream.can_fall_back();
-        may_fall_back.then(|| self.stalls.fallback_at(self.activity()))
+    /// Whether a client waits, and upstream is not being read.
+    fn may_fall_back(&self) -> bool {
+        self.has_readers()
+            && self.need().is_awaited()
+            && self.upstream.can_fall_back()
+            && self.core.restoring.is_empty()
     }
 
-    /// The last step of every download.
+    fn take_last_step(&mut self) {
+        let step = self.may_fall_back().then(|| self.as_waiting_node());
+        let step = step.map(|node| self.wait.next_step(self.core.now, node));
+        let keeps_probe = step == Some(LastStep::Wait) && self.wait.is_probing();
+        if let Some(probe) = self.probe.take_if(|_| !keeps_probe) {
+            self.core.out.push(DownloadAction::CancelRead(probe));
+        }
+        match step {
+            None | Some(LastStep::Wait) => {}
+            Some(LastStep::Probe) => {
+                let (read, origins) = (self.core.number(), self.upstream.origins().to_vec());
+                self.probe = Some(read);
+                self.core.out.push(DownloadAction::Probe { read, origins });
+            }
+            Some(LastStep::Read) => self.read_upstream_itself(),
+        }
+    }
+
+    /// Its requests are short while a parent may begin to deliver.
     fn read_upstream_itself(&mut self) {
         tracing::warn!(task = %self.core.id, "the cluster does not deliver: reading upstream without a lease from a scheduler");
-        self.stalls.fell_back(self.core.now, self.activity());
-        self.upstream.fall_back(&self.core);
+        self.wait.fell_back(self.core.now, self.as_waiting_node());
+        let request_pieces = self.exchange.has_answering_parent().then_some(1);
+        self.upstream
+            .begin_own_read(&mut self.core, OwnRead::Fallback { request_pieces });
     }
 
-    /// Whether it has neither a lease nor a request to a parent.
+    /// Whether it has nothing to read or check, and no request to a parent.
     fn is_idle(&self) -> bool {
-        !self.upstream.has_lease() && !self.exchange.has_requests()
+        !self.upstream.has_duty() && !self.exchange.has_requests() && self.core.restoring.is_empty()
+    }
+
+    fn restored(&mut self, index: u32, is_intact: bool) {
+        self.core.restoring.remove(index);
+        self.wait.received(self.core.now);
+        if is_intact {
+            self.gain(index);
+        } else {
+            self.lost.push(index);
+        }
+        if self.core.restoring.is_empty() && !self.lost.is_empty() {
+            let lost = std::mem::take(&mut self.lost);
+            self.core.report(SessionInput::Lost(self.core.id, lost));
+        }
     }
 
     fn gain(&mut self, index: u32) {
@@ -394,85 +496,94 @@ impl DownloadState {
             return;
         }
         self.core.demand.gained(self.core.now, index);
-        self.stalls.piece_gained(&mut self.core);
         self.reporter.gained(index);
         if self.core.held.is_full() {
-            self.reporter.send(&mut self.core, self.upstream.ranged());
+            self.report();
             self.end(DownloadAction::Complete);
         }
     }
 
-    /// A read waits for the registry, or a parent is busy. Local clients wait only a limited time for another node,
-    /// because the registry may admit this node sooner.
-    fn waiting(&mut self) {
-        let is_own_read = self.upstream.has_lease();
-        self.reporter.set_queued(is_own_read);
-        let limited = !is_own_read && self.has_readers();
-        self.stalls.waiting(self.core.now, limited);
+    fn report(&mut self) {
+        let is_starved = self.need().is_awaited()
+            && !self.exchange.has_requests()
+            && self.core.restoring.is_empty();
+        let status = ReportedStatus {
+            ranged: self.upstream.ranged(),
+            wait: self.reader_wait(),
+            is_complaint: is_starved && self.wait.complains(self.core.now),
+        };
+        self.reporter.send(&mut self.core, status);
     }
 
     fn tick(&mut self) {
         let now = self.core.now;
         self.core.demand.tick(&self.core.held, now);
-        // A pause is no stall, neither here nor for the scheduler.
         if self.core.demand.is_paused() {
-            self.reporter.set_queued(self.upstream.has_lease());
-            self.stalls.progressed(now);
+            self.wait.received(now);
+        } else if matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk)) {
+            self.wait.excused(now);
+        } else if self.upstream.reads_for_all() && self.upstream.is_reading() {
+            self.wait.contact(now);
         }
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
         self.upstream.return_lease_without_source(&mut self.core);
-        // Never for files: they have no digest that would catch wrong hashes.
-        if self.core.id.is_of_content()
-            && self.is_idle()
-            && self
-                .stalls
-                .untrusted_hashes_are_due(&self.core, self.exchange.all_parents_announced())
-        {
+        if self.untrusted_hashes_are_due() {
             self.exchange.accept_untrusted_hashes(&mut self.core);
         }
-        match self.fallback_at() {
-            Some(at) if now >= at => self.read_upstream_itself(),
-            Some(_) if self.is_idle() => {
-                let origins = self.upstream.origins();
-                self.stalls.probe_if_due(&mut self.core, origins);
-            }
-            _ => {}
-        }
-        if self.stalls.has_failed(now) {
+        self.take_last_step();
+        if self.wait.gives_up(now, self.upstream.is_reading()) {
             self.end(DownloadAction::Fail(SourceFailure::Stalled));
         }
         if self.reporter.is_due(now) {
-            self.reporter.send(&mut self.core, self.upstream.ranged());
+            self.report();
         }
+    }
+
+    /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would be believed before the seed
+    /// has its first byte from upstream. Files have no digest that would catch wrong hashes.
+    fn untrusted_hashes_are_due(&self) -> bool {
+        let is_small = self.core.geometry.size() <= SMALL_CONTENT;
+        let timeout = match is_small && self.exchange.all_parents_announced() {
+            true => TRUSTED_HASHES_OF_SMALL,
+            false => timeouts::TRUSTED_HASHES,
+        };
+        self.core.id.is_of_content()
+            && self.is_idle()
+            && self.wait.without_contact_for(self.core.now) >= timeout
     }
 
     fn fall_back_without_scheduler(&mut self) {
         let now = self.core.now;
-        let Some(fallback) = self
-            .fallback
-            .as_mut()
-            .filter(|_| !self.upstream.has_lease())
-        else {
+        let Some(fallback) = self.fallback.as_mut().filter(|_| !self.upstream.has_duty()) else {
             return;
         };
-        if self.stalls.has_recent_progress(now) && self.exchange.has_connected_parent() {
-            return;
+        if self.wait.without_contact_for(now) < timeouts::OWNER_PROGRESS
+            && self.exchange.has_connected_parent()
+        {
+            return fallback.postpone(now);
         }
-        match fallback.next_step(now, |owner| self.exchange.has_failed(owner)) {
+        match fallback.next_step(now, self.exchange.turn(&self.core), |owner| {
+            self.exchange.has_failed(owner)
+        }) {
             FallbackStep::Wait => {}
             FallbackStep::AskOwner(owner) => {
                 if self.exchange.add_parent(&mut self.core, owner, 0) {
-                    self.stalls.source_added(now);
+                    self.wait.source_added(now);
                 }
             }
-            FallbackStep::ReadUpstream => self.upstream.take_lease(&self.core, LeaseKind::Own),
+            FallbackStep::ReadUpstream => self
+                .upstream
+                .begin_own_read(&mut self.core, OwnRead::Unscheduled),
         }
     }
 
     fn end(&mut self, outcome: DownloadAction) {
         self.ended = true;
-        self.upstream.drop_lease(&mut self.core);
+        self.upstream.stop(&mut self.core);
+        self.core
+            .out
+            .extend(self.probe.take().map(DownloadAction::CancelRead));
         self.exchange.close(&mut self.core);
         self.core.out.push(outcome);
     }
@@ -496,7 +607,7 @@ impl DownloadState {
                     .request_pieces(core, self.upstream.reserved(core));
             }
             if self.reporter.is_urgent(self.upstream.ranged()) {
-                self.reporter.send(core, self.upstream.ranged());
+                self.report();
             }
         }
         std::mem::take(&mut self.core.out)

@@ -88,6 +88,7 @@ async fn a_lease_of_blocked_content_starts_no_download() {
             lease: 1,
             ranges: Vec::new(),
             expires_ms: 10_000,
+            trial_bytes: None,
             repositories: repositories.collect(),
         };
         let scheduler = "scheduler".parse().unwrap();

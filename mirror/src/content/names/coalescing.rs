@@ -5,6 +5,7 @@
 //! - if it found content by digest, or a tag that `tag_ttl` lets nodes cache;
 //! - or if the registry is so slow that a stale answer is due. Otherwise no retry of a client would get an answer.
 
+use darner_proto::timeouts;
 use std::hash::Hash;
 use std::time::Duration;
 
@@ -12,11 +13,10 @@ use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use super::answer::{LookupAnswer, PublicContent, RefusalKind};
-use super::lookup::UPSTREAM_TIMEOUT;
 use crate::content::flights::{FlightPacing, Flights};
 
 /// One request per name is under way, and two at a slow registry. A registry that answers within three seconds thus
-/// answers every caller within [`UPSTREAM_TIMEOUT`].
+/// answers every caller within [`timeouts::SLOW_REGISTRY`].
 pub(super) const UPSTREAM_PACING: FlightPacing = FlightPacing {
     max_wait: Duration::from_millis(1500),
     max_running: 2,
@@ -53,7 +53,7 @@ where
     let Some((began, earlier)) = earlier.filter(|_| accepted != EarlierAnswers::None) else {
         return start().await;
     };
-    let is_overdue = || began.elapsed() >= UPSTREAM_TIMEOUT;
+    let is_overdue = || began.elapsed() >= timeouts::SLOW_REGISTRY;
     if accepted == EarlierAnswers::UnlessMissing {
         let answer = earlier.await;
         let is_missing = match &answer {

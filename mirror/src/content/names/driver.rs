@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use super::answer::{LookupAnswer, digest_of};
 use super::lookup::{Lookup, LookupAction, LookupEvent, LookupPlan};
 use super::{Asker, Resolver};
-use crate::sources::swarm::ClusterService;
+use crate::sources::swarm::{ClusterService, ClusterWait};
 
 impl Resolver {
     pub(super) async fn search(
@@ -62,11 +62,6 @@ impl Resolver {
     ) -> LookupPlan {
         let failures = self.nodes.swarm.failures();
         let has_failed = failures.has_failed(ClusterService::Lookups, Some(&repository.registry));
-        let head_start = if has_failed {
-            timeouts::FAILING_CLUSTER
-        } else {
-            timeouts::OWNER_LOOKUP
-        };
         LookupPlan {
             is_tag: digest_of(target).is_none(),
             reads_manifest: asker == Asker::ClientWithGet
@@ -78,8 +73,8 @@ impl Resolver {
             } else {
                 Vec::new()
             },
-            head_start: head_start.get(),
-            check_time: timeouts::OWNER_LOOKUP.get(),
+            head_start: ClusterWait::head_start_of_owners(has_failed),
+            check_time: timeouts::OWNER_LOOKUP,
             starting_until: self
                 .starting_until
                 .saturating_duration_since(Instant::now()),

@@ -10,14 +10,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use darner_proto::id::Host;
-use darner_proto::peer::{FailureCause, LookupFailure, RESOLVE_DEADLINE};
+use darner_proto::peer::{FailureCause, LookupFailure};
+use darner_proto::timeouts;
 
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
 use super::check::CheckMethod;
-use crate::sources::swarm::COSTLY_WAIT;
-
-/// After this time without an answer from upstream, a stale answer is used if there is one.
-pub(crate) const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::sources::swarm::ClusterWait;
 
 /// What a look-up is for. Times count from its beginning.
 #[derive(Debug, Clone)]
@@ -205,7 +203,7 @@ impl Lookup {
         // The other owners would have the same news.
         self.owners.clear();
         self.checking_until =
-            is_doubtful.then(|| (now + self.plan.check_time).min(RESOLVE_DEADLINE));
+            is_doubtful.then(|| (now + self.plan.check_time).min(timeouts::OWNER_DEADLINE));
     }
 
     fn probe_ended(&mut self, now: Duration, has_verdict: bool) {
@@ -237,7 +235,7 @@ impl Lookup {
                 self.ask_registry(now);
             }
             answer => {
-                if self.is_asking_owner && self.plan.head_start >= COSTLY_WAIT {
+                if self.is_asking_owner && ClusterWait::is_costly(self.plan.head_start) {
                     self.actions
                         .push(LookupAction::RecordOwners { have_failed: true });
                 }
@@ -291,7 +289,7 @@ impl Lookup {
         match self.registry {
             _ if self.has_bad_news => true,
             _ if !self.owners.is_empty() => false,
-            RegistryProgress::Asked(sent_at, _) if now >= sent_at + UPSTREAM_TIMEOUT => {
+            RegistryProgress::Asked(sent_at, _) if now >= sent_at + timeouts::SLOW_REGISTRY => {
                 self.actions.push(LookupAction::RecordSilence(sent_at));
                 true
             }
@@ -320,7 +318,7 @@ impl Lookup {
         }
         match (self.registry, self.last_known) {
             (RegistryProgress::Asked(sent_at, _), RecordSearch::NotBegun) => {
-                self.wake_at = Some(sent_at + UPSTREAM_TIMEOUT);
+                self.wake_at = Some(sent_at + timeouts::SLOW_REGISTRY);
             }
             (RegistryProgress::Failed, RecordSearch::Fruitless)
                 if self.searched_at < self.plan.starting_until =>

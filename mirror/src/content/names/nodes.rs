@@ -5,9 +5,7 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Repository};
-use darner_proto::peer::{
-    FailureCause, RESOLVE_TIMEOUT, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget,
-};
+use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
@@ -59,7 +57,7 @@ impl OtherNodes {
             std::future::pending().await
         };
         tokio::select! {
-            answer = self.ask_node(owner, &request, RESOLVE_TIMEOUT) => answer,
+            answer = self.ask_node(owner, &request, timeouts::OWNER_ANSWER) => answer,
             never = ping_owners => never,
         }
     }
@@ -79,7 +77,7 @@ impl OtherNodes {
         let request = self.request(repository, target, ResolveMode::Held);
         let replies = hosts
             .iter()
-            .map(|host| self.exchange(host, &request, timeouts::HELD_RECORD.get()));
+            .map(|host| self.exchange(host, &request, timeouts::HELD_RECORD));
         let mut replies: FuturesUnordered<_> = replies.collect();
         while let Some(reply) = replies.next().await {
             if let Some(ResolveReply::Found(_)) = reply {
@@ -101,13 +99,15 @@ impl OtherNodes {
             let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
             let asked = owners
                 .iter()
-                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get()));
+                .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD));
             join_all(asked).await;
         } else if let Some(seed) = owners::next_seed(repository, &swarm.owners(), &swarm.me().id) {
             // That seed may ask this one, and would wait for the look-up that is still running here.
             let nodes = self.clone();
             self.shutdown.spawn(async move {
-                nodes.exchange(&seed, &request, RESOLVE_TIMEOUT).await;
+                nodes
+                    .exchange(&seed, &request, timeouts::OWNER_ANSWER)
+                    .await;
             });
         }
     }
@@ -126,7 +126,7 @@ impl OtherNodes {
             join_all(
                 owners
                     .iter()
-                    .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD.get())),
+                    .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD)),
             )
             .await;
         }
@@ -182,7 +182,7 @@ impl OtherNodes {
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         let request = self.request(repository, &target, ResolveMode::Owner);
         match self
-            .ask_node(&mirror, &request, timeouts::PEER_MANIFEST.get())
+            .ask_node(&mirror, &request, timeouts::PEER_MANIFEST)
             .await
         {
             Some(LookupAnswer::Found(found)) => Some(found),
@@ -204,9 +204,7 @@ impl OtherNodes {
             self.request(repository, target, ResolveMode::Learn),
         );
         self.shutdown.spawn(async move {
-            nodes
-                .ask_node(&seed, &request, timeouts::HELD_RECORD.get())
-                .await;
+            nodes.ask_node(&seed, &request, timeouts::HELD_RECORD).await;
         });
     }
 
@@ -474,7 +472,7 @@ impl OtherNodes {
         let request = self.request(repository, target, mode);
         let mut requests: FuturesUnordered<_> = holders
             .iter()
-            .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD.get()))
+            .map(|host| self.ask_node(host, &request, timeouts::HELD_RECORD))
             .collect();
         let mut newest: Option<PublicContent> = None;
         while let Some(answer) = requests.next().await {

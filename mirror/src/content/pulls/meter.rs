@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
-use darner_proto::peer::{Availability, Waiting};
+use darner_proto::peer::Availability;
 use darner_proto::pulls::{ByteSource, SourceBytes, WaitCause, bounded_text};
 use parking_lot::Mutex;
 use url::{Position, Url};
@@ -209,16 +209,17 @@ impl DownloadMeter {
     }
 
     pub(crate) fn parent_announced(&self, frame: &Availability) {
-        // Earlier versions report only that the registry is silent.
-        let is_silent = frame.waiting == Some(Waiting::Answer);
-        let silence = is_silent.then_some((WaitCause::Registry, frame.waiting_age));
-        if let Some((cause, age)) = frame.reader_wait.or(silence) {
+        if let Some((cause, age)) = frame.reader.wait {
             let clock = &mut self.state.lock().clock;
             clock.reader_waited(self.now(), cause, micros(age));
         }
     }
 
-    /// See [`Availability::reader_wait`].
+    pub(crate) fn own_wait(&self) -> Option<WaitCause> {
+        self.state.lock().clock.own_wait(self.now())
+    }
+
+    /// See [`darner_proto::peer::ReaderReport::wait`].
     pub(crate) fn reader_wait(&self) -> Option<(WaitCause, Duration)> {
         let (cause, age) = self.state.lock().clock.report(self.now())?;
         Some((cause, Duration::from_micros(age)))

@@ -3,8 +3,8 @@
 //! A node whose parents have nothing new waits for whatever the node that reads upstream waits for. That node's report
 //! travels in availability frames. It may arrive only with the first piece, so time is booked when a wait ends.
 
-use darner_proto::peer::WAITING_REPORT_LIFETIME;
 use darner_proto::pulls::{WaitCause, WaitTimes};
+use darner_proto::timeouts;
 
 use super::micros;
 
@@ -31,6 +31,17 @@ impl Bottleneck {
     const UPLOAD_LIMIT: Self = Self::Limit("[limits] upload of a parent");
     const READER_LIMIT: Self = Self::Limit("a limit of the node that reads the registry");
     const PRIORITY: Self = Self::Limit("the priority of clients over background work");
+
+    /// With the name of the limit, if it is one.
+    fn cause(self) -> (WaitCause, &'static str) {
+        match self {
+            Self::Registry => (WaitCause::Registry, ""),
+            Self::Limit(name) => (WaitCause::Limit, name),
+            Self::Peer => (WaitCause::Peer, ""),
+            Self::Disk => (WaitCause::Disk, ""),
+            Self::Client => (WaitCause::Client, ""),
+        }
+    }
 }
 
 /// What a download does.
@@ -43,7 +54,23 @@ pub(crate) enum DownloadActivity {
     ReadingUpstream,
     /// It yields to downloads that clients wait for.
     Paused,
+    /// The same, with pieces that it is to read upstream.
+    ReadPaused,
+    /// It reads on when its children have caught up.
+    AwaitingChildren,
+    /// It checks the pieces that an earlier process wrote.
+    Restoring,
     Verifying,
+}
+
+impl DownloadActivity {
+    /// Whether other nodes wait for pieces that only this node will have.
+    pub(crate) fn is_reader(self) -> bool {
+        matches!(
+            self,
+            Self::ReadingUpstream | Self::ReadPaused | Self::AwaitingChildren | Self::Restoring
+        )
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -55,13 +82,7 @@ pub(super) struct NamedWaits {
 
 impl NamedWaits {
     pub(super) fn book(&mut self, bottleneck: Bottleneck, time: u64) {
-        let (cause, limit) = match bottleneck {
-            Bottleneck::Registry => (WaitCause::Registry, ""),
-            Bottleneck::Limit(name) => (WaitCause::Limit, name),
-            Bottleneck::Peer => (WaitCause::Peer, ""),
-            Bottleneck::Disk => (WaitCause::Disk, ""),
-            Bottleneck::Client => (WaitCause::Client, ""),
-        };
+        let (cause, limit) = bottleneck.cause();
         self.add(WaitTimes::of(cause, time), limit);
     }
 
@@ -103,6 +124,10 @@ impl DownloadClock {
 
     pub(super) fn set_activity(&mut self, now: u64, activity: DownloadActivity) {
         self.book(now);
+        // What it waited for as a child says nothing about its reads.
+        if activity.is_reader() && !self.activity.is_reader() {
+            self.recent = WaitTimes::default();
+        }
         self.activity = activity;
     }
 
@@ -133,10 +158,18 @@ impl DownloadClock {
 
     /// The report for children, and its age.
     pub(super) fn report(&mut self, now: u64) -> Option<(WaitCause, u64)> {
-        if self.activity == DownloadActivity::ReadingUpstream {
+        if self.activity.is_reader() {
             self.book(now);
         }
         self.fresh_report(now)
+    }
+
+    /// What this node's own transfers wait for. A reader's waits alternate quickly, so the longest of late counts.
+    pub(super) fn own_wait(&mut self, now: u64) -> Option<WaitCause> {
+        if self.activity.is_reader() {
+            return self.report(now).map(|(cause, _)| cause);
+        }
+        self.blockers.first().map(|blocker| blocker.cause().0)
     }
 
     pub(super) fn waits(&self, now: u64) -> NamedWaits {
@@ -149,7 +182,7 @@ impl DownloadClock {
         let report = self
             .reader
             .map(|(cause, at)| (cause, now.saturating_sub(at)));
-        report.filter(|(_, age)| *age < micros(WAITING_REPORT_LIFETIME))
+        report.filter(|(_, age)| *age < micros(timeouts::READER_REPORT_LIFETIME))
     }
 
     fn bottleneck(&self, now: u64) -> Bottleneck {
@@ -160,10 +193,10 @@ impl DownloadClock {
                 _ => Bottleneck::Peer,
             },
             DownloadActivity::Fetching if self.is_parent_throttled => Bottleneck::UPLOAD_LIMIT,
-            DownloadActivity::Fetching => Bottleneck::Peer,
+            DownloadActivity::Fetching | DownloadActivity::AwaitingChildren => Bottleneck::Peer,
             DownloadActivity::ReadingUpstream => Bottleneck::Registry,
-            DownloadActivity::Paused => Bottleneck::PRIORITY,
-            DownloadActivity::Verifying => Bottleneck::Disk,
+            DownloadActivity::Paused | DownloadActivity::ReadPaused => Bottleneck::PRIORITY,
+            DownloadActivity::Restoring | DownloadActivity::Verifying => Bottleneck::Disk,
         };
         self.blockers.first().copied().unwrap_or(of_activity)
     }
@@ -175,7 +208,7 @@ impl DownloadClock {
         if self.recent.total() > 2 * RECENT {
             self.recent = self.recent.scaled_to(RECENT);
         }
-        if self.activity == DownloadActivity::ReadingUpstream {
+        if self.activity.is_reader() {
             self.reader = self.recent.largest().map(|cause| (cause, now));
         }
     }

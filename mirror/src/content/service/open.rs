@@ -14,14 +14,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darner_proto::file::ContentOrigin;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::pass_through::{self, PassThroughStream};
 use super::{ContentBlocked, ContentService, Descriptor, FetchError};
 use crate::content::access::checker::{AccessRequest, OwnAnswer};
 use crate::content::downloads::integrity::StoredReader;
@@ -34,6 +32,11 @@ use crate::content::store::FileSpan;
 const REFUSE_PARTS_FOR: Duration = Duration::from_secs(10 * 60);
 /// The same for ranges that reach the end of the content: a user may resume a download days later.
 const REFUSE_REST_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+/// After this long, headers are sent before the first byte if a source is alive: a slow upstream is not a dead one.
+const EARLY_HEADERS_AFTER: Duration = Duration::from_secs(6);
+/// They are sent this long before the deadline at the latest, since the check of access may have taken most of the time.
+const BEFORE_DEADLINE: Duration = Duration::from_millis(500);
+const RETRY_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Smaller manifests are sent from memory.
 const SMALL_MANIFEST: u64 = 16 << 10;
 
@@ -120,21 +123,24 @@ impl ContentService {
         }
         let is_whole = ranges == [0..content.size];
         let is_rest = ranges.iter().any(|range| range.end == content.size);
+        let headers_at = (Instant::now() + EARLY_HEADERS_AFTER).min(deadline - BEFORE_DEADLINE);
         let opened = timeout_at(deadline, async {
             if client == ClientKind::Trusting && !is_whole {
-                if let Some(peeked) = Box::pin(self.peek(content, &ranges, deadline)).await {
+                if let Some(peeked) = Box::pin(self.peek(content, &ranges)).await {
                     return Ok(peeked);
                 }
                 Box::pin(self.verify_peeks(content)).await?;
             }
-            match self.open_spans(content, ranges.clone(), client).await {
+            match self
+                .open_spans(content, ranges.clone(), client, headers_at)
+                .await
+            {
                 // Only complete content can be checked while it is passed through. A file's digest is its client's claim.
                 Err(OpenError::Mismatch) if !is_whole || content.repository().is_none() => {
                     Err(OpenError::Mismatch)
                 }
                 Err(error @ (OpenError::NotStorable(_) | OpenError::Mismatch)) => {
-                    let origin = content.origin.as_ref().ok_or(error)?;
-                    self.pass_through(content, origin, ranges, client, deadline)
+                    Box::pin(self.open_without_room(content, error, ranges, client, headers_at))
                         .await
                 }
                 opened => opened.map(|(spans, from)| (ContentBody::Spans(spans), from)),
@@ -160,7 +166,7 @@ impl ContentService {
         }
     }
 
-    /// Waits for upstream's answer to the check of a blob. A refusal cuts the response, and the client's retry gets it.
+    /// Waits for upstream's answer to the check of a blob, as long as a download waits for a silent registry. A refusal cuts the response, and the client's retry gets it.
     async fn open_when_checked(
         self,
         blob: Descriptor,
@@ -171,16 +177,22 @@ impl ContentService {
         let private = self
             .private_of(&blob)
             .ok_or(io::ErrorKind::PermissionDenied)?;
-        match private.checker.ask(request).await {
-            OwnAnswer::Granted(granted) if granted.known.link.size == blob.size => {}
-            _ => {
-                return Err(io::Error::other(
-                    "the registry has not given this client the blob",
-                ));
+        let give_up_at = Instant::now() + timeouts::SILENT_REGISTRY;
+        loop {
+            match private.checker.ask(request.clone()).await {
+                OwnAnswer::Granted(granted) if granted.known.link.size == blob.size => break,
+                OwnAnswer::Outage(FailureCause::TimedOut) if Instant::now() < give_up_at => {
+                    sleep(RETRY_CHECK_AFTER).await;
+                }
+                _ => {
+                    return Err(io::Error::other(
+                        "the registry has not given this client the blob",
+                    ));
+                }
             }
         }
         let (spans, _) = self
-            .open_spans(&blob, ranges, client)
+            .open_spans(&blob, ranges, client, Instant::now())
             .await
             .map_err(io::Error::other)?;
         Ok(spans)
@@ -206,7 +218,11 @@ impl ContentService {
         content: &Descriptor,
         mut ranges: Vec<Range<u64>>,
         client: ClientKind,
+        headers_at: Instant,
     ) -> Result<(BoxStream<'static, io::Result<FileSpan>>, ServedFrom), OpenError> {
+        if self.spares_room_for_peers(content) {
+            return Err(NotStorable::NoRoom.into());
+        }
         let mut reader = SpanReader {
             from: self.span_source(content, client).await?,
             service: self.clone(),
@@ -218,7 +234,7 @@ impl ContentService {
             download.will_read(&ranges).await;
         }
         let from = match ranges.first() {
-            Some(first) => reader.first_source(first.clone()).await?,
+            Some(first) => reader.first_source(first.clone(), headers_at).await?,
             None => ServedFrom::Store,
         };
         Ok((reader.into_spans(ranges), from))
@@ -252,63 +268,15 @@ impl ContentService {
             }
         }
     }
-
-    /// Reads content from other nodes or from upstream, without storing it.
-    async fn pass_through(
-        &self,
-        content: &Descriptor,
-        origin: &ContentOrigin,
-        ranges: Vec<Range<u64>>,
-        client: ClientKind,
-        deadline: Instant,
-    ) -> Result<(ContentBody, ServedFrom), OpenError> {
-        let digest = content.digest;
-        let is_whole = ranges == [0..content.size];
-        let downloads = self.own_downloads(content);
-        let mut stream = PassThroughStream::new(downloads, origin, digest, content.size, ranges);
-        let (service, sent) = (self.clone(), content.clone());
-        let sent_wrong_bytes = move || {
-            if client == ClientKind::Trusting {
-                service.forbid_resuming(&sent);
-            }
-        };
-        let first = async {
-            let scope = self.scope_of(content).await;
-            let (first, from) = stream.first(scope, peer_timeout(content, deadline)).await?;
-            let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
-            let mut bytes = match is_whole && digest.is_of_content() {
-                true => pass_through::checked(bytes, digest, sent_wrong_bytes).boxed(),
-                false => bytes.boxed(),
-            };
-            let first = bytes.next().await.transpose()?;
-            Ok::<_, io::Error>((stream::iter(first.map(Ok)).chain(bytes), from))
-        };
-        match first.await {
-            Ok((bytes, from)) => {
-                tracing::info!(source = %origin, %digest, from = from.as_str(), "passing content through that the store has no room for");
-                Ok((ContentBody::Chunks(bytes.boxed()), from))
-            }
-            Err(error) => {
-                tracing::warn!(source = %origin, %digest, error = %with_causes(&error), "cannot pass content through");
-                Err(OpenError::NoSource)
-            }
-        }
-    }
-}
-
-/// How long content that is passed through waits for other nodes. It leaves half of the time for upstream.
-pub(super) fn peer_timeout(content: &Descriptor, deadline: Instant) -> Duration {
-    let half = deadline.saturating_duration_since(Instant::now()) / 2;
-    match content.repository() {
-        Some(_) => half,
-        // The deadline for a file is minutes away.
-        None => half.min(timeouts::FALL_BACK_TO_UPSTREAM.get()),
-    }
 }
 
 impl SpanReader {
     /// Waits until the first byte of `range` can be sent.
-    async fn first_source(&mut self, range: Range<u64>) -> Result<ServedFrom, OpenError> {
+    async fn first_source(
+        &mut self,
+        range: Range<u64>,
+        headers_at: Instant,
+    ) -> Result<ServedFrom, OpenError> {
         if let SpanSource::Stored(stored) = &mut self.from
             && stored.span(range.clone()).await.is_err()
         {
@@ -317,7 +285,7 @@ impl SpanReader {
         let SpanSource::Arriving(download) = &mut self.from else {
             return Ok(ServedFrom::Store);
         };
-        download.first_source(range).await.map_err(|error| match error {
+        download.first_source(range, headers_at).await.map_err(|error| match error {
             DownloadError::Ended(DownloadFailure::Store) => NotStorable::StoreFailed.into(),
             DownloadError::Ended(DownloadFailure::Mismatch) => OpenError::Mismatch,
             error => {

@@ -7,21 +7,18 @@
 
 use std::io;
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darner_proto::digest::{Digest, Hasher};
 use darner_proto::file::ContentOrigin;
 use darner_proto::pulls::ByteSource;
-use darner_proto::timeouts;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
-use tokio::time::{Instant, timeout};
 
 use crate::content::downloads::follower::HELD_BACK;
-use crate::content::downloads::pass_through::PeerPassThrough;
+use crate::content::downloads::pass_through::{ClusterWatch, PeerPassThrough};
 use crate::content::downloads::{DownloadScope, Downloads, ServedFrom, read};
 use crate::content::pulls::{DownloadActivity, MeteredDownload};
-use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition, ClusterService};
+use crate::sources::swarm::ClusterWait;
 
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {
@@ -35,9 +32,18 @@ pub(super) struct PassThroughStream {
     ranges: std::vec::IntoIter<Range<u64>>,
     /// The rest of the current range.
     left: Range<u64>,
+    watch: ClusterWatch,
     peers: Option<PeerPassThrough>,
     /// Upstream's response for the current range.
     body: Option<BoxStream<'static, io::Result<Bytes>>>,
+}
+
+pub(super) enum FirstFromPeers {
+    Bytes(Bytes, ServedFrom),
+    /// No node has the content or downloads it.
+    NoNode,
+    /// The nodes are no longer worth waiting for.
+    TimedOut,
 }
 
 impl PassThroughStream {
@@ -57,6 +63,7 @@ impl PassThroughStream {
             size,
             ranges: ranges.into_iter(),
             left: 0..0,
+            watch: ClusterWatch::new(downloads, origin, digest, size),
             peers: None,
             body: None,
         }
@@ -70,44 +77,47 @@ impl PassThroughStream {
         }
     }
 
-    /// The first bytes and their source: other nodes if they respond within `peer_timeout`, otherwise
-    /// upstream. A cluster that has just failed gets only a moment.
-    pub(super) async fn first(
-        &mut self,
-        scope: DownloadScope,
-        peer_timeout: Duration,
-    ) -> io::Result<(Bytes, ServedFrom)> {
+    /// The first bytes and their source: other nodes if any serves them, otherwise upstream.
+    pub(super) async fn first(&mut self, scope: DownloadScope) -> io::Result<(Bytes, ServedFrom)> {
+        match self.first_from_peers(scope).await {
+            FirstFromPeers::Bytes(first, from) => Ok((first, from)),
+            FirstFromPeers::NoNode | FirstFromPeers::TimedOut => self.first_from_upstream().await,
+        }
+    }
+
+    pub(super) async fn first_from_peers(&mut self, scope: DownloadScope) -> FirstFromPeers {
         let ends = self.ranges.as_slice().iter().map(|range| range.end);
         let starts = self.ranges.as_slice().iter().map(|range| range.start);
         let all = starts.min().unwrap_or(0)..ends.max().unwrap_or(0);
         self.left = self.ranges.next().unwrap_or_default();
-        let (downloads, left) = (&self.downloads, &self.left);
-        let swarm = &downloads.parts().swarm;
-        let registry = self.origin.repository().map(|one| one.registry.clone());
         let for_seeds = Some(&self.origin).filter(|_| !self.is_peek);
-        let peer_timeout = match swarm.condition(&downloads.parts().peers, registry.as_ref()) {
-            ClusterCondition::Failing => timeouts::FAILING_CLUSTER_PIECE.get(),
-            ClusterCondition::Working | ClusterCondition::Doubtful => peer_timeout,
-        };
-        let (failures, started_at) = (swarm.failures().clone(), Instant::now());
+        let (content, watch) = ((&self.digest, self.size), self.watch.clone());
         let peers = async {
-            let mut peers = downloads
-                .passing(scope, (&self.digest, self.size), for_seeds, all)
+            let mut peers = self
+                .downloads
+                .passing(scope, content, for_seeds, all, watch)
                 .await;
-            let first = peers.next(left).await?;
+            let first = peers.next(&self.left).await?;
             Some((first, peers))
         };
-        if let Ok(Some((first, peers))) = timeout(peer_timeout, peers).await {
-            failures.delivered(ClusterService::Content, registry.as_ref());
-            self.peers = Some(peers);
-            self.left.start += first.0.len() as u64;
-            return Ok(first);
-        }
-        let waited = started_at.elapsed();
+        let found = tokio::select! {
+            biased;
+            found = peers => found,
+            () = self.watch.until_last_step() => return FirstFromPeers::TimedOut,
+        };
+        let Some(((first, from), peers)) = found else {
+            return FirstFromPeers::NoNode;
+        };
+        self.peers = Some(peers);
+        self.left.start += first.len() as u64;
+        FirstFromPeers::Bytes(first, from)
+    }
+
+    /// After [`PassThroughStream::first_from_peers`] has brought no bytes.
+    pub(super) async fn first_from_upstream(&mut self) -> io::Result<(Bytes, ServedFrom)> {
+        self.watch.fell_back();
         let first = self.next().await?;
-        if waited >= COSTLY_WAIT {
-            failures.failed(ClusterService::Content, registry.as_ref());
-        }
+        self.watch.note(ClusterWait::upstream_delivered);
         Ok((first.unwrap_or_default(), ServedFrom::Upstream))
     }
 
@@ -135,7 +145,12 @@ impl PassThroughStream {
     }
 
     async fn next_from_peers(&mut self) -> Option<Bytes> {
-        let next = self.peers.as_mut()?.next(&self.left).await;
+        let peers = self.peers.as_mut()?;
+        let next = tokio::select! {
+            biased;
+            next = peers.next(&self.left) => next,
+            () = self.watch.until_last_step() => None,
+        };
         if next.is_none() {
             tracing::warn!(source = %self.origin, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
             self.peers = None;

@@ -15,7 +15,6 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::open::peer_timeout;
 use super::pass_through::PassThroughStream;
 use super::{ContentBody, ContentService, Descriptor, OpenError};
 use crate::cache::LazyCache;
@@ -88,7 +87,6 @@ impl ContentService {
         &self,
         content: &Descriptor,
         ranges: &[Range<u64>],
-        deadline: Instant,
     ) -> Option<(ContentBody, ServedFrom)> {
         let ([range], Some(origin)) = (ranges, &content.origin) else {
             return None;
@@ -112,10 +110,7 @@ impl ContentService {
         let mut stream =
             PassThroughStream::new(downloads, origin, digest, size, ranges.to_vec()).for_peek();
         let scope = self.scope_of(content).await;
-        let (first, from) = stream
-            .first(scope, peer_timeout(content, deadline))
-            .await
-            .ok()?;
+        let (first, from) = stream.first(scope).await.ok()?;
         let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
         let bytes = bytes.inspect_ok(peeks.recorder(range.clone()));
         Some((ContentBody::Chunks(bytes.boxed()), from))
@@ -140,7 +135,7 @@ impl ContentService {
     }
 
     async fn hash_of(&self, content: &Descriptor, range: Range<u64>) -> Result<Digest, OpenError> {
-        let opened = self.open_spans(content, vec![range], ClientKind::Verifying);
+        let opened = self.open_spans(content, vec![range], ClientKind::Verifying, Instant::now());
         let (mut spans, mut hasher) = (opened.await?.0, hasher());
         while let Some(span) = spans.try_next().await.map_err(|_| OpenError::NoSource)? {
             hasher.update(&span.read().await.map_err(|_| OpenError::NoSource)?);

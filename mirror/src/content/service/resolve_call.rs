@@ -2,6 +2,7 @@
 
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, ready};
@@ -14,7 +15,7 @@ use super::resolution::{
 use super::{Caller, CallerKind, ContentService, ResolveError};
 use crate::content::access::checker::{AccessChecker, AccessRequest};
 use crate::content::access::is_basic;
-use crate::content::names::{Asker, LookupAnswer, RefusalKind, UPSTREAM_TIMEOUT, digest_of};
+use crate::content::names::{Asker, LookupAnswer, RefusalKind, digest_of};
 use crate::sources::upstream::{MANIFEST_TYPES, Upstream};
 
 /// One request that is being resolved.
@@ -114,8 +115,11 @@ impl<'a> ResolveCall<'a> {
                 }
                 Need::Own => {
                     let (mut own, sent_at) = (self.ask().boxed(), Instant::now());
-                    let reply =
-                        timeout_at(self.deadline.min(sent_at + UPSTREAM_TIMEOUT), &mut own).await;
+                    let reply = timeout_at(
+                        self.deadline.min(sent_at + timeouts::SLOW_REGISTRY),
+                        &mut own,
+                    )
+                    .await;
                     slow = reply.is_err().then_some((own, sent_at));
                     resolution.own = Some(reply.unwrap_or(OwnReply::Slow));
                     if slow.is_some() && matches!(target, ResolveTarget::Manifest(_)) {
@@ -308,7 +312,8 @@ impl<'a> ResolveCall<'a> {
     async fn check_token_service(&self) -> Result<(), FailureCause> {
         let sent_at = Instant::now();
         let check = self.upstream.check_token_service(&self.repository.name);
-        let Ok(checked) = timeout_at(self.deadline.min(sent_at + UPSTREAM_TIMEOUT), check).await
+        let Ok(checked) =
+            timeout_at(self.deadline.min(sent_at + timeouts::SLOW_REGISTRY), check).await
         else {
             self.upstream.record_abandoned(sent_at);
             return Err(FailureCause::TimedOut);

@@ -3,11 +3,9 @@
 
 use std::fs::File;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
-use darner_proto::geometry::{Geometry, MAX_SIZE};
-use darner_proto::piece_map;
+use darner_proto::geometry::MAX_SIZE;
 
 use super::disk;
 use super::error::StoreError;
@@ -16,9 +14,6 @@ use super::ledger::DownloadPhase;
 use super::partial::{PartialContent, PartialShared};
 use super::{StoreInner, now_ms};
 
-/// Time limit for hashing the pieces of an interrupted download, since a client waits. The
-/// remaining pieces are downloaded again.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A file that is not in the index is verified immediately if it has at most this many bytes, which
 /// takes a second or two even on a slow disk. Larger ones are downloaded again.
 const MAX_INLINE_VERIFY_BYTES: u64 = 256 << 20;
@@ -209,7 +204,7 @@ fn is_resumable(size: u64) -> bool {
 
 type DownloadFiles = (File, Option<PieceJournal>);
 
-/// Opens an interrupted download, and hashes the pieces that it claims to have.
+/// Opens an interrupted download, with the pieces that its journal claims. None of them is checked yet.
 fn resume_interrupted(
     store: &StoreInner,
     digest: &Digest,
@@ -223,35 +218,6 @@ fn resume_interrupted(
         return Ok(None);
     }
     let journal = disk::open_writable(&store.layout.journal(digest))?;
-    let Some((journal, mut journaled)) = PieceJournal::resume(journal, digest, size)? else {
-        return Ok(None);
-    };
-    let started_at = Instant::now();
-    let geometry = Geometry::of(size);
-    let runs = &journaled.runs;
-    let is_good = |index: u32, number: u32| {
-        if started_at.elapsed() > RESTORE_TIMEOUT {
-            return false;
-        }
-        let run = usize::try_from(number)
-            .ok()
-            .and_then(|number| runs.get(number));
-        let expected = run.and_then(|run| {
-            let position = usize::try_from(index.checked_sub(run.first)?).ok()?;
-            run.hashes.get(position)
-        });
-        // An unreadable piece counts as missing.
-        let piece = disk::read(&file, geometry.bytes_of(index));
-        matches!((expected, piece), (Some(hash), Ok(piece)) if piece_map::hash(&piece) == *hash)
-    };
-    journaled.held.sort_unstable();
-    let mut good: Vec<(u32, u32)> = Vec::new();
-    for (index, number) in &journaled.held {
-        let known = good.last().is_some_and(|(last, _)| last == index);
-        if !known && is_good(*index, *number) {
-            good.push((*index, *number));
-        }
-    }
-    journaled.held = good;
-    Ok(Some(((file, Some(journal)), journaled)))
+    let resumed = PieceJournal::resume(journal, digest, size)?;
+    Ok(resumed.map(|(journal, journaled)| ((file, Some(journal)), journaled)))
 }

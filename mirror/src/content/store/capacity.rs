@@ -98,6 +98,16 @@ impl StoreCapacity {
         fixed.saturating_add(footprint(size)) <= self.bytes()
     }
 
+    /// Whether `size` bytes fit only when downloads have ended, or when content that was used since `since_ms` is evicted.
+    pub(super) fn is_room_in_use(&self, size: u64, since_ms: u64) -> bool {
+        let fits_beside = |kept: u64| kept.saturating_add(footprint(size)) <= self.bytes();
+        let in_use =
+            |ledger: &Ledger| ledger.used() - ledger.evictable() + ledger.used_since(since_ms);
+        !fits_beside(self.used())
+            && !fits_beside(self.stores.sum(in_use))
+            && fits_beside(self.stores.sum(Ledger::pinned_bytes))
+    }
+
     /// Reserves space in `store` for a file of `size` bytes.
     pub(super) fn reserve(&self, store: &StoreInner, size: u64) -> SpaceReservation {
         let _admission = self.admission.lock();

@@ -526,6 +526,17 @@ impl Ledger {
         self.used.saturating_sub(busy + self.pinned_bytes())
     }
 
+    /// The space of the blobs that were used at `time_ms` or later, and are not pinned.
+    pub(super) fn used_since(&self, time_ms: u64) -> u64 {
+        let recent = self.by_use.iter().rev();
+        let recent = recent.take_while(|(last_use, _)| *last_use >= time_ms);
+        let unpinned = recent.filter(|(_, digest)| !self.is_pinned(digest));
+        unpinned
+            .filter_map(|(_, digest)| self.blobs.get(digest))
+            .map(LedgerBlob::room)
+            .sum()
+    }
+
     /// The next content to evict, and its last use. Abandoned downloads and unverified files count as never used.
     fn eviction_candidate(&mut self) -> Option<(u64, Digest)> {
         if let Some((_, digest)) = self.idle().first() {

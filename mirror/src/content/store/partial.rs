@@ -11,6 +11,7 @@
 
 mod early;
 mod hashing;
+mod restore;
 mod write;
 
 use std::collections::{HashMap, HashSet};
@@ -67,6 +68,8 @@ struct PartialState {
     early: HashMap<u32, u64>,
     /// The signed hashes of each held piece.
     runs: HashMap<u32, Arc<PieceRun>>,
+    /// The signed hashes of the pieces that the journal claims, until they are checked.
+    unchecked: HashMap<u32, Arc<PieceRun>>,
     /// Whether pieces may have been checked against hashes from untrusted signers.
     untrusted_hashes: bool,
 }
@@ -88,7 +91,7 @@ enum PartialStage {
 }
 
 impl PartialShared {
-    /// A download into `file`, whose pieces in `journaled` were read back and are intact.
+    /// A download into `file`, to which an earlier process may have written the pieces in `journaled`.
     pub(super) fn new(
         store: Arc<StoreInner>,
         digest: Digest,
@@ -98,15 +101,12 @@ impl PartialShared {
     ) -> Self {
         let geometry = Geometry::of(size);
         let statements: Vec<_> = journaled.runs.into_iter().map(Arc::new).collect();
-        let mut held = PieceSet::empty(geometry.pieces());
-        let mut runs = HashMap::new();
-        for (index, number) in journaled.held {
-            held.insert(index);
-            let run = usize::try_from(number).ok();
-            if let Some(run) = run.and_then(|number| statements.get(number)) {
-                runs.insert(index, run.clone());
-            }
-        }
+        let with_run = |(index, number): (u32, u32)| {
+            let run = statements.get(usize::try_from(number).ok()?)?;
+            (index < geometry.pieces()).then(|| (index, run.clone()))
+        };
+        // A later record of a piece replaces an earlier one.
+        let unchecked = journaled.held.into_iter().filter_map(with_run).collect();
         Self {
             store,
             digest,
@@ -114,10 +114,11 @@ impl PartialShared {
             file: Arc::new(file),
             state: Mutex::new(PartialState {
                 stage: PartialStage::Open,
-                held,
+                held: PieceSet::empty(geometry.pieces()),
                 writing: HashSet::new(),
                 early: HashMap::new(),
-                runs,
+                runs: HashMap::new(),
+                unchecked,
                 untrusted_hashes: false,
             }),
             settled: Condvar::new(),
@@ -338,14 +339,6 @@ impl PartialContent {
             }
         }
         runs
-    }
-
-    /// The pieces on disk with their signed hashes. After a restart, these are the pieces that
-    /// still match.
-    pub fn restored(&self) -> (PieceSet, Vec<PieceRun>) {
-        let held = self.held();
-        let runs = self.runs_of(&held);
-        (held, runs)
     }
 
     /// Reads all bytes of `range`; fails with [`StoreError::Missing`] unless all of its pieces are

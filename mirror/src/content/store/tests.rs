@@ -161,7 +161,7 @@ impl Sample {
 
     async fn download(&self, store: &ContentStore) -> StoredContent {
         let partial = store.begin(&self.digest, self.size()).await.unwrap();
-        let (held, _) = partial.restored();
+        let (held, _) = partial.restored().await;
         self.write(&partial, held.complement().iter().collect::<Vec<_>>())
             .await;
         partial.verify().await.unwrap();

@@ -14,9 +14,10 @@ use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
-use darner_proto::peer::{Availability, ENDS_IN, Priority, ResolveTarget, WAITING_REPORT_LIFETIME};
+use darner_proto::peer::{Availability, ENDS_IN, Priority, ResolveTarget};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::timeouts;
 use tokio::sync::watch;
 
 use super::upload_queue::ContentFollower;
@@ -27,8 +28,6 @@ use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
 use crate::content::names::{Asker, LookupAnswer};
 use crate::sources::swarm::peers::encode_frame;
 
-/// A child gets a frame at least this often, so that it knows that bytes are still arriving.
-pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Signed runs in one frame, and their hashes. Both together stay below the longest frame.
 const RUNS_PER_FRAME: usize = 1024;
 const HASHES_PER_FRAME: usize = 16 << 10;
@@ -284,14 +283,14 @@ impl AvailabilityStream {
         if self.is_awaited {
             self.serving.downloads.wanted(&self.shared.digest);
         }
-        let heartbeat = tokio::time::sleep(HEARTBEAT);
+        let heartbeat = tokio::time::sleep(timeouts::FRAME_HEARTBEAT);
         tokio::pin!(heartbeat);
         loop {
             self.changes.mark_unchanged();
             let withheld = match self.update() {
                 StreamUpdate::Frame(frame) => return Some(frame),
                 StreamUpdate::End => return None,
-                StreamUpdate::Nothing { withheld } => withheld.unwrap_or(HEARTBEAT),
+                StreamUpdate::Nothing { withheld } => withheld.unwrap_or(timeouts::FRAME_HEARTBEAT),
             };
             tokio::select! {
                 _ = self.changes.changed() => {}
@@ -342,23 +341,14 @@ impl AvailabilityStream {
     }
 
     fn frame(&self, available: &PieceSet, runs: Vec<PieceRun>) -> Bytes {
-        let (received_bytes, waiting) = {
-            let view = self.shared.view();
-            (view.received_bytes, view.waiting)
-        };
-        let waiting = waiting.map(|(waiting, at)| (waiting, at.elapsed()));
-        let (waiting, age) = waiting
-            .filter(|(_, age)| *age < WAITING_REPORT_LIFETIME)
-            .unzip();
+        let received_bytes = self.shared.view().received_bytes;
         encode_frame(&Availability {
             size: self.shared.geometry.size(),
             available: available.runs(),
             runs,
             complete: self.ended,
             received_bytes,
-            waiting,
-            waiting_age: age.unwrap_or_default(),
-            reader_wait: self.shared.meter.reader_wait(),
+            reader: self.shared.reader_report(),
         })
     }
 }

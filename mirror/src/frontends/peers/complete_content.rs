@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use darner_proto::geometry::Geometry;
-use darner_proto::peer::{Availability, Waiting};
+use darner_proto::peer::{Availability, ReaderReport};
 use darner_proto::piece_map::PieceRun;
+use darner_proto::pulls::WaitCause;
+use darner_proto::timeouts;
 use tokio::time::timeout;
 
 use super::PeerServerState;
-use super::availability::{HEARTBEAT, runs_in_frame};
+use super::availability::runs_in_frame;
 use crate::content::store::StoredContent;
 use crate::sources::swarm::peers::encode_frame;
 
@@ -27,7 +29,10 @@ pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body 
     ));
     let frames = futures_util::stream::unfold(state, |state| async move {
         let (mut rebuild, downloads, content) = state?;
-        if timeout(HEARTBEAT, &mut rebuild).await.is_err() {
+        if timeout(timeouts::FRAME_HEARTBEAT, &mut rebuild)
+            .await
+            .is_err()
+        {
             let frame = heartbeat_frame(&content);
             return Some((Ok(frame), Some((rebuild, downloads, content))));
         }
@@ -49,9 +54,10 @@ fn heartbeat_frame(content: &StoredContent) -> Bytes {
         runs: Vec::new(),
         complete: false,
         received_bytes: 0,
-        waiting: Some(Waiting::Slot),
-        waiting_age: Duration::ZERO,
-        reader_wait: None,
+        reader: ReaderReport {
+            wait: Some((WaitCause::Disk, Duration::ZERO)),
+            ..ReaderReport::default()
+        },
     })
 }
 
@@ -71,9 +77,7 @@ fn complete_frames(size: u64, mut runs: &[PieceRun]) -> Bytes {
             runs: now.to_vec(),
             complete: last,
             received_bytes: size,
-            waiting: None,
-            waiting_age: Duration::ZERO,
-            reader_wait: None,
+            reader: Default::default(),
         }));
     }
     frames.into()

@@ -12,7 +12,7 @@ use super::serve::RegistryCall;
 use crate::content::pulls::{Bottleneck, PullRequest, PullTarget};
 use crate::content::service::Descriptor;
 use crate::frontends::accounting::pulls;
-use crate::sources::swarm::{COSTLY_WAIT, ClusterCondition};
+use crate::sources::swarm::{ClusterCondition, ClusterWait};
 
 impl RegistryFront {
     /// `None` for lists, which are no part of a pull.
@@ -59,7 +59,7 @@ impl RegistryFront {
         };
         pull.resolved(found);
         let (cluster, registry) = (&self.cluster, &call.request.repository.registry);
-        if took >= COSTLY_WAIT
+        if ClusterWait::is_costly(took)
             && cluster.swarm.condition(&cluster.peers, Some(registry)) != ClusterCondition::Working
         {
             pull.has_waited_for(Bottleneck::Peer);

@@ -1,25 +1,22 @@
 //! Whether the cluster is worth waiting for.
 //!
-//! The last step of look-ups, downloads and pass-throughs is that the node asks upstream itself. Each takes that step after a
-//! timeout, and records here if upstream then delivered what the cluster had not. The next ones wait only a moment, so an
-//! image of many layers pays the timeout once. The cluster is still asked first, and its first delivery ends this.
+//! A look-up, download or pass-through that has taken [the last step](super::last_step) records here if upstream then delivered
+//! what the cluster had not. The next ones wait only a moment, so an image of many layers pays the timeout once.
+//! The cluster is still asked first, and its first delivery ends this.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::name::RegistryName;
+use darner_proto::timeouts;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Peers, SwarmHandle};
+use super::{ClusterCondition, ClusterFinding, Peers, SwarmHandle};
 
-/// A shorter wait in vain is not worth recording.
-pub const COSTLY_WAIT: Duration = Duration::from_secs(1);
 /// After this time the cluster gets the full timeout again: with small blobs, upstream may always be first.
 const REMEMBER_FOR: Duration = Duration::from_secs(30);
-/// A cluster that has delivered this recently is busy, not broken. Shorter than the wait before a fallback.
-const BUSY_FOR: Duration = Duration::from_secs(4);
 const MAX_RECORDS: usize = 256;
 
 /// What the cluster does for a node.
@@ -27,17 +24,6 @@ const MAX_RECORDS: usize = 256;
 pub enum ClusterService {
     Lookups,
     Content,
-}
-
-/// How the cluster has lately done for one registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum ClusterCondition {
-    #[default]
-    Working,
-    /// It has failed at look-ups, but not at content.
-    Doubtful,
-    /// It has failed, or none of the owners can be reached.
-    Failing,
 }
 
 /// Files have no registry.
@@ -52,12 +38,20 @@ pub struct ClusterFailures {
 }
 
 impl ClusterFailures {
+    /// Records what a download or pass-through has found out.
+    pub fn record(&self, finding: ClusterFinding, registry: Option<&RegistryName>) {
+        match finding {
+            ClusterFinding::Delivers => self.delivered(ClusterService::Content, registry),
+            ClusterFinding::Fails => self.failed(ClusterService::Content, registry),
+        }
+    }
+
     /// Upstream has delivered what this node had waited for in vain.
     pub fn failed(&self, service: ClusterService, registry: Option<&RegistryName>) {
         let is_busy = self
             .piece_at
             .lock()
-            .is_some_and(|at| at.elapsed() < BUSY_FOR);
+            .is_some_and(|at| at.elapsed() < timeouts::BUSY_CLUSTER);
         if is_busy && service == ClusterService::Content {
             return;
         }
@@ -131,7 +125,7 @@ mod tests {
         // One download stalls while another gets pieces.
         failures.failed(Content, registry);
         assert!(!failures.has_failed(Content, registry));
-        tokio::time::advance(BUSY_FOR).await;
+        tokio::time::advance(timeouts::BUSY_CLUSTER).await;
         failures.failed(Content, registry);
         assert!(failures.has_failed(Content, registry));
     }

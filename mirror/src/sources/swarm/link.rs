@@ -172,9 +172,9 @@ async fn run_session(
 ) -> Result<(), SchedulerSessionError> {
     let channel = Endpoint::from_shared(url.to_owned())
         .map_err(SchedulerSessionError::Address)?
-        .connect_timeout(timeouts::CONNECT.get())
+        .connect_timeout(timeouts::CONNECT)
         .http2_keep_alive_interval(PROBE_INTERVAL)
-        .keep_alive_timeout(timeouts::SCHEDULER_PING.get())
+        .keep_alive_timeout(timeouts::SCHEDULER_PING)
         .tcp_nodelay(true)
         .connect_with_connector(me.connector.clone())
         .await

@@ -219,7 +219,7 @@ impl Peers {
         host: &Host,
         peer_request: PeerRequest,
     ) -> Result<Response<Incoming>, PeerError> {
-        tokio::time::timeout(timeouts::PEER_RESPONSE.get(), self.send(host, peer_request))
+        tokio::time::timeout(timeouts::PEER_RESPONSE, self.send(host, peer_request))
             .await
             .map_err(|_| PeerError::Silent)?
     }
@@ -386,7 +386,7 @@ async fn next_frame(
         if let Some(frame) = split_frame(buffer)? {
             return Ok(Some(frame));
         }
-        let chunk = tokio::time::timeout(timeouts::AVAILABILITY_STREAM.get(), chunk(response))
+        let chunk = tokio::time::timeout(timeouts::AVAILABILITY_STREAM, chunk(response))
             .await
             .map_err(|_| PeerError::Silent)??;
         match chunk {
@@ -436,9 +436,7 @@ mod tests {
             runs: Vec::new(),
             complete,
             received_bytes: 5,
-            waiting: None,
-            waiting_age: Duration::ZERO,
-            reader_wait: None,
+            reader: Default::default(),
         }
     }
 

@@ -142,7 +142,7 @@ impl PortCheck {
         // A scheduler takes this long to drop an owner that has died.
         hosts.retain(|owner| {
             let unreachable = reachability.unreachable(owner);
-            unreachable.is_some_and(|it| it.since.elapsed() > timeouts::KEEP_ALIVE.get())
+            unreachable.is_some_and(|it| it.since.elapsed() > timeouts::KEEP_ALIVE)
         });
         let members = self.unreachable_members.lock().clone().into_values();
         hosts.extend(members.filter_map(|(host, at)| (at.elapsed() < MEMBER_FOR).then_some(host)));

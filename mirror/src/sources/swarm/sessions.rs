@@ -23,6 +23,7 @@ mod size_limits;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, SigningKey, TaskId};
@@ -64,6 +65,10 @@ pub enum SessionInput {
     Join(Join),
     /// It has gained pieces, or read bytes.
     Gained(Progress),
+    /// It does not have these pieces after all: they were on its disk, and are corrupt.
+    Lost(TaskId, Vec<u32>),
+    /// It reads these pieces upstream while it has no scheduler. The next one adopts that read as a lease, or ends it.
+    Claim(TaskId, Vec<Range<u32>>),
     /// A task has ended.
     Leave(TaskId, Outcome),
     /// A task's parent failed.
@@ -85,6 +90,7 @@ pub enum SessionInput {
         /// Chosen by the caller.
         request: u64,
         key: Digest,
+        with_downloads: bool,
     },
     /// Asks one of the schedulers to have this node pinged.
     PingMe {
@@ -198,6 +204,15 @@ impl Sessions {
             }
             SessionInput::Join(join) => self.join(join, &mut out),
             SessionInput::Gained(progress) => self.gained(progress, &mut out),
+            SessionInput::Lost(task, pieces) => self.join_again(&task, &mut out, |join| {
+                for index in pieces {
+                    join.held.remove(index);
+                }
+            }),
+            SessionInput::Claim(task, ranges) => self.join_again(&task, &mut out, |join| {
+                let lease = LeaseClaim::UNGRANTED;
+                join.lease = Some(LeaseClaim { lease, ranges });
+            }),
             SessionInput::Leave(task, outcome) => self.leave(task, outcome, &mut out),
             SessionInput::ParentFailed(task, parent, kind) => {
                 self.to_scheduler(
@@ -232,8 +247,13 @@ impl Sessions {
                 self.holdings.tick(&self.connected, &mut out);
                 self.finds.tick(&self.connected, &mut out);
             }
-            SessionInput::Find { request, key } => {
-                self.finds.begin(&self.connected, request, key, &mut out);
+            SessionInput::Find {
+                request,
+                key,
+                with_downloads,
+            } => {
+                self.finds
+                    .begin(&self.connected, request, key, with_downloads, &mut out);
             }
             SessionInput::PingMe { round } => {
                 let index = (round as usize).checked_rem(self.connected.len());
@@ -437,6 +457,20 @@ impl Sessions {
             secondary: BTreeMap::new(),
         };
         self.tasks.insert(task, registration);
+    }
+
+    /// Changes what the task's schedulers are told of it, the present one and later ones.
+    fn join_again(
+        &mut self,
+        task: &TaskId,
+        out: &mut Vec<SessionOutput>,
+        change: impl FnOnce(&mut Join),
+    ) {
+        if let Some(registration) = self.tasks.get_mut(task) {
+            change(&mut registration.join);
+            let join = NodeMessage::Join(registration.join.clone());
+            self.to_scheduler(task, join, out);
+        }
     }
 
     fn gained(&mut self, progress: Progress, out: &mut Vec<SessionOutput>) {

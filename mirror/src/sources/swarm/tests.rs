@@ -101,6 +101,8 @@ async fn dropped_messages_are_made_up_for_in_a_new_session() {
             upstream_ranges: None,
             rates: Vec::new(),
             queued: false,
+            wait: None,
+            is_complaint: false,
         };
         swarm.send_input(SessionInput::Gained(progress)).await;
     }

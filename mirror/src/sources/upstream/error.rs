@@ -290,6 +290,19 @@ impl UpstreamFault {
         }
     }
 
+    /// Whether the registry has not answered, as when the way to it is cut. A refused connection is an answer.
+    fn is_silence(&self) -> bool {
+        match self {
+            Self::Stalled { .. } => true,
+            Self::Network(error) if error.is_connect() => {
+                let kind = caused_by::<std::io::Error>(error).map(std::io::Error::kind);
+                kind != Some(std::io::ErrorKind::ConnectionRefused)
+            }
+            Self::Token(fault) => fault.is_silence(),
+            fault => fault.is_timed_out(),
+        }
+    }
+
     fn cause(&self) -> FailureCause {
         match self {
             Self::Status(status) | Self::Storage(status) => FailureCause::Status(status.as_u16()),
@@ -417,6 +430,10 @@ impl UpstreamError {
     pub fn is_retryable(&self) -> bool {
         let unavailable = self.kind() == UpstreamErrorKind::Unavailable;
         unavailable && !self.fault.is_timed_out() && !matches!(self.fault, UpstreamFault::Stopping)
+    }
+
+    pub fn is_silence(&self) -> bool {
+        self.fault.is_silence()
     }
 
     /// The rest of a rate limit that ends soon enough for a client to wait.

@@ -40,6 +40,7 @@ fn a_cold_task_is_leased_to_exactly_one_seed() {
             lease: FIRST_LEASE,
             ranges: vec![0..10],
             expires_ms: 4000,
+            trial_bytes: None,
             repositories: vec![repository_named("library/debian")],
         }
     );
@@ -213,13 +214,14 @@ fn a_returned_lease_goes_to_the_other_seed_then_to_a_mirror_then_there_is_no_sou
 }
 
 #[test]
-fn two_upstream_refusals_exhaust_the_task() {
+fn refusals_of_two_seeds_and_a_mirror_exhaust_the_task() {
     let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &["m-1", "m-2", "m-3"]);
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-2", join(10, &[]));
     let first = cluster.refuse();
     let second = cluster.refuse();
     assert!(first != second && second.starts_with("s-"), "{second}");
+    assert_eq!(cluster.refuse(), "m-1");
     cluster.join("m-3", join(10, &[]));
     for mirror in ["m-1", "m-2", "m-3"] {
         assert!(cluster.received(mirror).contains(&refused()), "{mirror}");
@@ -248,8 +250,9 @@ fn no_source_is_repeated_to_remaining_participants() {
     let mut cluster = Cluster::of(&["s-1", "s-2"], &["m-1", "m-2"]);
     cluster.join("m-1", join(10, &[]));
     cluster.join("m-2", join(10, &[]));
-    cluster.refuse();
-    cluster.refuse();
+    for _ in 0..3 {
+        cluster.refuse();
+    }
     for mirror in ["m-1", "m-2"] {
         assert!(cluster.received(mirror).contains(&refused()), "{mirror}");
     }

@@ -19,6 +19,7 @@ fn find(request: u64) -> NodeMessage {
     NodeMessage::Find {
         request,
         key: task(),
+        with_downloads: false,
     }
 }
 
@@ -102,6 +103,7 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
     let lookup = |request| NodeMessage::Find {
         request,
         key: key(request),
+        with_downloads: false,
     };
     (0..500).for_each(|number| cluster.send("liar", lookup(number)));
     let answered = cluster.received("liar").len();

@@ -71,7 +71,14 @@ fn a_node_without_room_finds_those_that_download() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
     cluster.join_private("m-1");
     let (request, key) = (3, private_task());
-    cluster.send("m-2", NodeMessage::Find { request, key });
+    cluster.send(
+        "m-2",
+        NodeMessage::Find {
+            request,
+            key,
+            with_downloads: false,
+        },
+    );
     let holders = vec![host("m-1", Role::Mirror)];
     let found = SchedulerMessage::Found { request, holders };
     assert!(cluster.received("m-2").contains(&found));

@@ -91,6 +91,8 @@ impl Nodes {
                 upstream_ranges: self.leases.contains_key(name).then_some(true),
                 rates: Vec::new(),
                 queued: false,
+                wait: None,
+                is_complaint: false,
             };
             cluster.send(name, NodeMessage::Progress(progress));
         }

@@ -172,6 +172,7 @@ impl World {
                 None => NodeMessage::Find {
                     request: 1,
                     key: task,
+                    with_downloads: false,
                 },
             },
             _ if self.draw(2) == 0 => NodeMessage::Inventory {
@@ -257,6 +258,8 @@ impl World {
             upstream_ranges: ranged,
             rates: Vec::new(),
             queued: false,
+            wait: None,
+            is_complaint: false,
         })
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId};
-use darner_proto::peer::{AwaitedPieces, Priority};
+use darner_proto::peer::{AwaitedPieces, Priority, ReaderReport};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
@@ -42,6 +42,7 @@ pub enum DownloadEvent {
         runs: Vec<(Arc<PieceRun>, bool)>,
         /// Bytes that the parent has received so far.
         received_bytes: u64,
+        reader: ReaderReport,
     },
     /// A parent's availability stream has ended.
     LinkClosed {
@@ -51,16 +52,15 @@ pub enum DownloadEvent {
     },
     /// A parent has long been unreachable for this node's other requests too.
     ParentUnreachable(HostId),
-    /// A parent has no byte yet, and the reader's request had no response from the registry this long ago.
-    ParentUnanswered {
-        age: Duration,
-    },
     /// Upstream has answered [`DownloadAction::Probe`].
     ProbeAnswered,
     /// Part of a piece has arrived from a slow parent.
     PartialPiece,
-    /// The upstream read of this node or a parent is waiting for a connection slot or a response.
-    Waiting,
+    /// A piece that an earlier process wrote has been checked.
+    Restored {
+        index: u32,
+        is_intact: bool,
+    },
     /// A piece of a request has been verified and written.
     Arrived {
         index: u32,

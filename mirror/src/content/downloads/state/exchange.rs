@@ -22,13 +22,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::id::{Host, HostId, SigningKey};
+use darner_proto::id::{Host, HostId, Role, SigningKey};
 use darner_proto::peer::Priority;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::piece_set::PieceSet;
+use darner_proto::rendezvous;
 use darner_proto::scheduler::{FailureKind, Parent};
 
 use super::{DownloadAction, DownloadCore, RequestEnd};
+use crate::sources::swarm::Turn;
 use expected::ExpectedHashes;
 use link::{ParentLink, ParentStreamState};
 
@@ -112,6 +114,25 @@ impl PeerExchange {
         self.links.values().any(ParentLink::is_connected)
     }
 
+    pub(super) fn has_answering_parent(&self) -> bool {
+        let mut connected = self.links.values().filter(|link| link.is_connected());
+        connected.any(|link| link.told.is_answered)
+    }
+
+    /// This node's turn among itself and the mirrors that it follows. Seeds have no clients that wait.
+    pub(super) fn turn(&self, core: &DownloadCore) -> Turn {
+        let rank = |host| rendezvous::rank(&core.id, host);
+        let (mut turn, own) = (Turn::ALONE, rank(&core.me));
+        for (id, link) in &self.links {
+            let is_in_contact = link.stream == ParentStreamState::Open && link.told.is_answered;
+            if is_in_contact && link.host.role != Role::Seed {
+                turn.nodes += 1;
+                turn.position += u32::from(rank(id) > own);
+            }
+        }
+        turn
+    }
+
     pub(super) fn has_failed(&self, parent: &HostId) -> bool {
         self.links
             .get(parent)
@@ -163,14 +184,15 @@ impl PeerExchange {
         true
     }
 
-    /// If the trusted signers have changed, resubscribes to the parents that sent untrusted hashes.
+    /// If the trusted signers have changed, resubscribes to the parents that sent untrusted hashes. Returns whether
+    /// they have.
     pub(super) fn set_signers(
         &mut self,
         core: &mut DownloadCore,
         signers: Vec<(HostId, SigningKey)>,
-    ) {
+    ) -> bool {
         if self.signers == signers {
-            return;
+            return false;
         }
         self.signers = signers;
         for (id, link) in &mut self.links {
@@ -179,6 +201,7 @@ impl PeerExchange {
                 link.subscribe(core);
             }
         }
+        true
     }
 
     /// Returns whether the parent has received more bytes, which counts as progress.

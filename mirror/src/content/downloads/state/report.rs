@@ -3,19 +3,30 @@
 use std::time::Duration;
 
 use darner_proto::piece_set::PieceSet;
+use darner_proto::pulls::WaitCause;
 use darner_proto::scheduler::Progress;
+use darner_proto::timeouts;
 
 use super::{DownloadCore, SessionInput};
 
-const REPORT_EVERY: Duration = Duration::from_millis(500);
+/// What a report says of the present moment.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReportedStatus {
+    /// Whether upstream honours ranges, if that is known.
+    pub(super) ranged: Option<bool>,
+    /// What the node waits for; `None` without a lease.
+    pub(super) wait: Option<WaitCause>,
+    pub(super) is_complaint: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct ProgressReporter {
-    sent_at: Option<Duration>,
+    sent_at: Duration,
+    has_reported_piece: bool,
     gained: PieceSet,
     upstream_bytes: u64,
-    /// A read is waiting for the registry.
-    queued: bool,
+    /// The scheduler waits for these bytes to judge a trial.
+    has_finished_trial: bool,
     /// The scheduler knows whether upstream honours ranges.
     ranged_sent: bool,
 }
@@ -23,10 +34,11 @@ pub(super) struct ProgressReporter {
 impl ProgressReporter {
     pub(super) fn new(core: &DownloadCore) -> Self {
         Self {
-            sent_at: None,
+            sent_at: Duration::ZERO,
+            has_reported_piece: false,
             gained: PieceSet::empty(core.geometry.pieces()),
             upstream_bytes: 0,
-            queued: false,
+            has_finished_trial: false,
             ranged_sent: false,
         }
     }
@@ -39,27 +51,34 @@ impl ProgressReporter {
         self.upstream_bytes += bytes;
     }
 
-    pub(super) fn set_queued(&mut self, queued: bool) {
-        self.queued = queued;
+    pub(super) fn finished_trial(&mut self) {
+        self.has_finished_trial = true;
     }
 
     pub(super) fn is_due(&self, now: Duration) -> bool {
-        now >= self.sent_at.unwrap_or_default() + REPORT_EVERY
+        now >= self.sent_at + timeouts::PROGRESS_REPORT
     }
 
     /// The first piece is reported at once. So is support for ranges, which lets the scheduler split the lease.
     pub(super) fn is_urgent(&self, ranged: Option<bool>) -> bool {
-        (self.sent_at.is_none() && !self.gained.is_empty())
+        (!self.has_reported_piece && !self.gained.is_empty())
             || (ranged.is_some() && !self.ranged_sent)
+            || self.has_finished_trial
     }
 
     /// Sends a report, unless there is nothing new.
-    pub(super) fn send(&mut self, core: &mut DownloadCore, ranged: Option<bool>) {
+    pub(super) fn send(&mut self, core: &mut DownloadCore, status: ReportedStatus) {
+        let ReportedStatus {
+            ranged,
+            wait,
+            is_complaint,
+        } = status;
         let upstream_ranges = ranged.filter(|_| !self.ranged_sent);
         if self.gained.is_empty()
             && self.upstream_bytes == 0
             && upstream_ranges.is_none()
-            && !self.queued
+            && wait.is_none()
+            && !is_complaint
         {
             return;
         }
@@ -69,10 +88,13 @@ impl ProgressReporter {
             upstream_bytes: self.upstream_bytes,
             upstream_ranges,
             rates: Vec::new(),
-            queued: self.queued,
+            queued: wait.is_some(),
+            wait,
+            is_complaint,
         };
         *self = Self {
-            sent_at: Some(core.now),
+            sent_at: core.now,
+            has_reported_piece: self.has_reported_piece || !self.gained.is_empty(),
             ranged_sent: ranged.is_some(),
             ..Self::new(core)
         };

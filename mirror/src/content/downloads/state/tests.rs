@@ -1,7 +1,9 @@
 mod broken_cluster;
 mod files;
 mod giving_way;
+mod no_scheduler;
 mod reading;
+mod restoring;
 mod seeds;
 mod stuck;
 mod trust;
@@ -11,6 +13,7 @@ use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH as PIECE;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::Repository;
+use darner_proto::peer::ReaderReport;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, Lease, Parent, ReturnReason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,6 +88,22 @@ fn offer_with_hash(parent: &str, pieces: Range<u32>, hash: u8, trusted: bool) ->
         available: vec![pieces],
         runs: vec![(run, trusted)],
         received_bytes: 1,
+        reader: ReaderReport::default(),
+    }
+}
+
+/// A frame of `parent` with a reader that waits for the registry, and last had a byte this many milliseconds ago.
+fn reader_waits(parent: &str, last_byte: Option<u64>) -> DownloadEvent {
+    DownloadEvent::Offered {
+        parent: parent.parse().expect("valid"),
+        available: Vec::new(),
+        runs: Vec::new(),
+        received_bytes: 0,
+        reader: ReaderReport {
+            wait: Some((WaitCause::Registry, Duration::ZERO)),
+            last_byte: last_byte.map(at),
+            found_unavailable: false,
+        },
     }
 }
 
@@ -95,6 +114,7 @@ fn lease(number: u64, ranges: Vec<Range<u32>>) -> DownloadEvent {
         lease: number,
         ranges,
         expires_ms: 5000,
+        trial_bytes: None,
         repositories: vec![repository_named("b")],
     }))
 }
@@ -395,9 +415,10 @@ fn without_a_scheduler_the_seeds_are_asked_in_order_then_upstream() {
     );
     let actions = download.apply(at(4000), DownloadEvent::Tick);
     assert_eq!(
-        actions,
-        [DownloadAction::Subscribe(host("s-2", Role::Seed))]
+        actions[0],
+        DownloadAction::Subscribe(host("s-2", Role::Seed))
     );
+    assert_eq!(reads(&actions), []);
     assert_eq!(
         reads(&download.apply(at(7000), DownloadEvent::Tick)).len(),
         1

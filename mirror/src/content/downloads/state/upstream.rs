@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use darner_proto::file::ContentOrigin;
 use darner_proto::piece_set::PieceSet;
-use darner_proto::scheduler::{Lease, MAX_SOURCES, ReturnReason};
+use darner_proto::scheduler::{Lease, LeaseClaim, MAX_SOURCES, ReturnReason};
 use darner_proto::timeouts;
 
 use super::{DownloadAction, DownloadCore, NodeUpstreamTotals, SessionInput};
@@ -86,8 +86,8 @@ pub(super) struct UpstreamReader {
     /// Best first.
     origins: Vec<ContentOrigin>,
     lease: Option<HeldLease>,
-    /// The download has fallen back to upstream. Until a parent delivers or a read fails, a scheduler cannot stop its reads.
-    has_fallen_back: bool,
+    /// Why the download reads all missing pieces, whatever its lease.
+    own_read: Option<OwnRead>,
     has_read_failed: bool,
     /// The highest lease number seen, and when. Lower numbers are stale.
     newest_lease: (u64, Duration),
@@ -106,19 +106,24 @@ pub(super) struct UpstreamReader {
 
 #[derive(Debug)]
 struct HeldLease {
-    kind: LeaseKind,
+    number: u64,
     ranges: Vec<Range<u32>>,
+    /// The bytes that are left of a trial.
+    trial_bytes: Option<u64>,
 }
 
+/// A read without a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LeaseKind {
-    /// From a scheduler, with its number.
-    Granted(u64),
-    /// Taken without a scheduler, or after a digest mismatch. If the read fails, so does the download.
-    Own,
-    /// Taken in a stall, and given up when a parent delivers again. Otherwise a stall of a few seconds would cause a
-    /// second upstream read of everything.
-    UntilParentDelivers,
+pub(super) enum OwnRead {
+    /// After a digest mismatch. If it fails, so does the download.
+    Clean,
+    /// While there is no scheduler; the next one adopts it or ends it. If it fails, so does the download.
+    Unscheduled,
+    /// The last step. No scheduler can end it.
+    Fallback {
+        /// The most pieces in its next request, which grows with those read. `None` if no node could use them.
+        request_pieces: Option<u32>,
+    },
 }
 
 #[derive(Debug)]
@@ -141,7 +146,7 @@ impl UpstreamReader {
         Self {
             origins,
             lease: None,
-            has_fallen_back: false,
+            own_read: None,
             has_read_failed: false,
             newest_lease: (0, core.now),
             reads: BTreeMap::new(),
@@ -159,8 +164,18 @@ impl UpstreamReader {
         &self.origins
     }
 
-    pub(super) fn has_lease(&self) -> bool {
-        self.lease.is_some()
+    /// Whether it has pieces to read, under a lease or on its own.
+    pub(super) fn has_duty(&self) -> bool {
+        self.lease.is_some() || self.own_read.is_some()
+    }
+
+    /// Whether other nodes rely on its reads.
+    pub(super) fn reads_for_all(&self) -> bool {
+        self.lease.is_some() || self.own_read == Some(OwnRead::Unscheduled)
+    }
+
+    pub(super) fn own_read(&self) -> Option<OwnRead> {
+        self.own_read
     }
 
     pub(super) fn is_reading(&self) -> bool {
@@ -171,15 +186,34 @@ impl UpstreamReader {
         self.has_read_failed
     }
 
-    /// Whether [`UpstreamReader::fall_back`] would start a read. A granted lease that causes none does not count.
+    /// Whether a fallback would start a read. A lease that causes none does not count.
     pub(super) fn can_fall_back(&self) -> bool {
-        !self.origins.is_empty() && !self.is_reading() && !self.has_fallen_back
+        !self.origins.is_empty() && !self.is_reading() && self.own_read.is_none()
     }
 
-    /// Reads all missing pieces, until a parent delivers.
-    pub(super) fn fall_back(&mut self, core: &DownloadCore) {
-        self.has_fallen_back = true;
-        self.take_lease(core, LeaseKind::UntilParentDelivers);
+    /// Reads all missing pieces without a lease.
+    pub(super) fn begin_own_read(&mut self, core: &mut DownloadCore, kind: OwnRead) {
+        self.own_read = Some(kind);
+        if kind == OwnRead::Unscheduled {
+            core.report(SessionInput::Claim(core.id, core.held.complement().runs()));
+        }
+    }
+
+    /// Reads under a lease go on.
+    pub(super) fn end_own_read(&mut self, core: &mut DownloadCore) {
+        if self.own_read.take().is_some() && self.lease.is_none() {
+            self.cancel_reads(core, |_, _| true);
+        }
+    }
+
+    /// Whether a running read has yet to deliver one of these pieces.
+    pub(super) fn is_reading_any(&self, core: &DownloadCore, pieces: &[Range<u32>]) -> bool {
+        self.reads.values().any(|read| {
+            let shared = |other: &Range<u32>| {
+                other.start.max(read.pieces.start)..other.end.min(read.pieces.end)
+            };
+            pieces.iter().map(shared).any(|both| !is_held(core, &both))
+        })
     }
 
     pub(super) fn ranged(&self) -> Option<bool> {
@@ -188,8 +222,7 @@ impl UpstreamReader {
 
     /// Whether a scheduler has leased all missing pieces to this node, so that no parent is asked for any.
     pub(super) fn has_whole_lease(&self, core: &DownloadCore) -> bool {
-        let is_granted = |lease: &&HeldLease| matches!(lease.kind, LeaseKind::Granted(_));
-        self.lease.as_ref().filter(is_granted).is_some_and(|lease| {
+        self.lease.as_ref().is_some_and(|lease| {
             let mut covered = core.held.clone();
             for range in &lease.ranges {
                 covered.insert_range(range.clone());
@@ -200,28 +233,31 @@ impl UpstreamReader {
 
     /// The pieces that parents are not asked for.
     pub(super) fn reserved(&self, core: &DownloadCore) -> Vec<Range<u32>> {
-        match &self.lease {
-            None => Vec::new(),
-            // Its read covers all that is missing, so no parent could ever deliver.
-            Some(lease)
-                if lease.kind == LeaseKind::UntilParentDelivers && self.keeps_requests_open =>
-            {
-                let next = |read: Range<u32>| {
-                    let first = read.clone().find(|index| !core.held.contains(*index))?;
-                    Some(first..read.end.min(first + READ_PIECES))
+        let mut reserved = match self.own_read {
+            // Only the next pieces of each read, which may cover all that is missing: otherwise no parent could ever deliver.
+            Some(OwnRead::Fallback { .. }) => {
+                let next = |read: &RunningRangeRead| {
+                    let first = core.held.end_of_run(read.pieces.start);
+                    first..read.pieces.end.min(first + READ_PIECES)
                 };
-                self.being_read().into_iter().filter_map(next).collect()
+                let next = self.reads.values().map(next);
+                next.filter(|pieces| !pieces.is_empty()).collect()
             }
-            Some(lease) if lease.kind == LeaseKind::UntilParentDelivers => self.being_read(),
-            Some(lease) => lease.ranges.clone(),
+            _ => self.assigned(core),
+        };
+        if !core.restoring.is_empty() {
+            reserved.extend(core.restoring.runs());
         }
+        reserved
     }
 
-    fn being_read(&self) -> Vec<Range<u32>> {
-        self.reads
-            .values()
-            .map(|read| read.pieces.clone())
-            .collect()
+    /// The pieces that it is to read, held ones included.
+    fn assigned(&self, core: &DownloadCore) -> Vec<Range<u32>> {
+        match (self.own_read, &self.lease) {
+            (Some(_), _) => vec![0..core.geometry.pieces()],
+            (None, Some(lease)) => lease.ranges.clone(),
+            (None, None) => Vec::new(),
+        }
     }
 
     /// Repositories come before URLs, because a wrong URL for a digest is detected only at the end. The first
@@ -257,73 +293,44 @@ impl UpstreamReader {
         for origin in lease.repositories {
             self.add_origin(core, origin.into());
         }
-        let ranges = match self.has_fallen_back {
-            true => vec![0..core.geometry.pieces()],
-            false => lease.ranges,
-        };
-        self.cancel_reads(core, |_, read| {
-            !ranges
-                .iter()
-                .any(|range| range.start <= read.start && read.end <= range.end)
+        self.own_read.take_if(|kind| *kind == OwnRead::Unscheduled);
+        self.lease = Some(HeldLease {
+            number: lease.lease,
+            ranges: lease.ranges,
+            trial_bytes: lease.trial_bytes,
         });
-        let kind = LeaseKind::Granted(lease.lease);
-        self.lease = Some(HeldLease { kind, ranges });
         true
     }
 
-    /// Leases all missing pieces to this node without a scheduler.
-    pub(super) fn take_lease(&mut self, core: &DownloadCore, kind: LeaseKind) {
-        let ranges = core.held.complement().runs();
-        self.lease = Some(HeldLease { kind, ranges });
-    }
-
     pub(super) fn revoked(&mut self, core: &mut DownloadCore, number: u64) {
-        if self.lease_kind() != Some(LeaseKind::Granted(number)) {
-            return;
+        if number == LeaseClaim::UNGRANTED && self.own_read == Some(OwnRead::Unscheduled) {
+            self.end_own_read(core);
         }
-        match self.has_fallen_back {
-            true => self.fall_back(core),
-            false => self.drop_lease(core),
-        }
-    }
-
-    /// A stall is over: its running reads finish, and no more start. One that lasts to the end is cancelled.
-    pub(super) fn parent_delivered(&mut self, core: &mut DownloadCore) {
-        self.has_fallen_back = false;
-        let kind = LeaseKind::UntilParentDelivers;
-        if self.lease_kind() == Some(kind) {
-            if self.keeps_requests_open {
-                self.cancel_reads(core, |_, _| true);
-            }
-            let ranges = self.being_read();
-            self.lease = self.is_reading().then_some(HeldLease { kind, ranges });
+        let revoked = self.lease.take_if(|lease| lease.number == number);
+        if revoked.is_some() && self.own_read.is_none() {
+            self.cancel_reads(core, |_, _| true);
         }
     }
 
     /// A file's URL comes from the nodes that want it, not from the scheduler, and another lease holder may receive it.
     pub(super) fn return_lease_without_source(&mut self, core: &mut DownloadCore) {
-        if self.origins.is_empty() && core.now >= self.newest_lease.1 + timeouts::FILE_URL.get() {
+        if self.origins.is_empty() && core.now >= self.newest_lease.1 + timeouts::FILE_URL {
             self.return_lease(core, ReturnReason::Unavailable);
         }
     }
 
     fn return_lease(&mut self, core: &mut DownloadCore, reason: ReturnReason) {
-        let kind = self.lease_kind();
         self.has_read_failed |= !self.origins.is_empty();
-        self.drop_lease(core);
-        if let Some(LeaseKind::Granted(number)) = kind {
-            core.report(SessionInput::LeaseReturn(core.id, number, reason));
+        let lease = self.lease.take();
+        self.stop(core);
+        if let Some(lease) = lease {
+            core.report(SessionInput::LeaseReturn(core.id, lease.number, reason));
         }
     }
 
-    pub(super) fn drop_lease(&mut self, core: &mut DownloadCore) {
-        self.lease = None;
-        self.has_fallen_back = false;
+    pub(super) fn stop(&mut self, core: &mut DownloadCore) {
+        (self.lease, self.own_read) = (None, None);
         self.cancel_reads(core, |_, _| true);
-    }
-
-    fn lease_kind(&self) -> Option<LeaseKind> {
-        self.lease.as_ref().map(|lease| lease.kind)
     }
 
     fn cancel_reads(&mut self, core: &mut DownloadCore, select: impl Fn(u64, &Range<u32>) -> bool) {
@@ -333,6 +340,10 @@ impl UpstreamReader {
         core.out
             .extend(cancelled.map(|(number, _)| DownloadAction::CancelRead(number)));
     }
+}
+
+fn is_held(core: &DownloadCore, pieces: &Range<u32>) -> bool {
+    pieces.is_empty() || core.held.end_of_run(pieces.start) >= pieces.end
 }
 
 /// Counts by words, since a read can cover tens of thousands of pieces.
@@ -347,16 +358,23 @@ impl UpstreamReader {
     /// Starts as many reads as the lease and the connection limit allow.
     pub(super) fn start_reads(&mut self, core: &mut DownloadCore) {
         self.cancel_reads_in_the_way(core);
-        let Some(lease) = &self.lease else { return };
-        let is_ahead = self.lead.is_long(core.now);
-        if (is_ahead && core.demand.urgent().is_empty()) || self.origins.is_empty() {
+        self.lease
+            .take_if(|lease| lease.ranges.iter().all(|range| is_held(core, range)));
+        let assigned = self.assigned(core);
+        self.cancel_reads_beyond(core, &assigned);
+        let is_ahead = self.waits_for_children(core);
+        if assigned.is_empty()
+            || (is_ahead && core.demand.urgent().is_empty())
+            || self.origins.is_empty()
+        {
             return;
         }
         let mut open = PieceSet::empty(core.geometry.pieces());
-        for range in &lease.ranges {
-            open.insert_range(range.clone());
+        for range in assigned {
+            open.insert_range(range);
         }
         open.subtract(&core.held);
+        open.subtract(&core.restoring);
         let mut being_read = PieceSet::empty(open.pieces());
         for read in self.reads.values() {
             being_read.insert_range(read.pieces.clone());
@@ -366,7 +384,7 @@ impl UpstreamReader {
         if is_ahead {
             return;
         }
-        if let Some(allowed) = core.demand.allowed() {
+        if let Some(allowed) = core.demand.allowed().filter(|_| !self.is_on_trial()) {
             open.intersect(allowed);
         }
         let mut left = open.len();
@@ -379,6 +397,38 @@ impl UpstreamReader {
                 start = end;
             }
         }
+    }
+
+    /// Whether reading pauses until children catch up. A slow child must not slow this node's own client.
+    pub(super) fn waits_for_children(&self, core: &DownloadCore) -> bool {
+        !core.demand.has_readers() && self.lead.is_long(core.now)
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.lease
+            .as_ref()
+            .is_some_and(|lease| lease.trial_bytes.is_some())
+    }
+
+    /// Cancels the reads that have come to pieces outside `assigned`. Until then a request goes on when its lease shrinks: a
+    /// new one would waste the bytes in flight. For that reason it also goes on if all of its rest is in flight.
+    fn cancel_reads_beyond(&mut self, core: &mut DownloadCore, assigned: &[Range<u32>]) {
+        // Without ranges, another node would have to start from the first byte.
+        if self.ranged == Some(false) {
+            return;
+        }
+        let is_beyond = |read: &RunningRangeRead| {
+            let next = core.held.end_of_run(read.pieces.start);
+            if next >= read.pieces.end || assigned.iter().any(|range| range.contains(&next)) {
+                return false;
+            }
+            let rest = core.geometry.bytes_of_run(next, read.pieces.end - next);
+            let is_answered = matches!(read.stage, RangeReadStage::Answered { .. });
+            !is_answered || rest.end - rest.start > self.bandwidth_delay_bytes
+        };
+        let beyond = self.reads.iter().filter(|(_, read)| is_beyond(read));
+        let beyond: Vec<_> = beyond.map(|(number, _)| *number).collect();
+        self.cancel_reads(core, |number, _| beyond.contains(&number));
     }
 
     fn start_read(&mut self, core: &mut DownloadCore, pieces: Range<u32>) {
@@ -443,6 +493,12 @@ impl UpstreamReader {
     /// Updates the estimate of the bandwidth-delay product after a piece has arrived.
     pub(super) fn piece_read(&mut self, core: &DownloadCore, index: u32) {
         self.lead.read(index);
+        if let Some(OwnRead::Fallback {
+            request_pieces: Some(pieces),
+        }) = &mut self.own_read
+        {
+            *pieces += 1;
+        }
         let mut reads = self.reads.values();
         let Some(read) = reads.find(|read| read.pieces.contains(&index)) else {
             return;
@@ -462,9 +518,30 @@ impl UpstreamReader {
         self.no_extra_read_until = now + NO_SLOT_BACKOFF;
     }
 
-    pub(super) fn bytes_read(&mut self, now: Duration, node: NodeUpstreamTotals) {
+    /// Returns whether these bytes have finished a trial.
+    pub(super) fn bytes_read(
+        &mut self,
+        core: &mut DownloadCore,
+        bytes: u64,
+        node: NodeUpstreamTotals,
+    ) -> bool {
         let all = self.reads.len() >= self.parallelism.allowed();
-        self.parallelism.received(now, node, all);
+        self.parallelism.received(core.now, node, all);
+        let Some(left) = self
+            .lease
+            .as_mut()
+            .and_then(|lease| lease.trial_bytes.as_mut())
+        else {
+            return false;
+        };
+        let has_finished = (1..=bytes).contains(left);
+        *left = left.saturating_sub(bytes);
+        // The response has the whole content, which the other reader is reading too.
+        let is_duplicate = self.ranged == Some(false) && core.geometry.pieces() > 1;
+        if has_finished && is_duplicate && self.own_read.is_none() {
+            self.stop(core);
+        }
+        has_finished
     }
 
     /// `left` is the number of pieces that no read covers yet.
@@ -478,6 +555,12 @@ impl UpstreamReader {
         if self.keeps_requests_open {
             return run_end;
         }
+        let run_end = match self.own_read {
+            Some(OwnRead::Fallback {
+                request_pieces: Some(pieces),
+            }) => run_end.min(start + pieces),
+            _ => run_end,
+        };
         let shares = match self.parallelism.allowed() {
             1 => 1,
             several => 2 * several,
@@ -528,18 +611,17 @@ impl UpstreamReader {
         number: u64,
         result: Result<(), ReturnReason>,
     ) -> Result<(), ReturnReason> {
-        let (Some(read), Some(lease)) = (self.reads.remove(&number), &self.lease) else {
+        let Some(read) = self.reads.remove(&number).filter(|_| self.has_duty()) else {
             return Ok(());
         };
-        let is_held = |pieces: &Range<u32>| pieces.clone().all(|index| core.held.contains(index));
+        let is_only_source = matches!(self.own_read, Some(OwnRead::Clean | OwnRead::Unscheduled));
         match result {
             // The other reads continue and pick up this one's remaining pieces.
             Err(_) if self.is_reading() => self.no_extra_read_until = core.now + REFUSED_BACKOFF,
-            Err(reason) if lease.kind == LeaseKind::Own => return Err(reason),
+            Err(reason) if is_only_source => return Err(reason),
             Err(reason) => self.return_lease(core, reason),
             // A read that succeeded without its pieces would be restarted forever.
-            Ok(()) if !is_held(&read.pieces) => self.return_lease(core, ReturnReason::Reader),
-            Ok(()) if lease.ranges.iter().all(is_held) => self.lease = None,
+            Ok(()) if !is_held(core, &read.pieces) => self.return_lease(core, ReturnReason::Reader),
             Ok(()) => {}
         }
         Ok(())

@@ -303,6 +303,6 @@ proptest! {
     fn a_quick_registry_answers_in_time_whatever_the_owners_do(world in worlds(), delay in 0..200u64) {
         let world = World { head: (Verdict::Found, delay), is_down: false, ..world };
         let run = world.run(plan(&world));
-        prop_assert!(run.took < UPSTREAM_TIMEOUT, "{run:?}");
+        prop_assert!(run.took < timeouts::SLOW_REGISTRY, "{run:?}");
     }
 }

@@ -78,7 +78,7 @@ async fn not_found_from_before_the_push_is_not_shared() {
 /// The seed says "pending" first, and the mirror's repeated request is no new client.
 #[tokio::test]
 async fn a_registry_slower_than_the_seeds_deadline_still_answers_in_time() {
-    let delay = RESOLVE_DEADLINE + Duration::from_secs(2);
+    let delay = timeouts::OWNER_DEADLINE + Duration::from_secs(2);
     let fake = slow_registry(delay);
     let pushed = push(&fake, 1);
     let [_seed, mirror] = seed_and_mirror(&fake, Duration::ZERO).await;

@@ -74,7 +74,7 @@ impl FileWriter {
     pub(super) async fn finish(self) -> Result<(), StoreError> {
         match self.partial.verify().await {
             Ok(()) => {
-                let (_, runs) = self.partial.restored();
+                let runs = self.partial.runs_of(&self.partial.held());
                 self.partial.store_piece_map(&runs);
                 self.partial.clone().commit().await.map(drop)
             }

@@ -80,7 +80,7 @@ async fn crash_at_any_point_leaves_verified_or_resumable_content() {
                 store.get(&sample.digest).unwrap()
             }
             left => {
-                assert_eq!(left.unwrap().restored().0.len(), steps.min(MANY));
+                assert_eq!(left.unwrap().restored().await.0.len(), steps.min(MANY));
                 assert!(store.get(&sample.digest).is_none(), "after {steps} steps");
                 sample.download(&store).await
             }

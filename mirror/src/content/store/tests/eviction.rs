@@ -100,7 +100,7 @@ async fn downloads_take_space_and_abandoned_ones_are_evicted_first() {
     put(store, 2 * PIECE, 4).await;
     assert_eq!(withdrawn(&mut events), []);
     let restarted = store.begin(&left.digest, PIECE).await.unwrap();
-    assert!(restarted.restored().0.is_empty());
+    assert!(restarted.restored().await.0.is_empty());
     // Running downloads are never evicted.
     let big = Sample::new(6 * PIECE, 5);
     let started = store.begin(&big.digest, big.size()).await;

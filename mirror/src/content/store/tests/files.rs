@@ -64,7 +64,7 @@ async fn file_download_resumes_after_a_restart() {
     drop(fixture.store);
     let store = open(&fixture.path).unwrap();
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert_eq!(partial.restored().0.len(), 2);
+    assert_eq!(partial.restored().await.0.len(), 2);
     sample.write(&partial, 2..MANY).await;
     partial.verify().await.unwrap();
     let content = partial.commit().await.unwrap();

@@ -24,7 +24,7 @@ async fn pieces_in_any_order_become_content() {
     let sample = Sample::new(3 * PIECE + 500, 1);
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
     assert_eq!(partial.geometry(), sample.geometry);
-    assert!(partial.restored().0.is_empty());
+    assert!(partial.restored().await.0.is_empty());
     sample.write(&partial, [3, 0]).await;
     partial.shared.hash_to(1).unwrap();
     assert_eq!(partial.read(10..20).await.unwrap(), sample.content[10..20]);
@@ -79,7 +79,7 @@ async fn download_with_a_wrong_digest_is_discarded_and_restarted() {
     assert!(store.get(&sample.digest).is_none());
     // Readers may still use the old one.
     let restarted = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert!(restarted.restored().0.is_empty());
+    assert!(restarted.restored().await.0.is_empty());
     let late = sample.write_one(&partial, 0, sample.piece(0), 0).await;
     assert!(late.is_ok() || matches!(late, Err(StoreError::Gone(_))));
     partial.discard().await;
@@ -103,7 +103,7 @@ async fn pieces_of_the_wrong_length_or_place_are_refused() {
         let written = sample.write_one(&partial, index, piece, stated).await;
         assert!(written.is_err(), "piece {index}, statement {stated}");
     }
-    assert!(partial.restored().0.is_empty());
+    assert!(partial.restored().await.0.is_empty());
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn writing_ends_with_a_piece_that_is_refused() {
     let written = partial.write(pieces, state).await.unwrap();
     let held: Vec<_> = written.held.clone();
     assert_eq!((held, written.refused), (vec![0], Some("not this one")));
-    assert_eq!(partial.restored().0.iter().collect::<Vec<_>>(), [0]);
+    assert_eq!(partial.restored().await.0.iter().collect::<Vec<_>>(), [0]);
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn pieces_from_untrusted_signers_are_not_resumed() {
     copy_directory(&fixture.path, &copy);
     let store = open(&copy).unwrap();
     let after = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert!(!after.has_untrusted_hashes() && after.restored().0.is_empty());
+    assert!(!after.has_untrusted_hashes() && after.restored().await.0.is_empty());
     sample.write(&next, 2..MANY).await;
     assert_eq!(read(&next.commit().await.unwrap()).await, sample.content);
 }
@@ -196,7 +196,7 @@ async fn concurrent_callers_share_one_download() {
     sample.write(&second, [1]).await;
     drop(second);
     let third = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert_eq!(third.restored().0.iter().collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(third.restored().await.0.iter().collect::<Vec<_>>(), [0, 1]);
     // Writing a piece twice at the same time stores it once.
     tokio::join!(sample.write(&third, 2..MANY), sample.write(&third, 2..MANY));
     assert_eq!(read(&third.commit().await.unwrap()).await, sample.content);
@@ -222,7 +222,7 @@ async fn download_resumes_with_intact_pieces_after_a_crash() {
     let store = open(&crashed).unwrap();
     assert!(store.get(&sample.digest).is_none());
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-    let (held, runs) = partial.restored();
+    let (held, runs) = partial.restored().await;
     assert_eq!(held.iter().collect::<Vec<_>>(), [1, 4, 5]);
     assert_eq!(runs, [1, 4, 5].map(|index| sample.runs[index].clone()));
     assert!(partial.read(2 * PIECE..3 * PIECE).await.is_err());
@@ -250,13 +250,19 @@ async fn torn_journal_loses_only_the_torn_records() {
 
     let store = open(&crashed).unwrap();
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert_eq!(partial.restored().0.iter().collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(
+        partial.restored().await.0.iter().collect::<Vec<_>>(),
+        [0, 1]
+    );
     sample.write(&partial, [3]).await;
     drop(partial);
     drop(store);
     let store = open(&crashed).unwrap();
     let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-    assert_eq!(partial.restored().0.iter().collect::<Vec<_>>(), [0, 1, 3]);
+    assert_eq!(
+        partial.restored().await.0.iter().collect::<Vec<_>>(),
+        [0, 1, 3]
+    );
 }
 
 #[tokio::test]
@@ -287,7 +293,7 @@ async fn invalid_partial_is_restarted() {
     assert!(!crashed.join("partial/old-3").exists());
     for sample in [&sample, &other] {
         let partial = store.begin(&sample.digest, sample.size()).await.unwrap();
-        assert!(partial.restored().0.is_empty());
+        assert!(partial.restored().await.0.is_empty());
         drop(partial);
         assert_eq!(read(&sample.download(&store).await).await, sample.content);
     }
@@ -324,7 +330,7 @@ async fn start_of_a_piece_is_readable_before_it_is_complete() {
     assert_eq!(span.read().await.unwrap(), part(0..1500));
     assert!(partial.write_part(1, PIECE, part(0..1)).await.is_err());
     // It counts as a piece only when it is complete.
-    assert!(partial.restored().0.is_empty());
+    assert!(partial.restored().await.0.is_empty());
     sample.write(&partial, [0, 1]).await;
     assert_eq!(write(0, 1).await, PIECE);
     partial.verify().await.unwrap();
@@ -344,7 +350,7 @@ async fn piece_that_differs_from_bytes_already_sent_is_refused() {
     assert!(matches!(written, Err(StoreError::Changed(of)) if of == sample.digest));
     let read = span.clone().read().await.unwrap();
     assert_eq!(read, other, "it stays as it was");
-    assert!(partial.restored().0.is_empty());
+    assert!(partial.restored().await.0.is_empty());
     // The next download does not remember it.
     drop((span, partial));
     sample.download(store).await;

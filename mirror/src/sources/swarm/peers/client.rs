@@ -45,7 +45,7 @@ impl PeerHttpClient {
             .pool_max_idle_per_host(IDLE_PER_PEER)
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .http2_keep_alive_interval(PING_AFTER)
-            .http2_keep_alive_timeout(timeouts::AVAILABILITY_STREAM.get())
+            .http2_keep_alive_timeout(timeouts::AVAILABILITY_STREAM)
             .http2_max_concurrent_reset_streams(MAX_CANCELLED_STREAMS);
         let multiplexed = connector.multiplexed();
         Self {

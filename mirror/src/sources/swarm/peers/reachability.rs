@@ -76,7 +76,7 @@ pub struct Unreachable {
 impl Unreachable {
     /// Whether it has lasted too long for a process that restarts. Silence has taken that long to notice.
     pub fn is_confirmed(&self) -> bool {
-        self.failure == PingFailure::Silent || self.since.elapsed() >= timeouts::PING.get()
+        self.failure == PingFailure::Silent || self.since.elapsed() >= timeouts::PING
     }
 }
 
@@ -162,7 +162,7 @@ impl Reachability {
     /// Pings `host` after a moment, and again while it answers: it may fall silent at any time.
     pub async fn until_silent(&self, host: &Host) {
         loop {
-            sleep(timeouts::PING_AFTER.get()).await;
+            sleep(timeouts::PING_AFTER).await;
             let is_silent = self.ping(host).await == Some(Err(PingFailure::Silent));
             if is_silent && self.unreachable(host).is_some() {
                 return;
@@ -176,7 +176,8 @@ impl Reachability {
         self.responded(host);
     }
 
-    fn responded(&self, host: &Host) {
+    /// Records that `host` is alive, whatever its pings say.
+    pub fn responded(&self, host: &Host) {
         if let Some(state) = self.hosts.lock().get(host) {
             state.send_replace(PingState::Answered);
         }
@@ -238,7 +239,7 @@ impl Reachability {
             let mut ping = pin!(self.send_ping(host));
             // A late answer counts too, so that a busy node is used again at once.
             for _ in 0..2 {
-                let result = timeout(timeouts::PING.get(), &mut ping).await;
+                let result = timeout(timeouts::PING, &mut ping).await;
                 let result = result.ok();
                 record(result.unwrap_or(Err(PingFailure::Silent)));
                 if result.is_some() {
@@ -322,7 +323,7 @@ mod tests {
         let server = MockServer::start(|_| MockResponse::refusal(404));
         let (reachability, slow) = (reachability(), host_at("slow", server.address()));
         let request = async {
-            sleep(timeouts::PING_AFTER.get() + timeouts::PING.get() + PAUSE.0 / 4).await;
+            sleep(timeouts::PING_AFTER + timeouts::PING + PAUSE.0 / 4).await;
             Ok(())
         };
         assert!(reachability.guard(&slow, request).await.is_ok());

@@ -61,7 +61,7 @@ impl Peers {
         add_priority(&mut headers, priority);
         let key = self.private.as_ref().map(|private| &private.key);
         let pending = self.connections.ask(host, (&path, &headers), key);
-        let answer = timeout(timeouts::PEER_RESPONSE.get(), pending).await;
+        let answer = timeout(timeouts::PEER_RESPONSE, pending).await;
         let (response, body) = answer.map_err(|_| PeerError::Silent)??;
         self.reachability.sent_pieces(host);
         if let Some(private) = &self.private {

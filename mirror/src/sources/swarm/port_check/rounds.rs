@@ -52,7 +52,7 @@ impl PingRounds {
         let has_fault = self.last.failure.is_some() || !self.last.same_address.is_empty();
         began_at
             + match (&self.open, has_fault) {
-                (Some(_), _) => timeouts::PING.get() + MESSAGE_TIME,
+                (Some(_), _) => timeouts::PING + MESSAGE_TIME,
                 (None, true) => interval / FAULT_SPEEDUP,
                 (None, false) => interval,
             }

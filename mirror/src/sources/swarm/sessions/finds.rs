@@ -27,6 +27,7 @@ pub(super) struct Finds {
 #[derive(Debug)]
 struct PendingFind {
     key: Digest,
+    with_downloads: bool,
     asked: BTreeSet<HostId>,
     /// The asked schedulers that have not answered yet.
     waiting: BTreeSet<HostId>,
@@ -39,10 +40,12 @@ impl Finds {
         connected: &BTreeSet<HostId>,
         request: u64,
         key: Digest,
+        with_downloads: bool,
         out: &mut Vec<SessionOutput>,
     ) {
         let mut find = PendingFind {
             key,
+            with_downloads,
             asked: BTreeSet::new(),
             waiting: BTreeSet::new(),
             ticks: 0,
@@ -125,10 +128,14 @@ impl PendingFind {
         };
         self.asked.insert(next.clone());
         self.waiting.insert(next.clone());
-        let key = self.key;
+        let (key, with_downloads) = (self.key, self.with_downloads);
         out.push(SessionOutput::Send(
             next.clone(),
-            NodeMessage::Find { request, key },
+            NodeMessage::Find {
+                request,
+                key,
+                with_downloads,
+            },
         ));
         true
     }

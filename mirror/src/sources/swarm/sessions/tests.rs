@@ -12,6 +12,7 @@ fn lease_of(task: TaskId) -> Lease {
         lease: 9,
         ranges: vec![0..4],
         expires_ms: 5000,
+        trial_bytes: None,
         repositories: Vec::new(),
     }
 }
@@ -180,6 +181,8 @@ fn a_reconnect_tells_everything_gained_and_the_lease() {
         upstream_ranges: None,
         rates: Vec::new(),
         queued: false,
+        wait: None,
+        is_complaint: false,
     }));
     let out = sessions.apply(SessionInput::Down(id("s-1")));
     assert!(out.contains(&SessionOutput::Notify(task, alone())));
@@ -250,6 +253,7 @@ fn a_search_ends_when_its_scheduler_does() {
     sessions.apply(SessionInput::Find {
         request: 5,
         key: Digest::sha256(b"x"),
+        with_downloads: false,
     });
     assert!(
         sessions
@@ -259,6 +263,7 @@ fn a_search_ends_when_its_scheduler_does() {
     let out = sessions.apply(SessionInput::Find {
         request: 6,
         key: Digest::sha256(b"x"),
+        with_downloads: false,
     });
     assert_eq!(out, [SessionOutput::Found(6, Vec::new())]);
 }
@@ -300,7 +305,11 @@ fn a_search_falls_back_to_the_second_scheduler() {
         up(&mut sessions, "s-1");
         up(&mut sessions, "s-2");
         let key = join.task;
-        let out = sessions.apply(SessionInput::Find { request: 5, key });
+        let out = sessions.apply(SessionInput::Find {
+            request: 5,
+            key,
+            with_downloads: false,
+        });
         assert_eq!(asked(&out), [id("s-2")]);
         let out = match case {
             "knows nobody" => found(&mut sessions, &id("s-2"), &[]),
@@ -323,7 +332,11 @@ fn a_search_without_holders_ends_empty_and_ignores_unasked_schedulers() {
     up(&mut sessions, "s-1");
     up(&mut sessions, "s-2");
     let key = owned_by_second().task;
-    sessions.apply(SessionInput::Find { request: 5, key });
+    sessions.apply(SessionInput::Find {
+        request: 5,
+        key,
+        with_downloads: false,
+    });
     // It was not asked.
     assert!(found(&mut sessions, &id("s-1"), &[holder()]).is_empty());
     assert_eq!(asked(&found(&mut sessions, &id("s-2"), &[])), [id("s-1")]);

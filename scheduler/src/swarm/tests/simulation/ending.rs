@@ -113,6 +113,8 @@ impl World {
             upstream_ranges: None,
             rates: Vec::new(),
             queued: false,
+            wait: None,
+            is_complaint: false,
         };
         self.apply_unchecked(SchedulerEvent::Message(
             session,

@@ -30,7 +30,7 @@ fn first_request_at(
     download: &mut DownloadState,
     events: impl Fn(u64) -> Vec<DownloadEvent>,
 ) -> Option<(u64, DownloadAction)> {
-    (100..20_000).step_by(100).find_map(|ms| {
+    (100..25_000).step_by(100).find_map(|ms| {
         let all = events(ms).into_iter().chain([DownloadEvent::Tick]);
         let mut actions = all.flat_map(|event| download.apply(at(ms), event));
         let request = actions.find(|action| {
@@ -44,11 +44,7 @@ fn first_request_at(
 }
 
 fn unanswered(_: u64) -> Vec<DownloadEvent> {
-    let age = Duration::ZERO;
-    vec![
-        DownloadEvent::Waiting,
-        DownloadEvent::ParentUnanswered { age },
-    ]
+    vec![reader_waits("seed", None)]
 }
 
 #[test]
@@ -122,10 +118,10 @@ fn a_slow_swarm_is_waited_for_and_not_taken_for_a_broken_one() {
     download.apply(at(2), offer("seed", 0..4, true));
     let trickle = |ms| Vec::from_iter((ms % 1500 == 0).then_some(DownloadEvent::PartialPiece));
     assert!(first_request_at(&mut download, trickle).is_none());
-    download.apply(at(20_000), DownloadEvent::Arrived { index: 0 });
+    download.apply(at(25_000), DownloadEvent::Arrived { index: 0 });
     download.take_cluster_finding();
-    assert!(!reads(&download.apply(at(25_000), DownloadEvent::Tick)).is_empty());
-    download.apply(at(25_100), DownloadEvent::ReadPiece { index: 1 });
+    assert!(!reads(&download.apply(at(30_000), DownloadEvent::Tick)).is_empty());
+    download.apply(at(30_100), DownloadEvent::ReadPiece { index: 1 });
     assert_eq!(download.take_cluster_finding(), None);
 }
 
@@ -142,30 +138,47 @@ fn a_parent_that_delivers_restores_the_usual_wait() {
 }
 
 #[test]
-fn a_reader_without_a_response_is_overtaken_if_upstream_answers_the_probe() {
-    for (condition, expected) in [
-        (ClusterCondition::Working, 5000),
-        (ClusterCondition::Doubtful, 100),
-    ] {
-        let mut download = awaited(condition);
-        let (ms, probe) = first_request_at(&mut download, unanswered).unwrap();
-        assert!(matches!(probe, DownloadAction::Probe { .. }) && ms == expected);
-        download.apply(at(ms + 10), DownloadEvent::ProbeAnswered);
-        let actions = download.apply(at(ms + 100), DownloadEvent::Tick);
-        assert_eq!(reads(&actions), [(2, 0..4)]);
-    }
+fn a_silent_reader_is_overtaken_if_upstream_answers_the_probe() {
+    let mut download = awaited(ClusterCondition::Working);
+    let (ms, probe) = first_request_at(&mut download, unanswered).unwrap();
+    assert!(matches!(probe, DownloadAction::Probe { .. }) && ms == 15_000);
+    download.apply(at(15_010), DownloadEvent::ProbeAnswered);
+    assert_eq!(reads(&download.apply(at(17_000), DownloadEvent::Tick)), []);
+    assert_eq!(
+        reads(&download.apply(at(17_100), DownloadEvent::Tick)),
+        [(2, 0..4)]
+    );
 }
 
 #[test]
-fn a_slow_registry_gets_one_probe_and_no_second_read() {
+fn a_probe_is_cancelled_when_the_reader_gets_bytes() {
     let mut download = awaited(ClusterCondition::Working);
-    download.apply(at(0), parents(&[("seed", Role::Seed)]));
     first_request_at(&mut download, unanswered).unwrap();
-    let later = |ms| if ms > 5000 { unanswered(ms) } else { vec![] };
-    assert!(first_request_at(&mut download, later).is_none());
-    download.apply(at(20_000), offer("seed", 0..4, true));
-    let actions = download.apply(at(20_001), DownloadEvent::Arrived { index: 0 });
+    download.apply(at(16_000), reader_waits("seed", Some(0)));
+    let actions = download.apply(at(16_100), DownloadEvent::Tick);
     assert!(actions.contains(&DownloadAction::CancelRead(1)));
+}
+
+#[test]
+fn a_waiting_client_causes_complaints_and_sooner_if_the_owners_have_failed() {
+    for (condition, expected) in [
+        (ClusterCondition::Working, 3000),
+        (ClusterCondition::Doubtful, 500),
+    ] {
+        let mut download = awaited(condition);
+        let is_complaint = |action: &DownloadAction| matches!(action, DownloadAction::Report(SessionInput::Gained(progress)) if progress.is_complaint);
+        let mut ticks = (100..5000).step_by(100);
+        let first = ticks.find(|ms| {
+            download
+                .apply(at(*ms), DownloadEvent::Tick)
+                .iter()
+                .any(is_complaint)
+        });
+        assert!(
+            first.is_some_and(|ms| (expected..expected + 500).contains(&ms)),
+            "{first:?}"
+        );
+    }
 }
 
 #[test]

@@ -18,6 +18,7 @@ fn lease_of_file(number: u64) -> DownloadEvent {
         lease: number,
         ranges: std::iter::once(0..4).collect(),
         expires_ms: 5000,
+        trial_bytes: None,
         repositories: Vec::new(),
     }))
 }

@@ -165,8 +165,7 @@ fn a_read_queued_at_the_registry_is_not_stalled() {
     let mut reported = 0;
     for second in 1..120 {
         let now = at(second * 1000);
-        let mut actions = download.apply(now, DownloadEvent::Waiting);
-        actions.extend(download.apply(now + at(500), DownloadEvent::Tick));
+        let actions = download.apply(now, DownloadEvent::Tick);
         let queued = |action: &DownloadAction| matches!(action, DownloadAction::Report(SessionInput::Gained(reported)) if reported.queued);
         reported += actions.iter().filter(|action| queued(action)).count();
         let ended = actions
@@ -178,19 +177,60 @@ fn a_read_queued_at_the_registry_is_not_stalled() {
 }
 
 #[test]
-fn waiting_for_another_nodes_queued_read_times_out() {
+fn a_slow_child_does_not_pause_a_reader_with_a_client() {
     let mut download = download(200);
-    download.apply(at(0), parents(&[("seed", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
     download.apply(at(0), DownloadEvent::Cursor { reader, piece });
-    let reads_at = (1..60).find(|second| {
-        let now = at(second * 1000);
-        download.apply(now, DownloadEvent::Waiting);
-        !reads(&download.apply(now + at(500), DownloadEvent::Tick)).is_empty()
+    download.apply(at(0), lease(1, vec![0..200]));
+    download.apply(at(0), DownloadEvent::Followed { has_children: true });
+    for index in 0..64 {
+        download.apply(at(2), DownloadEvent::ReadPiece { index });
+    }
+    let (read, result) = (1, Ok(()));
+    let actions = download.apply(at(3), DownloadEvent::ReadEnded { read, result });
+    assert_eq!(reads(&actions), [(2, 64..128)]);
+}
+
+#[test]
+fn a_request_goes_on_to_the_end_of_a_lease_that_has_shrunk() {
+    let mut download = download(20);
+    download.apply(at(0), lease(1, vec![0..20]));
+    let (read, ranged) = (1, true);
+    download.apply(at(10), DownloadEvent::ReadAnswered { read, ranged });
+    assert_eq!(download.apply(at(20), lease(1, vec![0..16])), []);
+    let cancelled_after = (0..20).find(|index| {
+        let index = *index;
+        let actions = download.apply(
+            at(1000 * u64::from(index + 1)),
+            DownloadEvent::ReadPiece { index },
+        );
+        actions.contains(&DownloadAction::CancelRead(1))
     });
+    assert_eq!(cancelled_after, Some(15));
+}
+
+#[test]
+fn a_trial_without_ranges_ends_after_its_bytes_and_is_reported_at_once() {
+    let mut download = download(20);
+    let DownloadEvent::Scheduler(TaskEvent::Lease(lease)) = lease(1, vec![18..20]) else {
+        panic!("no lease");
+    };
+    let trial = Lease {
+        trial_bytes: Some(2 * PIECE),
+        ..lease
+    };
+    download.apply(at(0), DownloadEvent::Scheduler(TaskEvent::Lease(trial)));
+    let (read, ranged) = (1, false);
+    download.apply(at(1), DownloadEvent::ReadAnswered { read, ranged });
+    let piece = || DownloadEvent::ReadBytes {
+        bytes: PIECE,
+        node: NodeUpstreamTotals::default(),
+    };
+    assert_eq!(download.apply(at(2), piece()), []);
+    let actions = download.apply(at(3), piece());
     assert!(
-        reads_at.is_some_and(|second| (30..40).contains(&second)),
-        "{reads_at:?}"
+        matches!(&actions[..], [DownloadAction::CancelRead(1), DownloadAction::Report(SessionInput::Gained(progress))] if progress.upstream_bytes == 2 * PIECE),
+        "{actions:?}"
     );
 }
 

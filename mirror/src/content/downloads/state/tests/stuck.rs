@@ -17,46 +17,57 @@ fn stuck() -> DownloadState {
 }
 
 #[test]
-fn a_stuck_task_stops_reading_once_a_parent_delivers() {
-    let mut download = stuck();
-    // Parents are still asked for the pieces that are not being read.
-    let requests = fetches(&download.apply(at(5100), offer("a", 0..256, true)));
-    assert!(!requests.is_empty());
-    assert!(
-        requests
-            .iter()
-            .all(|(_, _, want)| want.iter().all(|index| *index >= 64)),
-        "{requests:?}"
-    );
-    download.apply(at(5200), DownloadEvent::Arrived { index: 80 });
-    for index in 0..64 {
-        download.apply(at(5300), DownloadEvent::ReadPiece { index });
+fn a_fallback_ends_when_a_parent_offers_its_pieces_or_the_reader_gets_bytes() {
+    for news in [offer("a", 0..1, true), reader_waits("a", Some(50))] {
+        let mut download = stuck();
+        for old in [
+            offer("a", 100..101, true),
+            offer("a", 1..2, false),
+            reader_waits("a", Some(200)),
+        ] {
+            assert!(
+                !download
+                    .apply(at(5100), old)
+                    .contains(&DownloadAction::CancelRead(1))
+            );
+        }
+        let actions = download.apply(at(5100), news);
+        assert!(
+            actions.contains(&DownloadAction::CancelRead(1)),
+            "{actions:?}"
+        );
+        assert_eq!(reads(&actions), []);
     }
-    let ended = DownloadEvent::ReadEnded {
-        read: 1,
-        result: Ok(()),
-    };
-    assert_eq!(reads(&download.apply(at(5400), ended)), []);
-    assert_eq!(reads(&download.apply(at(5500), DownloadEvent::Tick)), []);
 }
 
 #[test]
-fn a_request_that_lasts_to_the_end_is_cancelled_once_a_parent_delivers() {
+fn a_second_fallback_ends_only_with_a_piece() {
+    let mut download = stuck();
+    download.apply(at(5100), reader_waits("a", Some(0)));
+    let read = reads(&download.apply(at(20_000), DownloadEvent::Tick))[0].0;
+    let actions = download.apply(at(20_100), offer("a", 0..256, true));
+    assert!(!actions.contains(&DownloadAction::CancelRead(read)) && !fetches(&actions).is_empty());
+    let actions = download.apply(at(20_200), DownloadEvent::Arrived { index: 80 });
+    assert!(actions.contains(&DownloadAction::CancelRead(read)));
+}
+
+#[test]
+fn a_fallback_begins_with_short_requests_while_a_parent_answers() {
     let mut download = download(256);
-    download.keep_requests_open();
-    download.apply(at(0), parents(&[("a", Role::Mirror)]));
+    download.apply(at(0), parents(&[("a", Role::Seed)]));
     let (reader, piece) = (1, Some(0));
     download.apply(at(0), DownloadEvent::Cursor { reader, piece });
-    let actions = download.apply(at(5000), DownloadEvent::Tick);
-    assert_eq!(reads(&actions), [(1, 0..256)]);
-    assert!(!fetches(&download.apply(at(5100), offer("a", 0..256, true))).is_empty());
-    let actions = download.apply(at(5200), DownloadEvent::Arrived { index: 80 });
-    assert!(
-        actions
-            .iter()
-            .any(|one| matches!(one, DownloadAction::CancelRead(1)))
-    );
-    assert_eq!(reads(&actions), []);
+    download.apply(at(0), reader_waits("a", None));
+    let mut next = reads(&download.apply(at(5000), DownloadEvent::Tick));
+    for expected in [0..1, 1..3, 3..7] {
+        let (read, pieces) = next.remove(0);
+        assert_eq!(pieces, expected);
+        for index in pieces {
+            download.apply(at(5100), DownloadEvent::ReadPiece { index });
+        }
+        let result = Ok(());
+        next = reads(&download.apply(at(5100), DownloadEvent::ReadEnded { read, result }));
+    }
 }
 
 #[test]
@@ -151,8 +162,13 @@ fn a_busy_parent_is_waited_for_and_not_forever() {
         }
         actions.extend(download.apply(now, DownloadEvent::Tick));
         requests = fetches(&actions);
-        if !reads(&actions).is_empty() {
-            assert!(tenth > 300, "after {tenth} tenths of a second");
+        if actions.iter().any(|action| {
+            matches!(
+                action,
+                DownloadAction::Probe { .. } | DownloadAction::Read { .. }
+            )
+        }) {
+            assert!(tenth >= 300, "after {tenth} tenths of a second");
             return;
         }
     }

@@ -50,7 +50,7 @@ impl UpstreamReader {
         }
         let is_overdue = |read: &RunningRangeRead| {
             let since = read.in_the_way_since;
-            since.is_some_and(|since| now >= since + timeouts::READ_IN_THE_WAY.get())
+            since.is_some_and(|since| now >= since + timeouts::READ_IN_THE_WAY)
         };
         let overdue = self.reads.iter().filter(|(_, read)| is_overdue(read));
         let overdue: Vec<_> = overdue.map(|(number, _)| *number).collect();

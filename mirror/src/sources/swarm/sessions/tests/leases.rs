@@ -48,6 +48,8 @@ fn a_lease_from_another_scheduler_gets_progress_but_no_second_read() {
         upstream_ranges: None,
         rates: Vec::new(),
         queued: false,
+        wait: None,
+        is_complaint: false,
     };
     let out = sessions.apply(SessionInput::Gained(progress));
     let sent: BTreeSet<_> = out

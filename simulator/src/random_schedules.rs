@@ -1,0 +1,142 @@
+//! Random clusters, links and faults, with the timeouts that users have, against two properties:
+//!
+//! - While nodes and scheduler stay in contact, upstream sends one copy and a few pieces.
+//! - Every node that can reach upstream finishes.
+//!
+//! `DARNER_RANDOM_RUNS` is the number of seeds. A failure prints the flags for `darner simulate`.
+
+use std::fmt::Write as _;
+
+use darner_proto::geometry::Geometry;
+
+use crate::queue::SimRng;
+use crate::tests::{number, run};
+
+const DEFAULT_RUNS: u64 = 20;
+/// The pieces that may be read twice, for each layer and for each fault.
+const SPARE_PIECES: u64 = 2;
+
+struct Schedule {
+    rng: SimRng,
+    flags: String,
+    size: u64,
+    layers: u64,
+    faults: u64,
+    /// About how long the pull takes without faults.
+    seconds: u64,
+}
+
+impl Schedule {
+    fn new(seed: u64) -> Self {
+        let mut rng = SimRng::new(seed);
+        let rate = [250_000, 1_000_000, 4_000_000][rng.below(3) as usize];
+        let seconds = 8 + rng.below(40);
+        let (size, layers) = (rate * seconds, 1 + rng.below(4));
+        let (peers, seeds) = (2 + rng.below(9), rng.below(3));
+        let flags = format!(
+            "--seed {seed} --in-order --peers {peers} --seeds {seeds} --size {size} --layers {layers} --upstream {rate}B/s \
+             --upstream-latency {}ms --upstream-queue {}ms --join {}s",
+            20 + rng.below(400),
+            rng.below(1500),
+            rng.below(3) * 4,
+        );
+        let mut schedule = Self {
+            rng,
+            flags,
+            size,
+            layers,
+            faults: 0,
+            seconds,
+        };
+        if schedule.rng.below(5) == 0 {
+            schedule.flags.push_str(" --no-ranges");
+        }
+        schedule
+    }
+
+    /// Adds a fault that begins during the pull, and lasts up to `longest` milliseconds.
+    fn add(&mut self, fault: &str, longest: u64) {
+        let from = self.rng.below(self.seconds * 1000);
+        write!(self.flags, " --fault {fault}@{from}ms").unwrap();
+        if longest > 0 {
+            write!(self.flags, "..{}ms", from + self.rng.below(longest)).unwrap();
+        }
+        self.faults += 1;
+    }
+
+    fn add_some(&mut self, faults: &[(&str, u64)], count: u64) {
+        for _ in 0..count {
+            let (fault, longest) = faults[self.rng.below(faults.len() as u64) as usize];
+            self.add(fault, longest);
+        }
+    }
+}
+
+/// Faults after which all processes still hear from each other in time.
+const WAITS: [(&str, u64); 4] = [
+    ("pause", 90_000),
+    ("disk", 10_000),
+    ("disk=50%", 10_000),
+    ("freeze", 1_500),
+];
+const BREAKS: [(&str, u64); 9] = [
+    ("freeze", 30_000),
+    ("freeze=50%", 30_000),
+    ("disk", 60_000),
+    ("restart", 0),
+    ("restart=50%", 0),
+    ("scheduler", 0),
+    ("seed", 0),
+    ("die=30%", 5_000),
+    ("leave=30%", 5_000),
+];
+
+/// Returns what is wrong, for each seed that fails `check`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the length of a test is no setting"
+)]
+fn failures(check: impl Fn(Schedule) -> Result<(), String>) -> String {
+    let runs =
+        std::env::var("DARNER_RANDOM_RUNS").map_or(DEFAULT_RUNS, |runs| runs.parse().unwrap());
+    let failed = (1..=runs).filter_map(|seed| check(Schedule::new(seed)).err());
+    failed.collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn while_contact_holds_upstream_sends_one_copy() {
+    let failures = failures(|mut schedule| {
+        let count = schedule.rng.below(4);
+        schedule.add_some(&WAITS, count);
+        let report = run(&schedule.flags);
+        let piece = Geometry::of(schedule.size / schedule.layers).piece_length();
+        let extra = (number(&report, "/bytes_from/upstream") - schedule.size as f64) / piece as f64;
+        let allowed = (SPARE_PIECES * (schedule.layers + schedule.faults)) as f64;
+        match report.is_complete() && extra <= allowed {
+            true => Ok(()),
+            false => Err(format!(
+                "{extra:.1} more pieces, {} unfinished: {}",
+                number(&report, "/unfinished"),
+                schedule.flags
+            )),
+        }
+    });
+    assert!(failures.is_empty(), "{failures}");
+}
+
+#[test]
+fn every_node_that_can_reach_upstream_finishes() {
+    let failures = failures(|mut schedule| {
+        let (waits, breaks) = (schedule.rng.below(3), 1 + schedule.rng.below(3));
+        schedule.add_some(&WAITS, waits);
+        schedule.add_some(&BREAKS, breaks);
+        if schedule.rng.below(4) == 0 {
+            schedule.flags.push_str(" --fault route=20kB/s");
+        }
+        match run(&schedule.flags).is_complete() {
+            true => Ok(()),
+            false => Err(schedule.flags),
+        }
+    });
+    assert!(failures.is_empty(), "{failures}");
+}
