@@ -143,6 +143,11 @@ impl TestUpstream {
         self.state.link.throttle(bytes_per_second);
     }
 
+    /// A throttled upstream sends no byte of any body for this time.
+    pub fn pause(&self, lasts: Duration) {
+        self.state.link.pause(lasts);
+    }
+
     /// Closes all connections and refuses new ones.
     pub fn off(&mut self) {
         self.front.connections.abort_all();

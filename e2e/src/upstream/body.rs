@@ -14,8 +14,7 @@ use super::InjectedFault;
 
 /// The maximum size of a chunk.
 const STEP: usize = 64 << 10;
-/// The number of chunks per second of a throttled body. With fewer, nodes would take the pauses
-/// between them for a stalled registry.
+/// The number of chunks per second of throttled bodies.
 const STEPS_PER_SECOND: u64 = 8;
 
 /// The common bandwidth of all bodies.
@@ -34,6 +33,10 @@ impl ProxyLink {
     pub(super) fn throttle(&self, bytes_per_second: Option<u64>) {
         let mut usage = self.state.lock();
         usage.bytes_per_second = bytes_per_second;
+    }
+
+    pub(super) fn pause(&self, lasts: Duration) {
+        self.state.lock().free_at = Some(Instant::now() + lasts);
     }
 
     /// The number of bytes to send at once.

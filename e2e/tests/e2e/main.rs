@@ -67,6 +67,7 @@ mod replicas;
 mod responses;
 mod rules;
 mod runtime_content;
+mod scarcity;
 mod schedulers;
 mod scrub;
 mod self_repair;
