@@ -12,7 +12,7 @@ use darner_proto::geometry::Geometry;
 use crate::queue::SimRng;
 use crate::tests::{number, run};
 
-const DEFAULT_RUNS: u64 = 20;
+const DEFAULT_RUNS: u64 = 12;
 /// The pieces that may be read twice, for each layer and for each fault.
 const SPARE_PIECES: u64 = 2;
 

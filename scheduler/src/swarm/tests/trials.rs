@@ -137,6 +137,10 @@ fn in_an_outage_the_mirrors_challenge_one_at_a_time() {
     let (mut cluster, mut challengers) = (Cluster::reading(true), Vec::new());
     for _ in 0..40 {
         cluster.complain(500, 0, Some(WaitCause::Registry));
+        for mirror in ["m-1", "m-2"] {
+            let waiting = report(0, Some(WaitCause::Registry), false);
+            cluster.send(mirror, NodeMessage::Progress(waiting));
+        }
         let readers = cluster.readers();
         assert!(readers.len() <= 2 && readers[0].0 == "s-1", "{readers:?}");
         challengers.extend(readers.get(1).map(|(name, _)| name.to_string()));
