@@ -436,6 +436,10 @@ impl SharedRegistry {
                 let text = format!("bytes {}-{}/{}", range.start, range.end - 1, bytes.len());
                 builder = builder.status(206).header(header::CONTENT_RANGE, text);
                 bytes = bytes.slice(range);
+            } else if range.is_some() {
+                let text = format!("bytes */{}", bytes.len());
+                builder = builder.status(416).header(header::CONTENT_RANGE, text);
+                bytes = Bytes::new();
             }
         }
         if !delivery.omits_length {

@@ -303,8 +303,7 @@ fn a_grant_expires_after_an_hour() {
         let before = upstream.request_log().blob_bytes(&image);
         let [alice, stranger] = clients_at(24 * 60 + 1)?;
         alice.pull(&image).await?;
-        let checks: u64 = image.blobs.iter().map(|blob| blob.size.min(2048)).sum();
-        ensure!(upstream.request_log().blob_bytes(&image) == before + checks);
+        ensure!(upstream.request_log().blob_bytes(&image) == before);
         let refused = stranger.get(&blob).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         Ok(())

@@ -520,6 +520,7 @@ impl Upstream {
         Relayed {
             status: passed.status,
             headers: passed.headers,
+            is_from_storage: passed.is_from_storage,
             body: passed
                 .body
                 .into_stream(&self.bandwidth, move |fault| inner.to_error(fault)),

@@ -45,6 +45,25 @@ async fn check_rollout(
     Ok(())
 }
 
+#[test]
+fn the_check_of_a_held_private_layer_costs_no_byte() {
+    scene::run("decides_held", async |scene| {
+        let image = image(1, 256);
+        let registry =
+            registry(|state| state.push_private(PRIVATE, TAG, &image, &["alice", "bob"])).await?;
+        let nodes = ComparedNodes::start(scene, NodesShape::Lone, &[&registry]).await?;
+        check_rollout(nodes.mirrors(), &registry, PRIVATE, &image, ONCE).await?;
+        let before = registry.copies(&image);
+        pull_image(&nodes.mirrors()[0], &registry, Some("bob"), PRIVATE, &image).await?;
+        ensure!(
+            registry.copies(&image) <= before,
+            "{}",
+            all_requests(&registry)
+        );
+        Ok(())
+    });
+}
+
 fn check_delivery(name: &str, head: HeadVerdict, delivery: BlobDelivery) {
     scene::run(&format!("decides_shared_{name}"), async |scene| {
         let (kib, limit) = match delivery.ignores_range {

@@ -1,7 +1,8 @@
 //! Checks access to a private blob with one `GET`, as a runtime would send it, but for few bytes.
 //!
 //! The request is for the blob's [sample](crate::content::sharing::sample), or for all of a small blob. What it brings is kept
-//! for a moment, so that neither the blob's key nor the download of a small blob needs another request.
+//! for a moment, so that neither the blob's key nor the download of a small blob needs another request. Of a blob that
+//! the node holds for that repository, the request names the range just behind the end, and so costs no byte.
 
 use std::ops::Range;
 
@@ -34,7 +35,7 @@ impl AccessChecker {
     ) -> OwnAnswer {
         let Some(key) = self.key(&request) else {
             // Only a challenge is of use: a success without credentials means that the blob is public.
-            let response = self.request_blob(&upstream, &request, Some(1)).await;
+            let response = self.request_blob(&upstream, &request, Some(0..1)).await;
             let answer = self.successful(&request, response, now_ms()).await;
             return answer.err().unwrap_or(OwnAnswer::Undescribed);
         };
@@ -68,12 +69,30 @@ impl AccessChecker {
         digest: Digest,
     ) -> Result<KnownContent, OwnAnswer> {
         let (repository, requested_ms) = (&request.repository, now_ms());
-        let linked = self
-            .known(repository, &request.target)
-            .map(|known| known.link.size);
+        let linked = self.known(repository, &request.target);
         let listed = self.listed.get(&(repository.clone(), digest)).await;
-        let expected = listed.or(linked);
-        let response = self.request_blob(upstream, request, expected).await;
+        let expected = listed.or(linked.as_ref().map(|known| known.link.size));
+        let held = linked.filter(|known| {
+            self.access().store().size_of(&digest) == expected && expected == Some(known.link.size)
+        });
+        let range = match &held {
+            Some(KnownContent { link, .. }) if link.size > 0 => Some(link.size..link.size + 1),
+            _ => checked_range(expected),
+        };
+        let response = self.request_blob(upstream, request, range).await;
+        if let Some(held) = held.filter(|held| {
+            response
+                .as_ref()
+                .is_ok_and(|it| ends_at(it, held.link.size))
+        }) {
+            // A body that is read to its end leaves its connection for the next request.
+            if let Ok(mut response) = response {
+                response.body.next().await;
+                response.body.next().await;
+            }
+            self.record_grant(request, digest, true, requested_ms);
+            return Ok(held);
+        }
         let response = self.successful(request, response, requested_ms).await?;
         let (size, checked) = if upstream.is_hub() {
             (
@@ -117,7 +136,7 @@ impl AccessChecker {
         &self,
         upstream: &Upstream,
         request: &AccessRequest,
-        expected: Option<u64>,
+        range: Option<Range<u64>>,
     ) -> Result<Relayed, UpstreamError> {
         // The hub checks more for a file's `HEAD` than its storage does for a `GET`.
         if upstream.is_hub() {
@@ -126,7 +145,8 @@ impl AccessChecker {
                 .await;
         }
         let mut relay = request.to_relay(Method::GET, &request.target);
-        let range = checked_range(expected).and_then(|range| {
+        let first = range.as_ref().map(|range| range.start);
+        let range = range.and_then(|range| {
             HeaderValue::try_from(format!("bytes={}-{}", range.start, range.end - 1)).ok()
         });
         relay
@@ -137,8 +157,8 @@ impl AccessChecker {
             .key(request)
             .is_some_and(|key| self.access().grants().holds(key));
         let known = self.known(&request.repository, &request.target);
-        let is_held =
-            known.is_some_and(|known| self.access().store().size_of(&known.digest).is_some());
+        let held = known.and_then(|known| self.access().store().size_of(&known.digest));
+        let (is_held, end) = (held.is_some(), held.filter(|size| first == Some(*size)));
         let mut waits = if is_held || !has_grant {
             MAX_LIMIT_WAITS
         } else {
@@ -155,6 +175,11 @@ impl AccessChecker {
                 waits += 1;
                 tokio::time::sleep(wait).await;
             } else if !matches!(status, Some(400 | 405 | 416 | 501))
+                || response
+                    .as_ref()
+                    .ok()
+                    .zip(end)
+                    .is_some_and(|(it, end)| ends_at(it, end))
                 || relay.headers.remove(header::RANGE).is_none()
             {
                 return response;
@@ -192,6 +217,21 @@ impl AccessChecker {
         } else {
             LinkEvidence::Word
         })
+    }
+}
+
+/// Whether the response to a range that begins at `size` shows that the client may read a blob of that size. A 416 alone does
+/// not: a proxy may refuse all ranges. S3 states no size, but the registry has then sent the client to the blob.
+fn ends_at(response: &Relayed, size: u64) -> bool {
+    let stated = response.headers.get(header::CONTENT_RANGE);
+    let stated =
+        stated.and_then(|range| range.to_str().ok()?.rsplit_once('/')?.1.parse::<u64>().ok());
+    match (response.status(), stated) {
+        (StatusCode::RANGE_NOT_SATISFIABLE | StatusCode::PARTIAL_CONTENT, Some(stated)) => {
+            size == stated
+        }
+        (StatusCode::RANGE_NOT_SATISFIABLE, None) => response.is_from_storage,
+        _ => false,
     }
 }
 

@@ -42,6 +42,8 @@ pub struct Relayed {
     pub headers: HeaderMap,
     /// The body as it comes, whatever the status.
     pub body: ByteStream,
+    /// Whether the registry has redirected the request to another host.
+    pub is_from_storage: bool,
 }
 
 /// Request headers that are forwarded to upstream.
@@ -73,6 +75,7 @@ pub(super) struct RelayedParts {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
     pub(super) body: UpstreamBody,
+    pub(super) is_from_storage: bool,
 }
 
 pub(super) async fn relay(
@@ -172,6 +175,7 @@ pub(super) fn passed(
         status: answer.status.as_u16(),
         headers,
         body: answer.body,
+        is_from_storage: answer.is_from_storage,
     })
 }
 

@@ -69,6 +69,7 @@ pub(super) struct UpstreamResponse {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: UpstreamBody,
+    pub(super) is_from_storage: bool,
 }
 
 impl OutgoingRegistryRequest {
@@ -233,6 +234,7 @@ impl RegistryRequester {
         let received = self.transport.counts.bytes(outgoing.kind);
         UpstreamResponse {
             status: hop.response.status(),
+            is_from_storage: !hop.home,
             headers,
             body: UpstreamBody::new(hop.response, received, self.stop.clone(), Some(permit)),
         }
