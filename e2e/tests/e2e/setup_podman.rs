@@ -7,12 +7,13 @@ use std::process::{Command, Output};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::DistributionRegistry;
 use darner_e2e::scene::Scene;
 use darner_e2e::system::{Release, System};
 use darner_e2e::upstream::TestUpstream;
 use darner_e2e::{darner, process, scene, tree};
 use futures_util::future::try_join_all;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 const BLOCKED: &str = "blocked.test";
 const OPEN: &str = "open.test";
@@ -25,10 +26,10 @@ struct Programs {
 }
 
 impl Programs {
-    fn all(scene: &Scene, root: &Path) -> Result<Vec<Self>> {
+    fn of(releases: Vec<Release>, scene: &Scene, root: &Path) -> Result<Vec<Self>> {
         let hosts = scene.path("hosts");
         fs::write(&hosts, format!("127.0.0.1 localhost {OPEN} {BLOCKED}\n"))?;
-        let releases = Release::tested().into_iter().map(|release| {
+        let releases = releases.into_iter().map(|release| {
             Ok(Self {
                 system: System::of(release, &hosts).with_files(root),
                 directory: scene.make_directory(format!("{release:?}"))?,
@@ -136,7 +137,7 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
             etc.join("policy.json"),
             r#"{"default": [{"type": "insecureAcceptAnything"}]}"#,
         )?;
-        let releases = Programs::all(scene, &root)?;
+        let releases = Programs::of(Release::tested(), scene, &root)?;
         let image = &upstream.images.tiny;
         let reference = image.reference(&open);
         let every = (releases.len() * PROGRAMS.len()) as u64;
@@ -178,6 +179,93 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
             process::run(teardown).await?;
             ensure!(tree::read(&etc)? == files, "files are not as they were");
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn signed_images_come_through_the_mirror() {
+    scene::run("setup_signed", async |scene| {
+        let source = TestUpstream::start(scene).await?;
+        let home = scene.make_directory("signed")?;
+        let registry = DistributionRegistry::start(&home, &home.join("storage"), false).await?;
+        let writable = registry.address().to_string();
+        let upstream = TestUpstream::in_front_of(scene, registry).await?;
+        let open = upstream.url().replace("http://127.0.0.1", OPEN);
+        let up = up_settings(scene, &upstream)?.upstream(&open, &upstream.url());
+        let up = Darner::start(scene, "up", "up", &up).await?;
+        let root = scene.make_directory("host")?;
+        let (etc, key) = (root.join("etc/containers"), home.join("key"));
+        fs::create_dir_all(etc.join("registries.d"))?;
+        fs::create_dir_all(root.join("var/lib"))?;
+        let signed = json!({ "type": "sigstoreSigned", "keyPath": key.with_extension("pub") });
+        let policy = json!({
+            "default": [{ "type": "insecureAcceptAnything" }],
+            "transports": { "docker": { open.as_str(): [signed] } },
+        });
+        fs::write(etc.join("policy.json"), policy.to_string())?;
+        fs::write(
+            etc.join("registries.conf"),
+            format!("[[registry]]\nlocation = '{open}'\ninsecure = true\n"),
+        )?;
+        let attached = [&open, &writable]
+            .map(|name| format!("  {name}:\n    use-sigstore-attachments: true\n"));
+        fs::write(
+            etc.join("registries.d/own.yaml"),
+            format!("docker:\n{}", attached.concat()),
+        )?;
+        // Debian 12 has taken Sigstore out of these programs.
+        let releases = Programs::of(vec![Release::Trixie], scene, &root)?;
+        let signer = &releases[0].system;
+        let (image, passphrase) = (&source.images.tiny, home.join("passphrase"));
+        fs::write(&passphrase, "for a test")?;
+        let mut generate = signer.command("skopeo")?;
+        generate
+            .args(["generate-sigstore-key", "--output-prefix"])
+            .arg(&key);
+        generate.arg("--passphrase-file").arg(&passphrase);
+        process::run(generate).await?;
+        for repository in ["signed", "unsigned"] {
+            let mut copy = signer.command("skopeo")?;
+            copy.args(["copy", "--src-tls-verify=false", "--dest-tls-verify=false"]);
+            if repository == "signed" {
+                copy.arg("--sign-by-sigstore-private-key")
+                    .arg(key.with_extension("private"));
+                copy.arg("--sign-passphrase-file").arg(&passphrase);
+                copy.arg(format!("--sign-identity={open}/signed:1"));
+            }
+            copy.arg(image.reference(&source.url().replace("http:", "docker:")));
+            copy.arg(format!("docker://{writable}/{repository}:1"));
+            process::run(copy).await?;
+        }
+
+        let mut setup = darner::command()?;
+        setup.args([
+            "setup",
+            "podman",
+            "--mirror",
+            &up.url("registry")?,
+            "--registry",
+            &open,
+        ]);
+        setup.arg("--root").arg(&root);
+        process::run(setup).await?;
+        for (programs, program) in releases
+            .iter()
+            .flat_map(|all| PROGRAMS.map(|one| (all, one)))
+        {
+            let pulled = programs.pull(program, &format!("{open}/signed:1")).await?;
+            ensure!(pulled.status.success(), "{program}: {pulled:?}");
+            let refused = programs
+                .pull(program, &format!("{open}/unsigned:1"))
+                .await?;
+            ensure!(
+                String::from_utf8_lossy(&refused.stderr).contains("signature"),
+                "{program}: {refused:?}"
+            );
+        }
+        let (log, layer) = (upstream.request_log(), image.largest()?);
+        ensure!(log.of_blob(&layer.digest).len() == 1, "{}", log.describe());
         Ok(())
     });
 }

@@ -203,6 +203,23 @@ pub(crate) fn bare(text: &str) -> Result<Vec<String>, EditError> {
     names(text, MIRRORS, is_bare)
 }
 
+/// The registries whose entries rewrite the names of images.
+pub(crate) fn rewritten(text: &str) -> Result<Vec<String>, EditError> {
+    names(text, MIRRORS, |entry| {
+        entry.data.as_mapping_get("rewrite").is_some()
+    })
+}
+
+/// The hosts with credentials.
+pub(crate) fn with_credentials(text: &str) -> Result<Vec<String>, EditError> {
+    names(text, CONFIGS, |settings| {
+        settings
+            .data
+            .as_mapping_get("auth")
+            .is_some_and(|auth| !auth.data.is_null())
+    })
+}
+
 /// The registries with credentials or TLS settings. k3s writes host files for them, which take
 /// precedence over the one for every registry.
 pub(crate) fn configured(text: &str) -> Result<Vec<String>, EditError> {
@@ -269,6 +286,12 @@ pub(crate) fn has(text: &str, key: &str) -> bool {
         .as_ref()
         .and_then(|top| top.data.as_mapping_get(key));
     value.is_some_and(|value| !value.data.is_null() && value.data.as_bool() != Some(false))
+}
+
+/// The value of a setting, if it is text.
+pub(crate) fn text_of(text: &str, key: &str) -> Option<String> {
+    let document = parse(text).ok()??;
+    Some(document.data.as_mapping_get(key)?.data.as_str()?.to_owned())
 }
 
 fn parse(text: &str) -> Result<Option<MarkedYaml<'_>>, EditError> {

@@ -15,11 +15,13 @@ use darner_service::config::KNOWN;
 use crate::setup::host::HostRoot;
 use crate::setup::options::SetupOptions;
 use crate::setup::plan::{Edit, HostView, OURS, PlanError, RuntimePlan, TargetFile};
-use policy::SignaturePolicy;
+use policy::{SignaturePolicy, Signatures};
 use registries::{RegistryTable, RegistryTables};
+use signatures::SignatureLookups;
 
 mod policy;
 mod registries;
+mod signatures;
 
 pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
 const FILE: &str = "/etc/containers/registries.conf.d/50-darner.conf";
@@ -43,11 +45,12 @@ struct HostUser {
 struct ContainersSettings {
     registries: RegistryTables,
     policies: Vec<SignaturePolicy>,
+    lookups: SignatureLookups,
 }
 
 /// Why a table for a registry would change which images are trusted or can be pulled.
 enum Obstacle<'a> {
-    /// Signatures of images from a mirror are looked up under the mirror's address.
+    /// Its signatures cannot be looked up under the mirror's address.
     Signed(&'a SignaturePolicy),
     Table(&'a RegistryTable),
 }
@@ -61,7 +64,7 @@ pub(super) fn targets(
         notes: notes(&settings, options),
         ..RuntimePlan::default()
     };
-    let mut new = Vec::new();
+    let (mut new, mut signed) = (Vec::new(), Vec::new());
     for name in options.names(KNOWN.iter().map(|(name, _)| *name)) {
         if settings
             .registries
@@ -70,8 +73,15 @@ pub(super) fn targets(
             targets.mirrored.push(name.to_owned());
             continue;
         }
-        match settings.insecure(name) {
-            Ok(insecure) => new.push((name, insecure)),
+        let location = location(name, options);
+        match settings
+            .is_signed(name, &location)
+            .and_then(|is_signed| Ok((is_signed, settings.insecure(name)?)))
+        {
+            Ok((is_signed, insecure)) => {
+                new.push((name, insecure));
+                signed.extend(is_signed.then_some(location));
+            }
             Err(obstacle) => {
                 targets.notes.push(obstacle.note(name, options));
                 targets.not_mirrored.push(name.to_owned());
@@ -83,6 +93,7 @@ pub(super) fn targets(
     }
     let directory = Path::new(CERTIFICATES).join(options.address());
     targets.files.extend(options.ca_in(&directory));
+    targets.files.extend(signatures::file(&signed));
     targets.files.push(TargetFile {
         path: PathBuf::from(FILE),
         edit: Edit::Own(settings.drop_in(&new, options)),
@@ -128,16 +139,26 @@ impl ContainersSettings {
         Ok(Self {
             registries: RegistryTables::read(view, &users)?,
             policies: SignaturePolicy::read(view.host, &users),
+            lookups: SignatureLookups::read(view.host, &users),
         })
+    }
+
+    /// Whether signatures of the registry's images must be fetched from the mirror's `location`.
+    fn is_signed(&self, registry: &str, location: &str) -> Result<bool, Obstacle<'_>> {
+        let required = self
+            .policies
+            .iter()
+            .map(|policy| (policy.signatures(registry), policy));
+        match required.max_by_key(|(signatures, _)| *signatures) {
+            None | Some((Signatures::None, _)) => Ok(false),
+            Some((Signatures::Sigstore, _)) if self.lookups.can_add(registry, location) => Ok(true),
+            Some((_, policy)) => Err(Obstacle::Signed(policy)),
+        }
     }
 
     /// Whether a new table for the registry has to set `insecure`.
     fn insecure(&self, registry: &str) -> Result<bool, Obstacle<'_>> {
-        let mut policies = self.policies.iter();
-        match policies.find(|policy| policy.signs(registry)) {
-            Some(policy) => Err(Obstacle::Signed(policy)),
-            None => self.registries.insecure(registry).map_err(Obstacle::Table),
-        }
+        self.registries.insecure(registry).map_err(Obstacle::Table)
     }
 
     /// The text of the drop-in with a table for each of `new`; the flag says whether the registry
@@ -172,8 +193,8 @@ impl Obstacle<'_> {
         let table = match self {
             Self::Signed(policy) => {
                 return format!(
-                    "images of {name} must be signed according to {}, and the signatures of images from a mirror are \
-                     looked up elsewhere: it does not use the mirror",
+                    "images of {name} must be signed according to {}, and their signatures would not be found \
+                     under the mirror's address: it does not use the mirror",
                     policy.file.display()
                 );
             }
@@ -243,8 +264,8 @@ pub(crate) fn files(view: HostView<'_>) -> BTreeSet<PathBuf> {
 }
 
 /// The registries for which the drop-in has a table that `darner setup` would not write now,
-/// because other settings have changed. The table may allow pulls of blocked images, or accept
-/// untrusted certificates.
+/// because other settings have changed. The table may allow pulls of blocked images, accept
+/// untrusted certificates, or hide signatures.
 pub(crate) fn outdated(view: HostView<'_>) -> Vec<String> {
     let text = view.host.text(FILE).unwrap_or_default();
     let (Ok(parsed), Ok(settings)) = (text.parse::<Table>(), ContainersSettings::read(view)) else {
@@ -254,7 +275,13 @@ pub(crate) fn outdated(view: HostView<'_>) -> Vec<String> {
     let ours = ours.filter(|_| text.starts_with(OURS));
     let outdated = ours.filter(|table| {
         let insecure = settings.insecure(&table.prefix);
+        let lacks_signatures = |location: &String| match settings.is_signed(&table.prefix, location)
+        {
+            Ok(is_signed) => is_signed && !signatures::has_entry(view.host, location),
+            Err(_) => true,
+        };
         !insecure.is_ok_and(|insecure| insecure == table.insecure)
+            || table.mirrors.iter().any(lacks_signatures)
     });
     outdated.map(|table| table.prefix).collect()
 }

@@ -77,7 +77,7 @@ pub(super) fn targets(
         }
         let path = directory.join(FILE);
         let text = view.base_text(&path)?.unwrap_or_default();
-        let file = RegistriesYaml::read(&text, options, shares(host, directory));
+        let file = RegistriesYaml::read(&text, options, shares(host, directory, &text));
         let file = file.map_err(|why| PlanError::Edit {
             path: path.clone(),
             why,
@@ -116,6 +116,10 @@ fn incompatibility(host: &HostRoot, directory: &Path) -> Option<String> {
 struct RegistriesYaml {
     /// Registries whose entries were written by other programs or people.
     others: Vec<String>,
+    /// Those of `others` that rewrite names. k3s does that for every endpoint, so the mirror would fetch other images.
+    rewritten: Vec<String>,
+    /// Those of `missing` with credentials, which containerd sends to no mirror.
+    with_credentials: Vec<String>,
     /// Registries whose entries have to name the mirror.
     missing: Vec<String>,
     /// Those of `missing` with credentials or TLS settings, to which the entry for every registry
@@ -158,7 +162,13 @@ impl RegistriesYaml {
             .into_iter()
             .partition(|name| !shares || is_shared(name));
         configured.retain(|name| missing.contains(name));
+        let (mut rewritten, mut with_credentials) =
+            (yaml::rewritten(text)?, yaml::with_credentials(text)?);
+        rewritten.retain(is_of_others);
+        with_credentials.retain(|name| configured.contains(name));
         Ok(Self {
+            rewritten,
+            with_credentials,
             others: named
                 .iter()
                 .filter(|name| is_of_others(name))
@@ -191,11 +201,27 @@ impl RegistriesYaml {
     fn notes(&self, path: &Path, program: &str) -> Vec<String> {
         let path = path.display();
         let mut notes = Vec::new();
-        if !self.others.is_empty() {
+        let mut others = self.others.clone();
+        others.retain(|name| !self.rewritten.contains(name));
+        if !others.is_empty() {
             notes.push(format!(
                 "registries with an entry of their own in {path} do not use the mirror: {}; \
                  add it to their endpoints",
-                self.others.join(", ")
+                others.join(", ")
+            ));
+        }
+        if !self.rewritten.is_empty() {
+            notes.push(format!(
+                "registries with `rewrite` in {path} do not use the mirror: {}; leave it so, since {program} would \
+                 rewrite the names for the mirror too, which would then fetch other images",
+                self.rewritten.join(", ")
+            ));
+        }
+        if !self.with_credentials.is_empty() {
+            notes.push(format!(
+                "the credentials in {path} never reach a mirror, so private images of {} bypass it; give their pods \
+                 a pull secret instead",
+                self.with_credentials.join(", ")
             ));
         }
         if !self.configured.is_empty() {
@@ -223,22 +249,39 @@ fn program(directory: &Path) -> &str {
 }
 
 /// Whether the registry inside k3s or RKE2 is enabled. Agents learn that from their server, and
-/// then have a host file for it.
-fn shares(host: &HostRoot, directory: &Path) -> bool {
-    let hosts = format!(
-        "/var/lib/rancher/{}/agent/etc/containerd/certs.d",
-        program(directory)
-    );
-    let hosts = Path::new(&hosts);
-    let mut files = host
-        .list(hosts)
-        .into_iter()
-        .map(|name| hosts.join(name).join("hosts.toml"));
-    let is_of_server = |file: PathBuf| {
-        host.text(file)
-            .is_some_and(|text| text.contains("/agent/server-ca.crt"))
+/// then have a host file for it. Before the first start, entries without endpoints show it: they have no other use.
+fn shares(host: &HostRoot, directory: &Path, registries: &str) -> bool {
+    let hosts = data_directory(host, directory).join("agent/etc/containerd/certs.d");
+    let files = host.list(&hosts).into_iter();
+    let files: Vec<_> = files
+        .filter_map(|name| host.text(hosts.join(name).join("hosts.toml")))
+        .collect();
+    let has_bare = || yaml::bare(registries).is_ok_and(|bare| !bare.is_empty());
+    !files_with(host, directory, SHARING).is_empty()
+        || files
+            .iter()
+            .any(|text| text.contains("/agent/server-ca.crt"))
+        || (files.is_empty() && has_bare())
+}
+
+/// Later files override earlier ones, and flags override files.
+fn data_directory(host: &HostRoot, directory: &Path) -> PathBuf {
+    let of_flag = |text: &str| {
+        let words = text.split(|end: char| end.is_whitespace() || "'\"\\=".contains(end));
+        let mut words = words
+            .filter(|word| !word.is_empty())
+            .skip_while(|word| *word != "--data-dir");
+        words.nth(1).map(str::to_owned)
     };
-    !files_with(host, directory, SHARING).is_empty() || files.any(is_of_server)
+    let texts = files_with(host, directory, "data-dir")
+        .into_iter()
+        .filter_map(|file| host.text(file));
+    let mut named =
+        texts.filter_map(|text| yaml::text_of(&text, "data-dir").or_else(|| of_flag(&text)));
+    named
+        .next_back()
+        .unwrap_or_else(|| format!("/var/lib/rancher/{}", program(directory)))
+        .into()
 }
 
 /// The configuration files and units in which a setting of k3s or RKE2 is set.

@@ -6,6 +6,8 @@ use super::*;
 const MAIN: &str = "/etc/containers/registries.conf";
 const DROP_IN: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 const POLICY: &str = "/etc/containers/policy.json";
+const SIGSTORE: &str =
+    r#"{"transports": {"docker": {"quay.io/team": [{"type": "sigstoreSigned"}]}}}"#;
 const VENDOR: &str = "/usr/share/containers/registries.conf";
 const PASSWD: (&str, &str) = (
     "/etc/passwd",
@@ -234,10 +236,25 @@ const SAMPLES: &[(Files, &str, Outcome)] = &[
         "docker.io",
         LeftAlone("signed"),
     ),
+    (&[(POLICY, SIGSTORE)], "quay.io", SECURE),
     (
-        &[(POLICY, r#"{"default": [{"type": "sigstoreSigned"}]}"#)],
+        &[
+            (POLICY, SIGSTORE),
+            (
+                "/etc/containers/registries.d/quay.yaml",
+                "docker:\n  quay.io:\n    lookaside: https://a.example",
+            ),
+        ],
         "quay.io",
         LeftAlone("signed"),
+    ),
+    (
+        &[(
+            "/etc/crio/policies/team.json",
+            r#"{"transports": {"docker": {"quay.io/team": [{"type": "signedBy"}]}}}"#,
+        )],
+        "quay.io",
+        LeftAlone("team.json"),
     ),
     (
         &[
@@ -328,4 +345,25 @@ fn outdated(sandbox: &Sandbox) -> Vec<String> {
     let found = super::super::containers::outdated(editor.view());
     editor.close().unwrap();
     found
+}
+
+#[tokio::test]
+async fn signatures_that_any_policy_of_crio_requires_are_looked_up_at_the_mirror() {
+    let settings = "[crio.image]\nsignature_policy = '/opt/policy.json'\nsignature_policy_dir = '/opt/policies'\n";
+    for policy in [
+        "/etc/crio/policy.json",
+        "/etc/crio/policies/team.json",
+        "/opt/policy.json",
+        "/opt/policies/team.json",
+    ] {
+        let sandbox = Sandbox::new(&[
+            ("/etc/crio/crio.conf.d/10-crio.conf", settings),
+            (policy, SIGSTORE),
+        ]);
+        sandbox.write("/usr/bin/podman", "");
+        sandbox.set_up(&options(&[])).await.unwrap();
+        let lookups = sandbox.read("/etc/containers/registries.d/50-darner.yaml");
+        let entry = "docker:\n  \"127.0.0.1:7420/quay.io\":\n    use-sigstore-attachments: true\n";
+        assert!(lookups.ends_with(entry), "{policy}: {lookups}");
+    }
 }

@@ -57,7 +57,9 @@ fn directories(text: &str) -> Vec<(String, String)> {
 #[tokio::test]
 async fn every_registry_uses_the_mirror_or_its_existing_endpoints() {
     for (text, expected) in SAMPLES {
-        let sandbox = Sandbox::new(&[("/usr/local/bin/k3s", ""), (FILE, text)]);
+        // k3s has started, and shares no images.
+        let hosts = "/var/lib/rancher/k3s/agent/etc/containerd/certs.d/a.test/hosts.toml";
+        let sandbox = Sandbox::new(&[("/usr/local/bin/k3s", ""), (FILE, text), (hosts, "")]);
         let before = sandbox.snapshot();
         sandbox.set_up(&options(&[])).await.unwrap();
         let edited = sandbox.read(FILE);
@@ -149,6 +151,10 @@ async fn no_registry_is_shared_with_other_nodes_that_was_not() {
             "ca = [\"/var/lib/rancher/k3s/agent/server-ca.crt\"]\n",
         ),
         ("/etc/rancher/k3s/config.yaml", "embedded-registry: true\n"),
+        (
+            "/etc/rancher/k3s/config.yaml",
+            "server: https://not-started.test:6443\n",
+        ),
     ] {
         for (mirrors, asked) in [
             ("mirrors:\n  ghcr.io:\n", &["ghcr.io"][..]),
@@ -172,4 +178,44 @@ async fn no_registry_is_shared_with_other_nodes_that_was_not() {
             assert_eq!(is_reported, !asked.contains(&"*"), "{report}");
         }
     }
+}
+
+#[tokio::test]
+async fn an_agent_with_another_data_directory_shares_no_more_images() {
+    let hosts = (
+        "/data/agent/etc/containerd/certs.d/a.test/hosts.toml",
+        "ca = ['/data/agent/server-ca.crt']",
+    );
+    let registries = (
+        FILE,
+        "mirrors:\n  a.test:\n    endpoint: [https://b.test]\n",
+    );
+    for settings in [
+        ("/etc/rancher/k3s/config.yaml", "data-dir: /data\n"),
+        (
+            "/etc/systemd/system/k3s-agent.service",
+            "ExecStart=k3s agent \\\n\t'--data-dir' \\\n\t'/data' \\\n",
+        ),
+    ] {
+        let sandbox = Sandbox::new(&[hosts, registries, settings]);
+        let report = sandbox.set_up(&options(&[])).await;
+        assert_eq!(sandbox.read(FILE), registries.1, "{report:?}");
+    }
+}
+
+#[tokio::test]
+async fn rewritten_names_and_credentials_are_reported() {
+    let registries = "mirrors:\n  docker.io:\n    endpoint: [https://a.test]\n    rewrite: { '^(.*)': 'hub/$1' }\n\
+                      configs:\n  b.test:\n    auth: { username: u, password: p }\n";
+    let sandbox = Sandbox::new(&[(FILE, registries)]);
+    let report = sandbox.set_up(&options(&[])).await.unwrap().to_string();
+    let report = report.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(
+        report.contains("`rewrite`") && !report.contains("add it to their endpoints"),
+        "{report}"
+    );
+    assert!(
+        report.contains("private images of b.test bypass"),
+        "{report}"
+    );
 }

@@ -10,8 +10,20 @@ use crate::setup::host::HostRoot;
 /// After the user's own file, the first one that exists applies. Podman 6 and later read the
 /// second.
 const DIRECTORIES: [&str; 2] = ["/etc/containers", "/usr/share/containers"];
-/// Rules that do not require a signature.
-const UNSIGNED: [&str; 2] = ["insecureAcceptAnything", "reject"];
+const CRIO_SETTINGS: &str = "/etc/crio/crio.conf";
+/// The policy that CRI-O's packages name, and the default directory of the policies of namespaces.
+const CRIO_POLICY: &str = "/etc/crio/policy.json";
+const CRIO_POLICIES: &str = "/etc/crio/policies";
+
+/// The signatures that images must have, in rising order of difficulty.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Signatures {
+    None,
+    /// Sigstore's, which a registry can hold beside the image.
+    Sigstore,
+    /// Kept on a server of their own, which is found by the address that the image came from.
+    Elsewhere,
+}
 
 #[derive(Debug)]
 pub(super) struct SignaturePolicy {
@@ -24,6 +36,7 @@ impl SignaturePolicy {
     /// ignored.
     pub(super) fn read(host: &HostRoot, users: &[HostUser]) -> Vec<Self> {
         let mut files: Vec<_> = users.iter().filter_map(|user| file(host, user)).collect();
+        files.extend(files_of_crio(host));
         files.sort();
         files.dedup();
         let policies = files.into_iter().map(|file| {
@@ -37,8 +50,8 @@ impl SignaturePolicy {
         policies.collect()
     }
 
-    /// Whether any image of this registry must be signed.
-    pub(super) fn signs(&self, registry: &str) -> bool {
+    /// The most that any image of this registry must have.
+    pub(super) fn signatures(&self, registry: &str) -> Signatures {
         let rules = self.rules.iter();
         let of_all = rules
             .clone()
@@ -49,11 +62,43 @@ impl SignaturePolicy {
             let rest = scope.strip_prefix(registry);
             rest.is_some_and(|rest| rest.starts_with('/'))
         });
-        of_all
-            .into_iter()
-            .chain(inside)
-            .any(|(_, rules)| signs(rules))
+        let rules = of_all.into_iter().chain(inside);
+        let rules = rules.flat_map(|(_, rules)| rules.as_array().into_iter().flatten());
+        let required = rules.map(|rule| match rule["type"].as_str() {
+            None | Some("insecureAcceptAnything" | "reject") => Signatures::None,
+            Some("sigstoreSigned") => Signatures::Sigstore,
+            Some(_) => Signatures::Elsewhere,
+        });
+        required.max().unwrap_or(Signatures::None)
     }
+}
+
+/// CRI-O's own policies: those that any of its settings files name, and the usual ones.
+fn files_of_crio(host: &HostRoot) -> Vec<PathBuf> {
+    let inside = |directory: PathBuf| {
+        host.list(&directory)
+            .into_iter()
+            .map(move |name| directory.join(name))
+    };
+    let settings = inside(format!("{CRIO_SETTINGS}.d").into()).chain([CRIO_SETTINGS.into()]);
+    let settings: Vec<toml::Table> = settings
+        .filter_map(|file| host.text(file)?.parse().ok())
+        .collect();
+    let named = |key: &'static str, usual: &str| {
+        let values = settings
+            .iter()
+            .filter_map(move |file| file.get("crio")?.get("image")?.get(key)?.as_str());
+        values
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+            .chain([PathBuf::from(usual)])
+    };
+    let of_namespaces = named("signature_policy_dir", CRIO_POLICIES).flat_map(inside);
+    let of_namespaces =
+        of_namespaces.filter(|file| file.extension().is_some_and(|it| it == "json"));
+    named("signature_policy", CRIO_POLICY)
+        .chain(of_namespaces)
+        .collect()
 }
 
 fn file(host: &HostRoot, user: &HostUser) -> Option<PathBuf> {
@@ -73,12 +118,6 @@ fn is_of_all(scope: &str, registry: &str) -> bool {
         Some(domain) => host.ends_with(domain),
         None => scope.is_empty() || scope == registry,
     }
-}
-
-fn signs(rules: &Value) -> bool {
-    let kinds = rules.as_array().into_iter().flatten();
-    let mut kinds = kinds.filter_map(|rule| rule["type"].as_str());
-    kinds.any(|kind| !UNSIGNED.contains(&kind))
 }
 
 #[cfg(test)]
@@ -109,11 +148,14 @@ mod tests {
             "e.example",
         ];
         assert_eq!(
-            names.map(|name| some.signs(name)),
+            names.map(|name| some.signatures(name) != Signatures::None),
             [true, true, true, false, false]
         );
         let all = policy(&json!({"": signed, "a.example": any, "b.example": [{"type": "reject"}]}));
         let names = ["a.example", "b.example", "c.example"];
-        assert_eq!(names.map(|name| all.signs(name)), [false, false, true]);
+        assert_eq!(
+            names.map(|name| all.signatures(name) != Signatures::None),
+            [false, false, true]
+        );
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct RegistryTable {
     pub(super) blocked: bool,
     /// Whether plain HTTP and untrusted certificates are accepted.
     pub(super) insecure: bool,
-    mirrors: Vec<String>,
+    pub(super) mirrors: Vec<String>,
     /// Whether it sets another location, mirrors, or an unknown key.
     is_special: bool,
 }
