@@ -401,7 +401,9 @@ async fn open_store(
 
 pub(crate) fn options(settings: &Settings, path: PathBuf, capacity: Option<u64>) -> StoreOptions {
     let keep_free = keep_free::percent(settings, &path);
-    let options = StoreOptions::new(path, capacity).keeping_free(keep_free);
+    let options = StoreOptions::new(path, capacity)
+        .keeping_free(keep_free)
+        .beside_runtime(settings.store.runtime_content.clone());
     let every = settings.store.scrub_every;
     if every.is_zero() {
         return options;

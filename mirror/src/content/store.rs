@@ -71,6 +71,7 @@ use index::{IndexChange, IndexTable};
 use inner::{StoreInner, StoreNeighbour};
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
 pub use removal::RecordsToRemove;
+pub(crate) use reserve::BESIDE_WORKLOADS;
 pub(crate) use retention::MAX_TERM_SECONDS;
 pub use retention::RetentionTerm;
 pub(crate) use runtime::RuntimeFileOutcome;
@@ -82,6 +83,7 @@ pub struct StoreOptions {
     path: PathBuf,
     capacity: Option<u64>,
     keep_free: Option<u32>,
+    runtime_folder: Option<PathBuf>,
     neighbour: Option<StoreNeighbour>,
     scrub: Option<ScrubSchedule>,
 }
@@ -94,6 +96,7 @@ impl StoreOptions {
             path,
             capacity,
             keep_free: None,
+            runtime_folder: None,
             neighbour: None,
             scrub: None,
         }
@@ -101,6 +104,12 @@ impl StoreOptions {
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Names the container runtime's blobs, whose disk is measured too.
+    pub fn beside_runtime(mut self, folder: Option<PathBuf>) -> Self {
+        self.runtime_folder = folder;
+        self
     }
 
     pub fn scrubbed(mut self, schedule: ScrubSchedule) -> Self {

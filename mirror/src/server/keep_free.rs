@@ -5,10 +5,8 @@ use std::path::Path;
 use darner_proto::id::Role;
 use darner_service::settings::Settings;
 
-use crate::content::store::is_same_file_system;
+use crate::content::store::{BESIDE_WORKLOADS, is_same_file_system};
 
-/// By default the kubelet evicts pods when less than 15 % are free.
-const BESIDE_WORKLOADS: u32 = 20;
 /// On the kubelet's file system: its directory on a node, and a file that it mounts into each container.
 const KUBELET_PATHS: [&str; 2] = ["/var/lib/kubelet", "/dev/termination-log"];
 

@@ -109,6 +109,9 @@ impl StoreInner {
                 SharedDisk::start(layout.root(), reserve)?
             }
         };
+        if let Some(folder) = &options.runtime_folder {
+            disk.set_runtime_folder(folder);
+        }
         let metrics = Arc::new(match neighbour {
             Some(neighbour) => neighbour.metrics.for_another_store(),
             None => StoreMetrics::new(metrics),

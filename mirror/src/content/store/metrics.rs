@@ -58,6 +58,8 @@ struct MetricsOfAllStores {
     blobs: Gauge<u64, AtomicU64>,
     of_runtime: Gauge<u64, AtomicU64>,
     capacity: Gauge<u64, AtomicU64>,
+    runtime_disk: Gauge<u64, AtomicU64>,
+    runtime_room: Gauge<u64, AtomicU64>,
     evictions: Counter,
     evicted_bytes: Counter,
     quarantined: Counter,
@@ -99,6 +101,16 @@ impl MetricsOfAllStores {
                 "store_capacity_bytes",
                 "Disk space that public and private content may use",
                 new.capacity.clone(),
+            );
+            registry.register(
+                "runtime_disk_bytes",
+                "Size of the container runtime's disk: that of runtime_content, else the store's",
+                new.runtime_disk.clone(),
+            );
+            registry.register(
+                "runtime_disk_room_bytes",
+                "Space on that disk above the share to keep free, with what the store would evict",
+                new.runtime_room.clone(),
             );
             registry.register(
                 "store_evictions",
@@ -181,6 +193,11 @@ impl StoreMetrics {
 
     pub(super) fn for_another_store(&self) -> Self {
         self.all.clone().add_store()
+    }
+
+    pub(super) fn runtime_disk(&self, size: u64, room: u64) {
+        self.all.runtime_room.set(room);
+        self.all.runtime_disk.set(size);
     }
 
     pub(super) fn scrub_schedule(&self, schedule: ScrubSchedule) {

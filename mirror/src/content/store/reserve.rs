@@ -6,6 +6,8 @@ use super::disk::DiskSpace;
 
 /// The minimum of the default reserve, which is otherwise a twentieth of the disk.
 const MIN_RESERVE: u64 = 2 << 30;
+/// The percent to keep free on a disk that workloads use. By default the kubelet evicts pods below 15.
+pub(crate) const BESIDE_WORKLOADS: u32 = 20;
 /// Whatever the reserve is, a disk is full with less free space than this and than a hundredth of its size.
 const FULL_BELOW: u64 = 1 << 30;
 /// How long a shortage lasts before running downloads and pins are given up. Most downloads end sooner, and the
@@ -51,6 +53,18 @@ impl DiskReserve {
     pub(super) fn shortage(self, space: DiskSpace, needed: u64) -> u64 {
         let wanted = self.bytes(space).saturating_add(needed);
         wanted.saturating_sub(space.free)
+    }
+
+    /// What a container runtime can write before it comes near the kubelet's thresholds, once `evictable` bytes are free.
+    pub(super) fn room_for_runtime(self, space: DiskSpace, evictable: u64) -> u64 {
+        let reserve = match self {
+            Self::Default(_) => Self::KeepFree(BESIDE_WORKLOADS),
+            Self::KeepFree(_) => self,
+        };
+        space
+            .free
+            .saturating_add(evictable)
+            .saturating_sub(reserve.bytes(space))
     }
 
     /// The free space that is wanted, if evicting `evictable` bytes would not reach it.

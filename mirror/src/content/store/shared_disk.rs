@@ -129,6 +129,21 @@ impl SharedDisk {
         Ok(())
     }
 
+    fn measure_runtime_disk(&self) {
+        let folder = disk::nearest_existing(self.runtime_folder.get().unwrap_or(&self.path));
+        let (Ok(space), Some(store)) = (disk::space(folder), self.stores().pop()) else {
+            return;
+        };
+        let evictable = if self.contains(folder) {
+            self.evictable()
+        } else {
+            0
+        };
+        store
+            .metrics
+            .runtime_disk(space.total, self.reserve.room_for_runtime(space, evictable));
+    }
+
     /// Whether the runtime's own disk has less than the share to keep free.
     fn is_runtime_short(&self) -> bool {
         let (DiskReserve::KeepFree(_), Some(folder)) = (self.reserve, self.runtime_folder.get())
@@ -185,6 +200,7 @@ fn keep_reserve(disk: &Weak<SharedDisk>, stop: &Receiver<()>) {
         if disk.relieve(&mut pressure).is_err() {
             continue;
         }
+        disk.measure_runtime_disk();
         let problem = disk.problem();
         match &problem {
             Some(error) if !was_full => tracing::warn!(%error, "the disk is full"),
