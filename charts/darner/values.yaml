@@ -68,11 +68,18 @@ models: { enabled: false, port: 7426 }
 # Mirrors and seeds take their zone and region from their Node, and jobs and pins select nodes by any of its labels.
 nodeLabels: { enabled: true }
 
-# docs/how-to/start-faster.md explains the next five, and the rights that they grant.
+# docs/how-to/start-faster.md explains the next six, and the rights that they grant.
 # Unpacks the new images of workloads and namespaces with the annotation darner/unpack-ahead: "true".
 rollouts: { enabled: false }
 # Lets jobs and pins unpack images, with the pull secrets of the release's namespace and of these, which must exist.
 unpack: { enabled: false, namespaces: [] }
+# For policies that make demands on every pod: what the pods that unpack images have.
+unpackPods:
+  labels: {}
+  # Requested and set as limits, such as { cpu: 10m, memory: 32Mi }.
+  resources: {}
+  # The keys of labels that your webhooks add. The admission policy refuses all others.
+  injectedLabels: []
 # Images and models that nodes should always have:
 # - name: base
 #   images: [debian:12, hf://team/model]

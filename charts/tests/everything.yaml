@@ -137,6 +137,7 @@ nodeLabels: { enabled: false }
 admissionPolicy: { enabled: false }
 rollouts: { enabled: true }
 unpack: { enabled: true, namespaces: [team, darner] }
+unpackPods: { labels: { app: darner, example.com/team: infra }, resources: { cpu: 10m, memory: 32Mi }, injectedLabels: [cost] }
 startupTaint: { enabled: true, key: example.com/mirror, timeout: 30s }
 controller: { replicas: 3, tolerations: [{ operator: Exists }] }
 pins:

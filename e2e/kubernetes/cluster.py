@@ -459,7 +459,7 @@ class Cluster:
         start_network()
         write_settings(token)
         self.start_registry()
-        start("private", "docker-registry", "serve", PLACE / "settings/private.yaml")
+        self.private = start("private", "docker-registry", "serve", PLACE / "settings/private.yaml")
         start_control_plane(self.api)
         self.dns = Dns(self.api)
         self.pause = push_pause()

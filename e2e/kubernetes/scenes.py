@@ -12,6 +12,7 @@ import traceback
 from pathlib import Path
 
 import benchmark
+import giving_way
 import model_pods
 import starts
 from cluster import (
@@ -472,7 +473,7 @@ def without_servers(cluster):
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
 
 
-scenes += starts.SCENES
+scenes += starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
 
 
 def is_open(file):

@@ -16,6 +16,7 @@ PINNED = [f"{registry}/team/pinned:1" for registry in REGISTRIES.values()]
 RELEASE_VALUES = {
     "rollouts": {"enabled": True},
     "unpack": {"enabled": True, "namespaces": ["team"]},
+    "unpackPods": {"labels": {"example.com/app": "darner"}, "resources": {"cpu": "1m"}},
     "startupTaint": {"enabled": True},
     "pins": [
         {"name": "base", "images": PINNED, "nodeSelector": {"example.com/pinned": "yes"}, "checkEvery": "5s"}
@@ -64,6 +65,11 @@ def install(cluster: Cluster) -> None:
         cluster.push(image)
     VALUES_FILE.write_text(json.dumps(RELEASE_VALUES))
     helm("install", "--create-namespace", f"--values={VALUES_FILE}", seconds=TIMEOUT * 2)
+    log_in()
+
+
+def log_in() -> None:
+    """The manager has no volume, so each of its pods begins without accounts."""
     link = re.search(r"http://\S+/setup#\w+", kubectl("logs", "deployment/darner-manager"))[0]
     darner("login", "--setup", link, input="a long password\n")
 
@@ -181,6 +187,7 @@ def rights(cluster: Cluster) -> None:
 
     allowed = pod("", [PAUSE], nodeName=node, restartPolicy="Never", os={"name": "linux"})
     allowed["metadata"] = {"name": "darner-unpack-1", "labels": {"darner/unpack": "true"}}
+    greedy = allowed["spec"]["containers"][0].pop("resources")
     running = allowed["spec"]["containers"][0].copy()
     allowed["spec"]["containers"][0]["command"] = ["/proc/darner-only-unpacks-this-image"]
     for expected, change in (
@@ -190,8 +197,12 @@ def rights(cluster: Cluster) -> None:
         ("no privileges", {"volumes": [{"name": "node", "hostPath": {"path": "/"}}]}),
         ("no privileges", {"hostNetwork": True}),
         ("displace no other", {"priorityClassName": "system-node-critical"}),
+        ("request only", {"containers": [allowed["spec"]["containers"][0] | {"resources": greedy}]}),
     ):
         check(expected, "manager", "create", "-f-", input=json.dumps(allowed | {"spec": allowed["spec"] | change}))
+    for expected, value in (("created", "darner"), ("only the labels", "web")):
+        metadata = allowed["metadata"] | {"labels": {"darner/unpack": "true", "example.com/app": value}}
+        check(expected, "manager", "create", "-f-", input=json.dumps(allowed | {"metadata": metadata}))
     check("its own pods", "manager", "delete", "pod", "darner-seed-0")
     for role in ("mirror", "manager"):
         check_patch = ("auth", "can-i", "patch", "nodes", "-A", f"--as=system:serviceaccount:darner:darner-{role}")
@@ -333,4 +344,6 @@ def scale_down(cluster: Cluster) -> None:
     expect({})
 
 
-SCENES = [zones, unpack, rights, rollouts, startup_taint, pins, broken_mirror, scale_down]
+SCENES = [zones, unpack, rights, rollouts, startup_taint, pins]
+# These leave the release broken.
+LAST_SCENES = [broken_mirror, scale_down]

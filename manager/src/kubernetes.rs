@@ -1,7 +1,8 @@
 //! Makes nodes of Kubernetes ready before their pods come: has kubelets unpack images, and removes the startup taint.
 //!
 //! [`watch`] keeps a copy of the few fields that matter ([`objects`]). [`rollouts`] derives from it which images are
-//! needed soon, and [`queue`] when each [`pull`] may run; both are pure, and [`driver`] carries out their decisions.
+//! needed soon, and [`queue`] when each [`pull`] runs. [`admission`] and [`room`] keep pulls out of the workloads' way. These
+//! are pure, and [`driver`] carries out their decisions.
 //!
 //! Nothing is stored and no leader is elected. A pull's pod is named after the pull, so several processes, and one that
 //! has restarted, arrive at the same pods.
@@ -20,12 +21,18 @@ use kube::Client;
 use crate::jobs::Jobs;
 use crate::members::Members;
 
+mod admission;
 mod driver;
+mod limits;
+mod mirrors;
 mod objects;
+mod pods;
 mod pull;
 mod queue;
 mod rollouts;
+mod room;
 mod scale_down;
+mod seeding;
 mod taint;
 #[cfg(test)]
 mod tests;
@@ -53,7 +60,7 @@ pub(crate) fn start_in_manager(
     jobs: &Jobs,
     health: &ProcessHealth,
     shutdown: &ProcessShutdown,
-) -> Result<(), KubernetesError> {
+) -> Result<(), ControllerStartError> {
     let kubernetes = &settings.kubernetes;
     let unpacks = !kubernetes.unpack_namespaces.is_empty();
     if unpacks {
@@ -64,7 +71,7 @@ pub(crate) fn start_in_manager(
         .then(|| start_watch(settings, health, shutdown))
         .transpose()?;
     if let Some(watch) = watch.clone() {
-        let driver = PullDriver::new(watch, kubernetes, Some(jobs.clone()));
+        let driver = PullDriver::new(watch, kubernetes, Some(jobs.clone()))?;
         spawn(shutdown, driver.run());
     }
     if kubernetes.mirror_daemon_set.is_some() || kubernetes.seed_stateful_set.is_some() {
@@ -94,7 +101,7 @@ pub fn start_controller(
         );
     }
     if kubernetes.follow_rollouts {
-        spawn(shutdown, PullDriver::new(watch, kubernetes, None).run());
+        spawn(shutdown, PullDriver::new(watch, kubernetes, None)?.run());
     }
     Ok(())
 }

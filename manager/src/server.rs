@@ -10,7 +10,6 @@ use darner_service::access::check_file;
 use darner_service::config::StartFault;
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::{IdentityError, IdentityMetrics, PeerRole, ProcessIdentity};
-use darner_service::kubernetes::KubernetesError;
 use darner_service::listener::Listener;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::secret::Secret;
@@ -105,7 +104,7 @@ pub enum ManagerStartError {
     #[error("[oidc] cannot be used")]
     Oidc(#[source] ProviderError),
     #[error("[kubernetes] cannot be used")]
-    Kubernetes(#[from] KubernetesError),
+    Kubernetes(#[from] kubernetes::ControllerStartError),
     /// The listener of the API cannot be bound.
     #[error(
         "the manager's API cannot listen on {listen}; set [manager] api_listen to a free address"

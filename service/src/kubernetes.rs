@@ -44,6 +44,13 @@ pub struct KubernetesApi {
     account: PathBuf,
 }
 
+/// The name of a service account.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KubernetesAccount {
+    pub namespace: String,
+    pub name: String,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
     /// The files of the service account are missing or damaged.

@@ -13,6 +13,7 @@ use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
 
 use crate::cloud::CloudVariables;
+use crate::kubernetes::KubernetesAccount;
 use crate::secret::Secret;
 
 /// The hub's clients name a branch in the request for each file, and the hub limits such requests.
@@ -403,11 +404,27 @@ pub struct KubernetesSettings {
     /// For the manager or the controller: unpacks the new images of annotated workloads ahead of their pods.
     /// Default: `false`.
     pub follow_rollouts: bool,
-    /// For the controller: the key of a taint that it removes from a node when the node's mirror is ready.
+    /// Watches the pods, quotas and disruption budgets of all namespaces, to keep unpacking out of their way. Default: `false`.
+    pub watch_all_namespaces: bool,
+    /// The service account, as `namespace/name`, of the pods that unpack a rollout's image without a pull secret. Default: the
+    /// workload's own.
+    pub rollouts_account: Option<KubernetesAccount>,
+    /// A ClusterRole that owns the pods of rollouts, so that they are deleted with it. Default: their Node owns them.
+    pub rollouts_role: Option<String>,
+    /// The same for the pods of jobs and pins: a Role in each of `unpack_namespaces`.
+    pub unpack_role: Option<String>,
+    /// Further labels of the pods that unpack images.
+    pub pod_labels: BTreeMap<String, String>,
+    /// The processors that each of these pods requests, such as `"10m"`. Default: none.
+    pub pod_cpu: Option<String>,
+    /// The memory that each requests, such as `"32Mi"`. Default: none.
+    pub pod_memory: Option<String>,
+    /// For the controller: the key of a taint that it removes from a node when the node's mirror is ready. The manager
+    /// unpacks nothing on a node that has it.
     pub startup_taint: Option<String>,
     /// The taint is removed from a ready node after this time, whatever the state of its mirror. Default: `"2m"`.
     pub startup_timeout: Duration,
-    /// The port of the mirrors' `[admin] listen`, where the controller checks them. Default: `7430`.
+    /// The port of the mirrors' `[admin] listen`, where the controller checks them, and where they report the room on their nodes. Default: `7430`.
     pub mirror_admin_port: u32,
 }
 

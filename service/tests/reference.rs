@@ -115,7 +115,7 @@ fn kind(rust: &str) -> &'static str {
         "BytesPerSecond" => "rate",
         "Duration" => "time",
         "String" | "HostId" | "RegistryName" | "RegistryPattern" | "RouteHost" | "RouteTo"
-        | "Role" | "LogFormat" => "text",
+        | "Role" | "LogFormat" | "KubernetesAccount" => "text",
         list if list.starts_with("Vec<") => "list",
         table if table.starts_with("BTreeMap<") => "table",
         other => panic!("the page has no name for the type {other}"),

@@ -115,10 +115,16 @@ annotations: {{- toYaml . | nindent 2 }}
 {{ with $rules }}{{ toJson . }}{{ end }}
 {{- end }}
 
-{{/* What it takes to have kubelets pull. policies.yaml narrows it. */}}
+{{/* Not empty for the role that creates pods for rollouts, jobs or pins. Call with (list . "role"). */}}
+{{- define "darner.unpacks" -}}
+{{- if or (include "darner.followsRollouts" .) (and ((index . 0).Values.unpack).enabled (eq (index . 1) "manager")) }}true{{ end -}}
+{{- end }}
+
+{{/* The rules of the role that lets Darner have kubelets pull; policies.yaml narrows them. The role owns the pods, so Darner
+     reads its uid. Call with (list . "resource" "name"). */}}
 {{- define "darner.unpackRights" -}}
-- { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
-- { apiGroups: [""], resources: [resourcequotas], verbs: [list, watch] }
+- { apiGroups: [""], resources: [pods], verbs: [create, delete] }
+- { apiGroups: [rbac.authorization.k8s.io], resources: [{{ index . 1 }}], resourceNames: [{{ index . 2 }}], verbs: [get] }
 {{- end }}
 
 {{/* What a role may do in the whole cluster: rules in YAML, or nothing. Call with (list . "role"). */}}
@@ -141,6 +147,9 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- if $follows }}
 - { apiGroups: [""], resources: [namespaces], verbs: [list, watch] }
 - { apiGroups: [apps], resources: [deployments, statefulsets, daemonsets], verbs: [list, watch] }
-{{ include "darner.unpackRights" . }}
+{{- end }}
+{{- if include "darner.unpacks" . }}
+- { apiGroups: [""], resources: [pods, resourcequotas], verbs: [list, watch] }
+- { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
 {{- end }}
 {{- end }}

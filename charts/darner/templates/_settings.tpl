@@ -62,16 +62,35 @@ join = ["{{ $name }}-mirrors.{{ $root.Release.Namespace }}.svc:{{ $root.Values.m
 
 [kubernetes]
 follow_rollouts = {{ include "darner.followsRollouts" . | default "false" }}
+mirror_admin_port = {{ $root.Values.mirror.adminPort }}
+{{- if ($root.Values.startupTaint).enabled }}
+startup_taint = {{ $root.Values.startupTaint.key | quote }}
+{{- if eq $role "controller" }}
+startup_timeout = {{ $root.Values.startupTaint.timeout | quote }}
+{{- end }}
+{{- end }}
+{{- if include "darner.followsRollouts" . }}
+rollouts_role = "{{ include "darner.globalName" (list $root "rollouts") }}"
+rollouts_account = "{{ $root.Release.Namespace }}/{{ $name }}-unpack"
+{{- end }}
+{{- if include "darner.unpacks" . }}
+watch_all_namespaces = true
+{{- range $key, $value := ($root.Values.unpackPods).labels }}
+pod_labels.{{ quote $key }} = {{ quote $value }}
+{{- end }}
+{{- range $key, $value := ($root.Values.unpackPods).resources }}
+pod_{{ $key }} = {{ quote $value }}
+{{- end }}
+{{- end }}
 {{- if eq $role "manager" }}
 node_labels = {{ ($root.Values.nodeLabels).enabled | default false }}
 mirror_daemon_set = "{{ $name }}-mirror"
 seed_stateful_set = "{{ $name }}-seed"
 unpack_namespaces = {{ include "darner.unpackNamespaces" $root }}
+{{- if ($root.Values.unpack).enabled }}
+unpack_role = "{{ include "darner.globalName" (list $root "unpack") }}"
+{{- end }}
 {{- include "darner.pins" $root }}
-{{- else if $root.Values.startupTaint.enabled }}
-startup_taint = {{ $root.Values.startupTaint.key | quote }}
-startup_timeout = {{ $root.Values.startupTaint.timeout | quote }}
-mirror_admin_port = {{ $root.Values.mirror.adminPort }}
 {{- end }}
 {{- end }}
 {{- if ne $role "mirror" }}

@@ -60,6 +60,24 @@ spec:
       expression: >-
         has(variables.spec.nodeName)
         && !(has(variables.spec.priorityClassName) && variables.spec.priorityClassName.startsWith('system-'))
+    {{- $own := .Values.unpackPods | default dict }}
+    # With a workload's labels, a pod would count for its controller, its service or its budget. Kubernetes adds those of the zone.
+    - message: Darner's pods may have only the labels of unpackPods.labels and unpackPods.injectedLabels
+      expression: >-
+        request.operation == 'DELETE' || variables.pod.metadata.labels.all(k, k.startsWith('topology.kubernetes.io/')
+        || k in {{ concat (list "darner/unpack" "sidecar.istio.io/inject") ($own.injectedLabels | default list) | toJson }}
+        {{- range $key, $value := $own.labels }}
+        || (k == {{ toJson $key }} && variables.pod.metadata.labels[k] == {{ toJson $value }})
+        {{- end }})
+    # A LimitRange may add ephemeral storage.
+    - message: Darner's pods may request only unpackPods.resources
+      expression: >-
+        request.operation == 'DELETE' || (!has(dyn(variables.spec).resources) && !has(dyn(variables.spec).resourceClaims)
+        && variables.spec.containers.all(c, [dyn(c).resources.?requests.orValue({}), dyn(c).resources.?limits.orValue({})].all(r,
+        r.all(k, k == 'ephemeral-storage'
+        {{- range $key := list "cpu" "memory" }}
+        || (k == '{{ $key }}' && !quantity(r[k]).isGreaterThan(quantity('{{ dig "resources" $key "0" $own }}')))
+        {{- end }}))))
 {{- end }}
 {{- if (.Values.startupTaint).enabled }}
 {{- include "darner.policy" (list . "controller" "nodes" (list "UPDATE")) }}

@@ -5,7 +5,7 @@
 {{- $node := . }}
 {{- $has := true }}
 {{- range $label, $value := $.Values.mirror.nodeSelector }}
-{{- $has = and $has (eq (index $node.metadata.labels $label | default "") $value) }}
+{{- $has = and $has (eq (index ($node.metadata.labels | default dict) $label | default "") $value) }}
 {{- end }}
 {{- if $has }}
 ---

@@ -15,7 +15,7 @@ use darner_proto::preheat::{MAX_ORDERS, Order, OrderId, OrderReport};
 
 use super::TargetNodes;
 use super::job::{ItemState, Job, JobItem};
-use super::kubelet::{KubeletOutcome, KubeletPull};
+use super::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
 use super::unpack::WithoutUnpacker;
 
 /// Default number of mirrors that load a job at the same time: enough to fill every seed's upload
@@ -316,13 +316,14 @@ impl BoardJob {
     /// The pulls on this manager's nodes.
     fn kubelet_pulls(&self, now: u64) -> impl Iterator<Item = KubeletPull> {
         let job = &self.job;
+        let images = ImageOnNodes::of(job.items.iter());
         let items = job.items.iter().filter(|item| item.is_with_kubelet());
         items.filter_map(move |item| {
             self.heard_ms
                 .get(&item.node)
                 .filter(|heard| now.saturating_sub(**heard) < ABSENT_MS)?;
             let digest = job.digest(item.image.try_into().ok()?);
-            KubeletPull::of(order(job, item)?, &item.node, digest, &job.pod)
+            KubeletPull::of(order(job, item)?, item, digest, &images, &job.pod)
         })
     }
 

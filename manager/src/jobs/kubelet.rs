@@ -7,7 +7,7 @@ use darner_proto::preheat::{Order, OrderId};
 use darner_service::clock::now_ms;
 
 use super::board::BoardEvent;
-use super::job::{Job, JobLimits};
+use super::job::{Job, JobItem, JobLimits};
 use super::unpack::PullPodSettings;
 use super::{IdempotencyKey, JobError, JobRequest, Jobs, Requester, TargetNodes};
 
@@ -19,11 +19,36 @@ pub struct KubeletPull {
     pub node: String,
     /// The full name that pods use.
     pub image: String,
-    /// `None` if no node has credentials for the image.
+    /// `None` if no node has found it: only a kubelet has credentials for the image.
     pub digest: Option<String>,
+    pub on_nodes: ImageOnNodes,
     pub namespace: Option<String>,
     pub pull_secrets: Vec<String>,
     pub service_account: Option<String>,
+}
+
+/// What the nodes of a job or pin together have reported of an image.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ImageOnNodes {
+    /// Whether a store or a runtime has all of it.
+    pub is_held: bool,
+    /// The size of the layers, if a node has read the manifest.
+    pub bytes: Option<u64>,
+}
+
+impl ImageOnNodes {
+    /// By the index of the image.
+    pub(super) fn of<'a>(items: impl Iterator<Item = &'a JobItem>) -> BTreeMap<u32, Self> {
+        let mut images = BTreeMap::<_, Self>::new();
+        for item in items {
+            let image = images.entry(item.image).or_default();
+            image.is_held |= item.is_downloaded();
+            image.bytes = image
+                .bytes
+                .max(Some(item.held.total_bytes).filter(|bytes| *bytes > 0));
+        }
+        images
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,19 +67,25 @@ pub enum KubeletOutcome {
 impl KubeletPull {
     pub(super) fn of(
         order: Order,
-        node: &str,
+        item: &JobItem,
         digest: Option<&str>,
+        images: &BTreeMap<u32, ImageOnNodes>,
         pod: &PullPodSettings,
     ) -> Option<Self> {
         Some(Self {
             image: order.target.runtime_name()?.to_string(),
             id: order.id,
-            node: node.to_owned(),
+            node: item.node.clone(),
+            on_nodes: *images.get(&item.image)?,
             digest: digest.map(str::to_owned),
             namespace: pod.namespace.clone(),
             pull_secrets: pod.pull_secrets.clone(),
             service_account: pod.service_account.clone(),
         })
+    }
+
+    pub fn is_of_pin(&self) -> bool {
+        self.id.job.starts_with(super::pins::ID_PREFIX)
     }
 }
 

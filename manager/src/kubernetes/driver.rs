@@ -4,33 +4,33 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darner_service::clock::now_seconds;
-use darner_service::kubernetes::{KubernetesError, KubernetesEvent, call};
+use darner_service::kubernetes::{KubernetesAccount, KubernetesEvent};
 use darner_service::settings::KubernetesSettings;
-use darner_service::telemetry::with_causes;
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
-use kube::Api;
-use kube::api::{DeleteParams, DynamicObject, PostParams};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::time::{Instant, sleep};
 
-use super::objects::{Labels, ObjectKey, Objects};
-use super::pull::{NodePull, failure};
+use super::admission::AdmissionRules;
+use super::objects::{Labels, Objects};
+use super::pods::PullPods;
+use super::pull::{ImageFacts, NodePull, PullKind, failure, is_pull_error};
 use super::queue::PullQueue;
-use super::rollouts::{self, AwaitedImage};
-use super::watch::{ClusterWatch, resource};
-use super::{concurrently, publish};
+use super::rollouts::{self, RolloutFacts, RolloutPull, SeedProgress};
+use super::seeding::ImageSeeder;
+use super::watch::ClusterWatch;
+use super::{ControllerStartError, concurrently, publish};
+use crate::jobs::Jobs;
 use crate::jobs::kubelet::{KubeletOutcome, KubeletPull};
-use crate::jobs::{JobError, Jobs, MAX_RUNNING};
 
 const TICK: Duration = Duration::from_millis(500);
-/// Waiting pods start no job while so many run, so that they cannot crowd out the jobs of people.
-const MAX_JOBS: usize = MAX_RUNNING / 4;
 
 pub(super) struct PullDriver {
     watch: ClusterWatch,
-    /// `None` in a cluster without servers.
+    pods: PullPods,
+    /// Both are `None` in a cluster without servers.
     jobs: Option<Jobs>,
+    seeder: Option<ImageSeeder>,
     job_namespaces: Vec<String>,
+    rollouts_account: Option<KubernetesAccount>,
     queue: PullQueue,
     /// What the jobs know of each node.
     node_labels: Objects<Labels>,
@@ -42,7 +42,8 @@ pub(super) struct PullDriver {
 struct HourlyWork {
     /// Since 1970.
     hour: u64,
-    seeded: BTreeSet<AwaitedImage>,
+    /// The images that Darner's own account could not pull.
+    refused: BTreeSet<String>,
     /// The workload's uid, the image and the reason of each event: all nodes together cause one.
     events: BTreeSet<(Option<String>, String, &'static str)>,
 }
@@ -50,7 +51,10 @@ struct HourlyWork {
 /// What learns of a pull's outcome.
 enum PullRequester {
     Job(KubeletPull),
-    Workload(ObjectReference),
+    Workload {
+        workload: ObjectReference,
+        has_other_credentials: bool,
+    },
 }
 
 impl PullDriver {
@@ -58,15 +62,18 @@ impl PullDriver {
         watch: ClusterWatch,
         settings: &KubernetesSettings,
         jobs: Option<Jobs>,
-    ) -> Self {
-        Self {
+    ) -> Result<Self, ControllerStartError> {
+        Ok(Self {
+            pods: PullPods::new(watch.clone(), settings)?,
             watch,
+            seeder: jobs.clone().map(ImageSeeder::new),
             jobs,
             job_namespaces: settings.unpack_namespaces.clone(),
-            queue: PullQueue::default(),
+            rollouts_account: settings.rollouts_account.clone(),
+            queue: PullQueue::new(AdmissionRules::of(settings)),
             node_labels: Objects::new(),
             this_hour: HourlyWork::default(),
-        }
+        })
     }
 
     pub(super) async fn run(mut self) {
@@ -82,8 +89,8 @@ impl PullDriver {
             }
             self.share_node_labels();
             if self.watch.is_complete() {
+                self.seed().await;
                 self.pull(started.elapsed()).await;
-                self.preheat_seeds().await;
             } else if let (Some(jobs), Some(problem)) = (&self.jobs, self.watch.problem()) {
                 for pull in jobs.kubelet_pulls() {
                     jobs.report_kubelet_pull(&pull, failure(&problem, false));
@@ -109,46 +116,105 @@ impl PullDriver {
         }
     }
 
+    async fn seed(&mut self) {
+        let Some(seeder) = &mut self.seeder else {
+            return;
+        };
+        let objects = &self.watch.objects;
+        let wanted = rollouts::awaited_images(&objects.lock());
+        let is_in_use = |image: &str| {
+            objects
+                .lock()
+                .pods
+                .values()
+                .flat_map(|pod| &pod.images)
+                .any(|it| it == image)
+        };
+        seeder.follow(&wanted, is_in_use).await;
+    }
+
     async fn pull(&mut self, now: Duration) {
-        // Rollouts go first: their pods come in any case.
-        let of_rollouts = rollouts::pulls(&self.watch.objects.lock());
         let (mut wanted, mut requesters) = (Vec::new(), Objects::new());
-        let of_rollouts = of_rollouts
+        // Rollouts go first: their pods come in any case.
+        for (pull, requester) in self
+            .pulls_of_rollouts()
             .into_iter()
-            .map(|(pull, workload)| (pull, PullRequester::Workload(workload)));
-        for (pull, requester) in of_rollouts.chain(self.pulls_of_jobs()) {
+            .chain(self.pulls_of_jobs())
+        {
             let key = pull.key();
             requesters.insert(key.clone(), (wanted.len(), requester));
             wanted.push((key, pull));
         }
         let mut actions = self.queue.plan(now, &self.watch.objects.lock(), &wanted);
-        let creations = actions
-            .create
-            .into_iter()
-            .map(|(key, pod)| self.create(key, pod))
-            .collect();
-        let failures = concurrently(creations).await;
+        let creations = actions.create.iter().filter_map(|key| {
+            let creation = self.pods.create(&wanted[requesters.get(key)?.0].1);
+            Some(async move {
+                creation
+                    .await
+                    .err()
+                    .map(|why| (key.clone(), failure(why, false)))
+            })
+        });
+        let failures = concurrently(creations.collect()).await;
         for (key, outcome) in failures.into_iter().flatten() {
             self.queue.end(now, &key, &outcome);
             actions.ended.push((key, outcome));
         }
         for (key, outcome) in actions.ended {
-            match (requesters.remove(&key), &self.jobs) {
-                (Some((_, PullRequester::Job(pull))), Some(jobs)) => {
-                    jobs.report_kubelet_pull(&pull, outcome)
+            let Some((index, requester)) = requesters.remove(&key) else {
+                continue;
+            };
+            let pull = &wanted[index].1;
+            match (requester, &self.jobs) {
+                (PullRequester::Job(of_job), Some(jobs)) => {
+                    jobs.report_kubelet_pull(&of_job, outcome)
                 }
-                (Some((index, PullRequester::Workload(workload))), _) => {
-                    self.report(workload, &wanted[index].1, outcome).await;
+                (PullRequester::Job(_), None) => {}
+                (
+                    PullRequester::Workload {
+                        has_other_credentials: true,
+                        ..
+                    },
+                    _,
+                ) if is_pull_error(&outcome) => {
+                    self.this_hour.refused.insert(pull.image.clone());
                 }
-                _ => {}
+                (PullRequester::Workload { workload, .. }, _) => {
+                    self.report(workload, pull, outcome).await
+                }
             }
         }
-        let deletions = actions
-            .delete
-            .into_iter()
-            .map(|key| self.delete(key))
-            .collect();
-        concurrently(deletions).await;
+        let deletions = actions.delete.into_iter().map(|key| self.pods.delete(key));
+        concurrently(deletions.collect()).await;
+    }
+
+    fn pulls_of_rollouts(&self) -> Vec<(NodePull, PullRequester)> {
+        let facts = RolloutFacts {
+            seeds: &|image| {
+                self.seeder
+                    .as_ref()
+                    .map_or(SeedProgress::Unable, |it| it.progress(image))
+            },
+            account: self.rollouts_account.as_ref(),
+            refused: &self.this_hour.refused,
+        };
+        let pulls = rollouts::pulls(&self.watch.objects.lock(), &facts).into_iter();
+        let pulls = pulls.map(
+            |RolloutPull {
+                 pull,
+                 workload,
+                 has_other_credentials,
+             }| {
+                (
+                    pull,
+                    PullRequester::Workload {
+                        workload,
+                        has_other_credentials,
+                    },
+                )
+            },
+        );
+        pulls.collect()
     }
 
     /// Fails the pulls in other namespaces than the allowed ones. Otherwise every user of Darner could pull with the
@@ -169,8 +235,18 @@ impl PullDriver {
             }
             let pull = NodePull {
                 purpose: format!("job {}, image {}, attempt {}", id.job, id.image, id.attempt),
+                kind: if of_job.is_of_pin() {
+                    PullKind::Pin
+                } else {
+                    PullKind::Job
+                },
                 node: of_job.node.clone(),
                 image: of_job.image.clone(),
+                facts: ImageFacts {
+                    is_held: of_job.on_nodes.is_held,
+                    bytes: of_job.on_nodes.bytes,
+                    digest: of_job.digest.clone(),
+                },
                 // The tag may have moved.
                 pull_policy: "Always".to_owned(),
                 namespace: namespace.clone(),
@@ -180,45 +256,6 @@ impl PullDriver {
             pulls.push((pull, PullRequester::Job(of_job)));
         }
         pulls
-    }
-
-    fn pods(&self, key: &ObjectKey) -> Api<DynamicObject> {
-        Api::namespaced_with(
-            self.watch.client.clone(),
-            &key.namespace,
-            &resource::<Pod>(),
-        )
-    }
-
-    /// Returns the failure, if any.
-    async fn create(&self, key: ObjectKey, pod: Value) -> Option<(ObjectKey, KubeletOutcome)> {
-        let request = async {
-            let pod = serde_json::from_value(pod).map_err(kube::Error::SerdeError)?;
-            match self.pods(&key).create(&PostParams::default(), &pod).await {
-                Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(None),
-                // Only the message names the quota, the policy or the missing service account.
-                Err(kube::Error::Api(status)) => Ok(Some(status.message.clone())),
-                created => created.map(|_| None),
-            }
-        };
-        let why = call("create pods", request)
-            .await
-            .unwrap_or_else(|error| Some(with_causes(&error)))?;
-        Some((
-            key,
-            failure(format!("the pull's pod cannot be created: {why}"), false),
-        ))
-    }
-
-    async fn delete(&self, key: ObjectKey) {
-        let (pods, pod) = (self.pods(&key), &key.name);
-        match call("delete pods", pods.delete(pod, &DeleteParams::default())).await {
-            Ok(_) | Err(KubernetesError::NotFound) => {}
-            Err(error) => {
-                let error = with_causes(&error);
-                tracing::warn!(error, pod, "the pod of a pull cannot be deleted; retrying");
-            }
-        }
     }
 
     async fn report(&mut self, about: ObjectReference, pull: &NodePull, outcome: KubeletOutcome) {
@@ -247,36 +284,6 @@ impl PullDriver {
                 message,
             };
             publish(&self.watch.client, event).await;
-        }
-    }
-
-    /// Has the seeds fetch one more image of the pods that wait for a node.
-    async fn preheat_seeds(&mut self) {
-        let Some(jobs) = self.jobs.as_ref().filter(|jobs| jobs.running() < MAX_JOBS) else {
-            return;
-        };
-        let awaited = rollouts::awaited_images(&self.watch.objects.lock());
-        let Some(next) = awaited.difference(&self.this_hour.seeded).next().cloned() else {
-            return;
-        };
-        self.this_hour.seeded.insert(next.clone());
-        // The kubelet will report a wrong name.
-        let Ok(image) = next.image.parse() else {
-            return;
-        };
-        let platform = next
-            .architecture
-            .and_then(|it| format!("linux/{it}").parse().ok());
-        let (actor, key) = (
-            format!("kubernetes/{}", next.namespace),
-            self.this_hour.hour.to_string(),
-        );
-        match jobs.preheat_seeds(image, platform, &actor, &key).await {
-            Ok(_) | Err(JobError::NoTargets) => {}
-            Err(error) => {
-                let (error, image) = (with_causes(&error), next.image);
-                tracing::warn!(error, image, "the image of a waiting pod is not preheated");
-            }
         }
     }
 }

@@ -3,17 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
+use darner_proto::oci::ImageName;
 use k8s_openapi::api::core::v1::Taint;
 use kube::api::{NotUsed, Object, ObjectMeta};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use super::limits::{WatchedBudget, WatchedQuota};
 use super::pull::{self, PULL_LABEL};
 use crate::jobs::kubelet::KubeletOutcome;
 
-/// `"true"` on a workload or its namespace opts in; any other value on a workload opts out.
+/// `"true"` opts in, and any other value opts out: on a workload, else on its pod template, else on its namespace.
 pub(super) const ANNOTATION: &str = "darner/unpack-ahead";
 
 pub(super) type Labels = BTreeMap<String, String>;
@@ -32,6 +35,7 @@ pub(super) struct ClusterObjects {
     pub(super) namespaces: Objects<WatchedNamespace>,
     pub(super) pods: Objects<WatchedPod>,
     pub(super) quotas: Objects<WatchedQuota>,
+    pub(super) budgets: Objects<WatchedBudget>,
     pub(super) deployments: Objects<WatchedWorkload>,
     pub(super) stateful_sets: Objects<WatchedWorkload>,
     pub(super) daemon_sets: Objects<WatchedWorkload>,
@@ -80,7 +84,7 @@ fn annotation(metadata: &ObjectMeta) -> Option<bool> {
 }
 
 /// A number of pods. The API server writes 2000 as `2k`; larger units are no limit in practice.
-fn count(quantities: &Labels, resource: &str) -> Option<usize> {
+pub(super) fn count(quantities: &Labels, resource: &str) -> Option<usize> {
     quantities.get(resource)?.replace('k', "000").parse().ok()
 }
 
@@ -97,6 +101,28 @@ fn has_condition(conditions: &[StatusCondition], name: &str, status: &str) -> bo
         .any(|it| it.r#type == name && it.status == status)
 }
 
+/// An image's name, however it was abbreviated. A hash, because each node lists up to fifty images.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ImageKey(u64);
+
+impl ImageKey {
+    pub(super) fn of(name: &str) -> Self {
+        let full = name
+            .parse()
+            .map(|name: ImageName| ImageName::new(name.repository, name.reference).to_string());
+        let mut hasher = DefaultHasher::new();
+        full.as_deref().unwrap_or(name).hash(&mut hasher);
+        Self(hasher.finish())
+    }
+}
+
+/// An image that a node's runtime has. A kubelet lists only the largest, and up to 40 s late.
+#[derive(Debug, Clone)]
+pub(super) struct ListedImage {
+    pub(super) names: Vec<ImageKey>,
+    pub(super) bytes: u64,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct WatchedNode {
     pub(super) uid: String,
@@ -109,6 +135,13 @@ pub(super) struct WatchedNode {
     pub(super) is_ready: bool,
     pub(super) is_cordoned: bool,
     pub(super) has_disk_pressure: bool,
+    pub(super) images: Vec<ListedImage>,
+}
+
+impl WatchedNode {
+    pub(super) fn image(&self, name: ImageKey) -> Option<&ListedImage> {
+        self.images.iter().find(|image| image.names.contains(&name))
+    }
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -124,6 +157,15 @@ pub(super) struct NodeStatusFields {
     addresses: Vec<NodeAddressFields>,
     allocatable: Labels,
     conditions: Vec<StatusCondition>,
+    images: Vec<NodeImageFields>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct NodeImageFields {
+    /// `null` for an image without a name.
+    names: Option<Vec<String>>,
+    size_bytes: u64,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -141,7 +183,17 @@ impl WatchedObject for WatchedNode {
             let found = status.addresses.iter().find(|it| it.r#type == kind);
             found?.address.parse().ok()
         };
+        let images = status.images.iter().map(|image| ListedImage {
+            names: image
+                .names
+                .iter()
+                .flatten()
+                .map(|name| ImageKey::of(name))
+                .collect(),
+            bytes: image.size_bytes,
+        });
         Self {
+            images: images.collect(),
             uid: metadata.uid.unwrap_or_default(),
             version: metadata.resource_version.unwrap_or_default(),
             labels: metadata.labels.unwrap_or_default(),
@@ -170,40 +222,6 @@ impl WatchedObject for WatchedNamespace {
     }
 }
 
-#[derive(Debug)]
-pub(super) struct WatchedQuota {
-    /// How many more pods it allows; `None` if it does not count all pods.
-    pub(super) free_pods: Option<usize>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct QuotaSpecFields {
-    scopes: Vec<String>,
-    scope_selector: Option<NotUsed>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct QuotaStatusFields {
-    hard: Labels,
-    used: Labels,
-}
-
-impl WatchedObject for WatchedQuota {
-    type Spec = QuotaSpecFields;
-    type Status = QuotaStatusFields;
-
-    fn new(_: ObjectMeta, spec: Self::Spec, status: Self::Status) -> Self {
-        let free =
-            |name| Some(count(&status.hard, name)?.saturating_sub(count(&status.used, name)?));
-        let free = ["pods", "count/pods"].into_iter().filter_map(free).min();
-        Self {
-            free_pods: free.filter(|_| spec.scopes.is_empty() && spec.scope_selector.is_none()),
-        }
-    }
-}
-
 /// Named as in the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WorkloadKind {
@@ -218,26 +236,64 @@ pub(super) struct WatchedWorkload {
     /// `None` leaves it to the namespace.
     pub(super) opts_in: Option<bool>,
     pub(super) template: PodSpecFields,
+    /// By the workload's own count. Images prove nothing: a webhook may rewrite those of the pods.
+    pub(super) has_old_pods: bool,
+    /// Whether its controller waits for an operator before it replaces pods.
+    pub(super) is_paused: bool,
 }
 
 #[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct WorkloadSpecFields {
     template: TemplateFields,
+    #[serde(default)]
+    paused: bool,
+    #[serde(default)]
+    update_strategy: UpdateStrategyFields,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 struct TemplateFields {
+    #[serde(default)]
+    metadata: ObjectMeta,
     spec: PodSpecFields,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct UpdateStrategyFields {
+    r#type: String,
+    rolling_update: RollingUpdateFields,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct RollingUpdateFields {
+    partition: u32,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct WorkloadStatusFields {
+    #[serde(alias = "currentNumberScheduled")]
+    replicas: u32,
+    #[serde(alias = "updatedNumberScheduled")]
+    updated_replicas: u32,
 }
 
 impl WatchedObject for WatchedWorkload {
     type Spec = WorkloadSpecFields;
-    type Status = NotUsed;
+    type Status = WorkloadStatusFields;
 
-    fn new(metadata: ObjectMeta, spec: Self::Spec, _: NotUsed) -> Self {
+    fn new(metadata: ObjectMeta, spec: Self::Spec, status: Self::Status) -> Self {
+        let strategy = &spec.update_strategy;
         Self {
-            opts_in: annotation(&metadata),
+            opts_in: annotation(&metadata).or(annotation(&spec.template.metadata)),
             uid: metadata.uid.unwrap_or_default(),
+            has_old_pods: status.updated_replicas < status.replicas,
+            is_paused: spec.paused
+                || strategy.r#type == "OnDelete"
+                || strategy.rolling_update.partition > 0,
             template: spec.template.spec,
         }
     }
@@ -251,6 +307,8 @@ pub(super) struct WatchedPod {
     /// The architecture that its node selector asks for.
     pub(super) architecture: Option<String>,
     pub(super) workload: Option<(WorkloadKind, ObjectKey)>,
+    /// Its service account may have added them.
+    pub(super) has_pull_secrets: bool,
     pub(super) state: WatchedPodState,
 }
 
@@ -258,11 +316,23 @@ pub(super) struct WatchedPod {
 pub(super) enum WatchedPodState {
     /// The scheduler has found no node for it, or a gate holds it.
     Unschedulable,
-    Active,
+    /// It may be waiting for an image.
+    Starting,
+    /// An init container runs, or the kubelet backs off after a failure.
+    Preparing,
+    /// Its node has all its images.
+    Running,
     Ended,
     /// It is the pod of a pull.
     Pulling,
     Pulled(KubeletOutcome),
+}
+
+impl WatchedPodState {
+    /// Whether it is a workload's pod that takes a place on its node.
+    pub(super) fn is_active(&self) -> bool {
+        matches!(self, Self::Starting | Self::Preparing | Self::Running)
+    }
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -271,6 +341,7 @@ pub(super) struct PodSpecFields {
     node_name: String,
     init_containers: Vec<ContainerFields>,
     containers: Vec<ContainerFields>,
+    volumes: Vec<VolumeFields>,
     image_pull_secrets: Vec<SecretReferenceFields>,
     pub(super) node_selector: Labels,
     pub(super) service_account_name: Option<String>,
@@ -279,8 +350,15 @@ pub(super) struct PodSpecFields {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct ContainerFields {
+    #[serde(alias = "reference")]
     pub(super) image: String,
+    #[serde(alias = "pullPolicy")]
     pub(super) image_pull_policy: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct VolumeFields {
+    image: Option<ContainerFields>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -293,6 +371,7 @@ struct SecretReferenceFields {
 pub(super) struct PodStatusFields {
     pub(super) phase: String,
     pub(super) message: String,
+    init_container_statuses: Vec<ContainerStatusFields>,
     pub(super) container_statuses: Vec<ContainerStatusFields>,
     conditions: Vec<StatusCondition>,
 }
@@ -313,10 +392,34 @@ pub(super) struct ContainerStateFields {
     pub(super) message: String,
 }
 
+impl ContainerStateFields {
+    /// Whether the kubelet has not finished creating the container, or has not said.
+    pub(super) fn is_being_created(&self) -> bool {
+        matches!(
+            self.reason.as_str(),
+            "" | "ContainerCreating" | "PodInitializing"
+        )
+    }
+}
+
+impl PodStatusFields {
+    fn is_preparing(&self) -> bool {
+        let containers = self
+            .init_container_statuses
+            .iter()
+            .chain(&self.container_statuses);
+        let mut states = containers.flat_map(|container| &container.state);
+        states.any(|(kind, state)| {
+            kind == "running" || (kind == "waiting" && !state.is_being_created())
+        })
+    }
+}
+
 impl PodSpecFields {
-    /// The containers whose images the kubelet may pull, in the order in which they start.
+    /// The containers and volumes whose images the kubelet may pull, in its order.
     pub(super) fn pulled_containers(&self) -> impl Iterator<Item = &ContainerFields> {
-        let all = self.init_containers.iter().chain(&self.containers);
+        let volumes = self.volumes.iter().filter_map(|it| it.image.as_ref());
+        let all = volumes.chain(&self.init_containers).chain(&self.containers);
         all.filter(|container| container.image_pull_policy != "Never")
     }
 
@@ -337,10 +440,15 @@ impl WatchedObject for WatchedPod {
             WatchedPodState::Ended
         } else if has_condition(&status.conditions, "PodScheduled", "False") {
             WatchedPodState::Unschedulable
+        } else if status.phase == "Running" {
+            WatchedPodState::Running
+        } else if status.is_preparing() {
+            WatchedPodState::Preparing
         } else {
-            WatchedPodState::Active
+            WatchedPodState::Starting
         };
         Self {
+            has_pull_secrets: !spec.image_pull_secrets.is_empty(),
             images: spec
                 .pulled_containers()
                 .map(|it| it.image.clone())

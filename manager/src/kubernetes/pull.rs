@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use darner_service::settings::KubernetesSettings;
 use serde_json::{Value, json};
 
-use super::objects::{ObjectKey, PodStatusFields};
+use super::objects::{Labels, ObjectKey, PodStatusFields};
 use crate::jobs::kubelet::KubeletOutcome;
 use crate::random;
 use crate::users::hash_of;
@@ -16,13 +17,62 @@ pub(super) const PULL_LABEL: &str = "darner/unpack";
 const COMMAND: &str = "/proc/darner-only-unpacks-this-image";
 pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// What the operator adds to each pod.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PullPodOptions {
+    pub(super) labels: Labels,
+    pub(super) cpu: Option<String>,
+    pub(super) memory: Option<String>,
+}
+
+impl PullPodOptions {
+    pub(super) fn of(settings: &KubernetesSettings) -> Self {
+        Self {
+            labels: settings.pod_labels.clone(),
+            cpu: settings.pod_cpu.clone(),
+            memory: settings.pod_memory.clone(),
+        }
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        self.cpu.iter().chain(&self.memory).any(|it| it != "0")
+    }
+
+    /// With Darner's own.
+    pub(super) fn labels(&self) -> Labels {
+        let own = [(PULL_LABEL, "true"), ("sidecar.istio.io/inject", "false")];
+        let own = own.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        self.labels.clone().into_iter().chain(own).collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PullKind {
+    /// A user waits for it.
+    Job,
+    Pin,
+    Rollout,
+}
+
+/// What is known of an image before a kubelet pulls it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ImageFacts {
+    /// Whether the cluster holds it whole, so that its pull takes no longer than the unpacking.
+    pub(super) is_held: bool,
+    /// The size of its compressed layers.
+    pub(super) bytes: Option<u64>,
+    pub(super) digest: Option<String>,
+}
+
 /// One image on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodePull {
     /// Tells apart pulls that are otherwise equal: the workload, or the attempt of a job.
     pub(super) purpose: String,
+    pub(super) kind: PullKind,
     pub(super) node: String,
     pub(super) image: String,
+    pub(super) facts: ImageFacts,
     pub(super) pull_policy: String,
     pub(super) namespace: String,
     pub(super) pull_secrets: Vec<String>,
@@ -46,9 +96,10 @@ impl NodePull {
     }
 
     /// The pod, which meets the Pod Security level `restricted`.
-    pub(super) fn pod(&self, node_uid: &str) -> Value {
+    pub(super) fn pod(&self, options: &PullPodOptions, owners: &[Value]) -> Value {
         // Written out, because a quota demands them and a LimitRange would fill in its defaults.
-        let nothing = json!({ "cpu": "0", "memory": "0" });
+        let [cpu, memory] = [&options.cpu, &options.memory].map(|it| it.as_deref().unwrap_or("0"));
+        let resources = json!({ "cpu": cpu, "memory": memory });
         let container = json!({
             "name": "unpack",
             "image": self.image,
@@ -56,7 +107,7 @@ impl NodePull {
             "command": [COMMAND],
             // NVIDIA's runtime would otherwise run its hooks on the image.
             "env": [{ "name": "NVIDIA_VISIBLE_DEVICES", "value": "void" }],
-            "resources": { "requests": nothing, "limits": nothing },
+            "resources": { "requests": resources, "limits": resources },
             "securityContext": {
                 "runAsNonRoot": true,
                 "runAsUser": 65532,
@@ -66,21 +117,19 @@ impl NodePull {
                 "seccompProfile": { "type": "RuntimeDefault" },
             },
         });
-        // Without a controller, the pod would stop `kubectl drain`.
-        let owner = json!({ "apiVersion": "v1", "kind": "Node", "name": self.node, "uid": node_uid, "controller": true });
         let secrets = self.pull_secrets.iter().map(|name| json!({ "name": name }));
         json!({
             "apiVersion": "v1",
             "kind": "Pod",
             "metadata": {
                 "name": self.key().name,
-                "labels": { PULL_LABEL: "true", "sidecar.istio.io/inject": "false" },
+                "labels": options.labels(),
                 "annotations": {
                     "darner/for": self.purpose,
                     "cluster-autoscaler.kubernetes.io/safe-to-evict": "true",
                     "linkerd.io/inject": "disabled",
                 },
-                "ownerReferences": [owner],
+                "ownerReferences": owners,
             },
             "spec": {
                 "nodeName": self.node,
@@ -123,7 +172,16 @@ pub(super) fn outcome(status: &PodStatusFields) -> Option<KubeletOutcome> {
         return Some(failure(why, false));
     }
     let reason = state.reason.as_str();
-    let is_at_work = matches!(reason, "" | "ContainerCreating" | "PodInitializing");
     let why = format!("the kubelet reports {reason}: {}", state.message);
-    (!is_at_work).then(|| failure(why, reason == "InvalidImageName"))
+    (!state.is_being_created()).then(|| failure(why, reason == "InvalidImageName"))
+}
+
+/// Whether the kubelet has tried to pull, and could not. Other credentials may succeed.
+pub(super) fn is_pull_error(outcome: &KubeletOutcome) -> bool {
+    let is_named = |why: &str| {
+        ["ErrImagePull", "ImagePullBackOff"]
+            .iter()
+            .any(|it| why.contains(it))
+    };
+    matches!(outcome, KubeletOutcome::Failed { why, .. } if is_named(why))
 }

@@ -6,11 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::Value;
-
 use super::MAX_REQUESTS;
-use super::objects::{ClusterObjects, ObjectKey, Objects, WatchedPodState};
-use super::pull::{NodePull, PULL_TIMEOUT, failure};
+use super::admission::{AdmissionRules, PodLoad, PullAdmission};
+use super::objects::{ClusterObjects, ImageKey, ObjectKey, Objects, WatchedPodState};
+use super::pull::{NodePull, PULL_TIMEOUT, PullKind, failure};
 use crate::jobs::kubelet::KubeletOutcome;
 
 /// How long a pull waits for a node that is not ready, or for room.
@@ -21,19 +20,33 @@ pub(super) const WATCH_DELAY: Duration = Duration::from_secs(30);
 pub(super) const LINGER: Duration = Duration::from_secs(3);
 /// A failed pull that is still wanted is repeated after this time, which doubles with each failure.
 pub(super) const RETRY: Duration = Duration::from_secs(30);
-/// The scheduler learns late of a pod that it has not placed, so the last places of a node are left to it.
-const SPARE_PODS: usize = 2;
+/// Pods that wait for a node get this long after it has opened for them. The scheduler backs off for up to ten seconds.
+pub(super) const FIRST_PODS: Duration = Duration::from_secs(12);
 
 #[derive(Debug, Default)]
 pub(super) struct PullQueue {
+    pub(super) rules: AdmissionRules,
     pulls: Objects<QueuedPull>,
     /// When each pod of a pull is deleted.
     deletions: Objects<Duration>,
+    /// The wanted images that a pull has brought into the cluster.
+    unpacked: BTreeSet<String>,
+    /// `None` before the first plan.
+    nodes: Option<BTreeMap<String, NodeOpening>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct NodeOpening {
+    is_ready: bool,
+    taints: usize,
+    /// Until when the node is left to its first pods.
+    until: Duration,
 }
 
 #[derive(Debug)]
 struct QueuedPull {
     node: String,
+    image: String,
     phase: PullPhase,
     since: Duration,
     failures: u32,
@@ -49,31 +62,19 @@ enum PullPhase {
 
 #[derive(Debug, Default)]
 pub(super) struct PullActions {
-    pub(super) create: Vec<(ObjectKey, Value)>,
+    pub(super) create: Vec<ObjectKey>,
     pub(super) delete: Vec<ObjectKey>,
     pub(super) ended: Vec<(ObjectKey, KubeletOutcome)>,
 }
 
-/// What pods take of nodes and quotas.
-#[derive(Debug, Default)]
-struct PodLoad<'a> {
-    pods_by_node: BTreeMap<&'a str, usize>,
-    free_by_namespace: BTreeMap<&'a str, usize>,
-    pulling_nodes: BTreeSet<String>,
-    pulls_by_namespace: BTreeMap<String, usize>,
-}
-
-enum PullAdmission<'a> {
-    Now {
-        node_uid: &'a str,
-    },
-    /// Other pulls are in the way. They have a timeout, so this wait needs none.
-    Queued,
-    Blocked(&'static str),
-    Refused(&'static str),
-}
-
 impl PullQueue {
+    pub(super) fn new(rules: AdmissionRules) -> Self {
+        Self {
+            rules,
+            ..Self::default()
+        }
+    }
+
     /// `wanted` has all pulls that are wanted now, the most urgent first.
     pub(super) fn plan(
         &mut self,
@@ -85,50 +86,101 @@ impl PullQueue {
             delete: self.due_deletions(now, cluster),
             ..PullActions::default()
         };
+        self.follow_nodes(now, cluster);
         let keys: BTreeSet<_> = wanted.iter().map(|(key, _)| key).collect();
         self.pulls.retain(|key, _| keys.contains(key));
+        self.unpacked
+            .retain(|image| wanted.iter().any(|(_, pull)| pull.image == *image));
         if wanted.is_empty() {
             return actions;
         }
-        let mut load = PodLoad::of(cluster, &self.pulls);
+        let mut load = PodLoad::of(cluster, &self.rules);
+        for (key, pull) in &self.pulls {
+            if pull.phase == PullPhase::Started && !cluster.pods.contains_key(key) {
+                load.add_pull(key, &pull.node, &pull.image);
+            }
+        }
         for (key, pull) in wanted {
             let queued = self.pulls.entry(key.clone()).or_insert_with(|| QueuedPull {
                 node: pull.node.clone(),
+                image: pull.image.clone(),
                 phase: PullPhase::Waiting,
                 since: now,
                 failures: 0,
             });
-            let mut outcome = queued.observe(now, cluster.pods.get(key).map(|pod| &pod.state));
-            if outcome.is_none() && queued.phase == PullPhase::Waiting {
-                match load.admit(cluster, pull) {
-                    PullAdmission::Now { node_uid } if actions.create.len() < MAX_REQUESTS => {
-                        queued.enter(PullPhase::Started, now);
-                        load.add_pull(key, &pull.node);
-                        actions.create.push((key.clone(), pull.pod(node_uid)));
+            let outcome = queued.observe(now, cluster.pods.get(key).map(|pod| &pod.state));
+            let mut outcome =
+                outcome.or_else(|| queued.is_waiting().then(|| found_on_node(cluster, pull))?);
+            if outcome.is_none() && queued.is_waiting() {
+                let opening = self.nodes.as_ref().and_then(|nodes| nodes.get(&pull.node));
+                let may_begin =
+                    actions.create.len() < MAX_REQUESTS && opening.is_none_or(|it| now >= it.until);
+                let has_waited = now >= queued.since + WAIT_TIMEOUT;
+                let admission = match load.admit(
+                    pull,
+                    pull.facts.is_held || self.unpacked.contains(&pull.image),
+                ) {
+                    // A pod that is stuck must not fail every job on its node.
+                    PullAdmission::GivesWay(_) if has_waited && pull.kind == PullKind::Job => {
+                        PullAdmission::Now
                     }
-                    PullAdmission::Now { .. } | PullAdmission::Queued => queued.since = now,
-                    PullAdmission::Blocked(_) if now < queued.since + WAIT_TIMEOUT => {}
-                    PullAdmission::Blocked(why) => outcome = Some(failure(why, false)),
+                    admission => admission,
+                };
+                match admission {
+                    PullAdmission::Now if may_begin => {
+                        queued.enter(PullPhase::Started, now);
+                        load.add_pull(key, &pull.node, &pull.image);
+                        actions.create.push(key.clone());
+                    }
+                    PullAdmission::Now | PullAdmission::Queued => queued.since = now,
+                    PullAdmission::GivesWay(_) | PullAdmission::Blocked(_) if !has_waited => {}
+                    PullAdmission::GivesWay(why)
+                    | PullAdmission::Blocked(why)
+                    | PullAdmission::Declined(why) => {
+                        outcome = Some(failure(why, false));
+                    }
                     PullAdmission::Refused(why) => outcome = Some(failure(why, true)),
                 }
             }
             if let Some(outcome) = outcome {
-                self.end(now, key, &outcome);
+                if matches!(outcome, KubeletOutcome::Unpacked { .. }) {
+                    self.unpacked.insert(pull.image.clone());
+                }
+                queued.end(now, &outcome);
                 actions.ended.push((key.clone(), outcome));
             }
         }
         actions
     }
 
-    /// Ends a pull; for the driver, one whose pod could not be created.
+    /// Notes the nodes that have joined, become ready or lost a taint.
+    fn follow_nodes(&mut self, now: Duration, cluster: &ClusterObjects) {
+        let before = self.nodes.take();
+        let nodes = cluster.nodes.iter().map(|(key, node)| {
+            let (is_ready, taints) = (node.is_ready, node.taints.len());
+            let until = match before.as_ref().map(|nodes| nodes.get(&key.name)) {
+                None => Duration::ZERO,
+                Some(Some(known)) if known.is_ready >= is_ready && known.taints <= taints => {
+                    known.until
+                }
+                Some(_) => now + FIRST_PODS,
+            };
+            (
+                key.name.clone(),
+                NodeOpening {
+                    is_ready,
+                    taints,
+                    until,
+                },
+            )
+        });
+        self.nodes = Some(nodes.collect());
+    }
+
+    /// Ends a pull whose pod was not created.
     pub(super) fn end(&mut self, now: Duration, key: &ObjectKey, outcome: &KubeletOutcome) {
-        match (self.pulls.get_mut(key), outcome) {
-            (None, _) => {}
-            (Some(pull), KubeletOutcome::Unpacked { .. }) => pull.enter(PullPhase::Unpacked, now),
-            (Some(pull), KubeletOutcome::Failed { .. }) => {
-                pull.failures += 1;
-                pull.enter(PullPhase::Failed, now);
-            }
+        if let Some(pull) = self.pulls.get_mut(key) {
+            pull.end(now, outcome);
         }
     }
 
@@ -154,7 +206,38 @@ impl PullQueue {
     }
 }
 
+/// The outcome of a pin's pull that needs no pod, because the node lists the image with that digest.
+fn found_on_node(cluster: &ClusterObjects, pull: &NodePull) -> Option<KubeletOutcome> {
+    let digest = pull
+        .facts
+        .digest
+        .clone()
+        .filter(|_| pull.kind == PullKind::Pin)?;
+    let listed = cluster.node(&pull.node)?.image(ImageKey::of(&pull.image))?;
+    let name = pull.image.split('@').next()?;
+    let is_current = listed
+        .names
+        .contains(&ImageKey::of(&format!("{name}@{digest}")));
+    is_current.then_some(KubeletOutcome::Unpacked {
+        digest: Some(digest),
+    })
+}
+
 impl QueuedPull {
+    fn is_waiting(&self) -> bool {
+        self.phase == PullPhase::Waiting
+    }
+
+    fn end(&mut self, now: Duration, outcome: &KubeletOutcome) {
+        match outcome {
+            KubeletOutcome::Unpacked { .. } => self.enter(PullPhase::Unpacked, now),
+            KubeletOutcome::Failed { .. } => {
+                self.failures += 1;
+                self.enter(PullPhase::Failed, now);
+            }
+        }
+    }
+
     fn enter(&mut self, phase: PullPhase, now: Duration) {
         (self.phase, self.since) = (phase, now);
     }
@@ -180,70 +263,5 @@ impl QueuedPull {
             (PullPhase::Started | PullPhase::Waiting, _) => {}
         }
         None
-    }
-}
-
-impl<'a> PodLoad<'a> {
-    fn of(cluster: &'a ClusterObjects, pulls: &Objects<QueuedPull>) -> Self {
-        let mut load = Self::default();
-        for (key, pod) in &cluster.pods {
-            match pod.state {
-                WatchedPodState::Pulling => load.add_pull(key, &pod.node),
-                WatchedPodState::Active => *load.pods_by_node.entry(&pod.node).or_default() += 1,
-                _ => {}
-            }
-        }
-        for (key, pull) in pulls {
-            if pull.phase == PullPhase::Started && !cluster.pods.contains_key(key) {
-                load.add_pull(key, &pull.node);
-            }
-        }
-        for (key, quota) in &cluster.quotas {
-            if let Some(free) = quota.free_pods {
-                let least = load.free_by_namespace.entry(&key.namespace).or_insert(free);
-                *least = free.min(*least);
-            }
-        }
-        load
-    }
-
-    fn add_pull(&mut self, key: &ObjectKey, node: &str) {
-        self.pulling_nodes.insert(node.to_owned());
-        *self
-            .pulls_by_namespace
-            .entry(key.namespace.clone())
-            .or_default() += 1;
-    }
-
-    fn admit(&self, cluster: &'a ClusterObjects, pull: &NodePull) -> PullAdmission<'a> {
-        let Some(node) = cluster.node(&pull.node) else {
-            return PullAdmission::Refused("Kubernetes has no node of that name");
-        };
-        let pods = self.pods_by_node.get(pull.node.as_str()).unwrap_or(&0);
-        let pulls = *self.pulls_by_namespace.get(&pull.namespace).unwrap_or(&0);
-        // Pulls take at most half of what a quota has left.
-        let free = self.free_by_namespace.get(pull.namespace.as_str());
-        let fits_quota = free.is_none_or(|free| pulls < free / 2);
-        if node
-            .labels
-            .get("kubernetes.io/os")
-            .is_some_and(|os| os != "linux")
-        {
-            PullAdmission::Refused("the node does not run Linux")
-        } else if node.has_disk_pressure {
-            PullAdmission::Refused("the node is under disk pressure")
-        } else if !node.is_ready {
-            PullAdmission::Blocked("the node is not ready")
-        } else if self.pulling_nodes.contains(&pull.node) || (!fits_quota && pulls > 0) {
-            PullAdmission::Queued
-        } else if !fits_quota {
-            PullAdmission::Blocked("the namespace's quota has no pods to spare")
-        } else if pods + SPARE_PODS >= node.max_pods {
-            PullAdmission::Blocked("the node has no pods to spare")
-        } else {
-            PullAdmission::Now {
-                node_uid: &node.uid,
-            }
-        }
     }
 }

@@ -4,7 +4,6 @@
 //! is no special case.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use darner_service::kubernetes::{KubernetesError, KubernetesEvent, call, node_reference};
@@ -18,20 +17,18 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::mirrors::MirrorPages;
 use super::objects::{Objects, WatchedNode};
 use super::watch::{ClusterWatch, resource};
 use super::{ControllerStartError, concurrently, publish};
 
 const TICK: Duration = Duration::from_millis(500);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-const MAX_RESPONSE: usize = 64 << 10;
 
 pub(super) struct TaintRemover {
     watch: ClusterWatch,
-    http: reqwest::Client,
+    mirrors: MirrorPages,
     key: String,
     timeout: Duration,
-    port: u16,
 }
 
 /// When this process first saw each tainted node ready, by uid. A node that is not ready takes no pods anyway.
@@ -88,17 +85,11 @@ impl TaintRemover {
         key: &str,
         settings: &KubernetesSettings,
     ) -> Result<Self, ControllerStartError> {
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(CHECK_TIMEOUT)
-            .build();
         Ok(Self {
             watch,
-            http: http.map_err(|error| ControllerStartError::Client(error.into()))?,
+            mirrors: MirrorPages::new(settings)?,
             key: key.to_owned(),
             timeout: settings.startup_timeout,
-            port: u16::try_from(settings.mirror_admin_port).unwrap_or_default(),
         })
     }
 
@@ -155,17 +146,7 @@ impl TaintRemover {
 
     async fn check_mirror(&self, node: &str) -> Result<(), String> {
         let address = self.node(node).and_then(|node| node.address);
-        let address = SocketAddr::new(address.ok_or("the node has no address")?, self.port);
-        let failed =
-            |error: reqwest::Error| format!("the mirror does not respond: {}", with_causes(&error));
-        let request = self.http.get(format!("http://{address}/readyz"));
-        let (mut response, mut body) = (request.send().await.map_err(failed)?, Vec::new());
-        while body.len() < MAX_RESPONSE
-            && let Some(chunk) = response.chunk().await.map_err(failed)?
-        {
-            body.extend_from_slice(&chunk);
-        }
-        check_readiness(&body)
+        check_readiness(&self.mirrors.get(address, "/readyz").await?)
     }
 
     async fn remove_taint(&self, name: &str) -> Result<(), KubernetesError> {

@@ -1,15 +1,19 @@
 //! The decisions. `e2e/kubernetes` tests the drivers, with real kubelets.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use darner_service::kubernetes::KubernetesAccount;
 use serde_json::{Value, json};
 
 use super::objects::*;
-use super::pull::{self, NodePull, failure};
+use super::pull::{self, ImageFacts, NodePull, PullKind, PullPodOptions, failure};
 use super::queue::*;
-use super::rollouts;
+use super::rollouts::{self, RolloutFacts, SeedProgress};
 use super::taint::{HeldNodes, check_readiness};
 use crate::jobs::kubelet::KubeletOutcome;
+
+mod giving_way;
 
 const START: Duration = Duration::ZERO;
 
@@ -40,7 +44,12 @@ fn node<'a>(cluster: &'a mut ClusterObjects, name: &str) -> &'a mut WatchedNode 
 
 fn wanted(node: &str, image: &str) -> (ObjectKey, NodePull) {
     let pull = NodePull {
-        purpose: "Deployment/web".to_owned(),
+        purpose: "Deployment team/web".to_owned(),
+        kind: PullKind::Rollout,
+        facts: ImageFacts {
+            is_held: true,
+            ..ImageFacts::default()
+        },
         node: node.to_owned(),
         image: image.to_owned(),
         pull_policy: "IfNotPresent".to_owned(),
@@ -52,7 +61,7 @@ fn wanted(node: &str, image: &str) -> (ObjectKey, NodePull) {
 }
 
 fn show_pod(cluster: &mut ClusterObjects, pull: &NodePull, status: Value) {
-    let mut pod = pull.pod("uid");
+    let mut pod = pull.pod(&PullPodOptions::default(), &[]);
     pod["metadata"]["namespace"] = json!("team");
     add(
         &mut cluster.pods,
@@ -71,7 +80,21 @@ fn unpacked() -> Value {
 }
 
 fn created(actions: &PullActions) -> Vec<&ObjectKey> {
-    actions.create.iter().map(|(key, _)| key).collect()
+    actions.create.iter().collect()
+}
+
+/// The pulls that rollouts want, if Darner's own account could not pull `refused`.
+fn pulls_of(cluster: &ClusterObjects, seeds: SeedProgress, refused: &[&str]) -> Vec<NodePull> {
+    let (namespace, name) = ("darner".to_owned(), "unpack".to_owned());
+    let facts = RolloutFacts {
+        seeds: &|_| seeds,
+        account: Some(&KubernetesAccount { namespace, name }),
+        refused: &BTreeSet::from_iter(refused.iter().map(|it| it.to_string())),
+    };
+    rollouts::pulls(cluster, &facts)
+        .into_iter()
+        .map(|it| it.pull)
+        .collect()
 }
 
 /// A Deployment whose template has `web:2`, with pods of `web:1` on all nodes and one that waits for a node.
@@ -96,14 +119,14 @@ fn rollout(on_namespace: Option<&str>, on_workload: Option<&str>) -> ClusterObje
         &mut cluster.deployments,
         metadata,
         json!({ "template": { "spec": spec } }),
-        json!({}),
+        json!({ "replicas": 4 }),
     );
     for (node, scheduled) in [("a", "True"), ("b", "True"), ("c", "True"), ("", "False")] {
         let mut metadata = named(&format!("web-{node}"));
         metadata["labels"] = json!({ "pod-template-hash": "5d" });
         metadata["ownerReferences"] = json!([{ "apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-5d", "uid": "1", "controller": true }]);
         let spec = json!({ "nodeName": node, "containers": [{ "image": "web:1" }, { "image": "proxy:1" }] });
-        let status = json!({ "conditions": [{ "type": "PodScheduled", "status": scheduled }] });
+        let status = json!({ "phase": "Running", "conditions": [{ "type": "PodScheduled", "status": scheduled }] });
         add(&mut cluster.pods, metadata, spec, status);
     }
     cluster
@@ -113,13 +136,13 @@ fn rollout(on_namespace: Option<&str>, on_workload: Option<&str>) -> ClusterObje
 fn the_annotation_of_a_workload_outranks_that_of_its_namespace() {
     for (namespace, workload, expected) in [
         (None, None, (0, 0)),
-        (Some("true"), None, (3, 2)),
-        (Some("false"), Some("true"), (3, 2)),
+        (Some("true"), None, (3, 3)),
+        (Some("false"), Some("true"), (3, 3)),
         (Some("true"), Some("false"), (0, 0)),
     ] {
         let cluster = rollout(namespace, workload);
         let found = (
-            rollouts::pulls(&cluster).len(),
+            pulls_of(&cluster, SeedProgress::Held(1), &[]).len(),
             rollouts::awaited_images(&cluster).len(),
         );
         assert_eq!(found, expected, "{namespace:?} {workload:?}");
@@ -131,11 +154,12 @@ fn a_rollout_pulls_new_images_with_its_credentials_where_its_pods_can_return() {
     let mut cluster = rollout(None, Some("true"));
     node(&mut cluster, "b").is_cordoned = true;
     node(&mut cluster, "c").labels.clear();
-    let pulls: Vec<_> = rollouts::pulls(&cluster)
-        .into_iter()
-        .map(|(pull, _)| pull)
-        .collect();
-    assert_eq!(pulls, [wanted("a", "web:2").1]);
+    let mut expected = wanted("a", "web:2").1;
+    expected.facts.bytes = Some(1);
+    assert_eq!(
+        pulls_of(&cluster, SeedProgress::Held(1), &["web:2"]),
+        [expected]
+    );
 }
 
 #[test]
@@ -190,7 +214,7 @@ fn a_failed_pull_backs_off() {
     let (cluster, mut queue, all) = (cluster(), PullQueue::default(), [wanted("a", "1")]);
     let mut attempts = Vec::new();
     for step in 0..10 {
-        for (key, _) in queue.plan(RETRY * step, &cluster, &all).create {
+        for key in queue.plan(RETRY * step, &cluster, &all).create {
             queue.end(RETRY * step, &key, &failure("refused", false));
             attempts.push(step);
         }
@@ -226,23 +250,6 @@ fn pulls_keep_away_from_nodes_in_trouble_and_end_in_time() {
         outcomes(queue.plan(WAIT_TIMEOUT, &cluster, &all[1..3])),
         blocked.map(|why| failure(why, false))
     );
-}
-
-#[test]
-fn pulls_leave_half_of_a_quota_to_the_workloads() {
-    let all = ["a", "b", "c"].map(|node| wanted(node, "1"));
-    for (used, pulls) in [("999", 0), ("998", 1), ("995", 2), ("0", 3)] {
-        let mut cluster = cluster();
-        let status = json!({ "hard": { "pods": "1k" }, "used": { "pods": used } });
-        add(&mut cluster.quotas, named("quota"), json!({}), status);
-        assert_eq!(
-            PullQueue::default()
-                .plan(START, &cluster, &all)
-                .create
-                .len(),
-            pulls
-        );
-    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ResourceQuota};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{ApiResource, Object};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event};
@@ -22,6 +23,8 @@ use super::objects::{ClusterObjects, Objects, WatchedObject};
 
 /// Objects in one response of a list.
 const PAGE_SIZE: u32 = 250;
+/// The API server ends a watch after this many seconds. So a connection that has gone silent is noticed five seconds later.
+const WATCH_SECONDS: u32 = 25;
 /// A watch that resumes says nothing until an object changes. One that is still broken fails again within this time.
 const ERROR_LIFETIME: Duration = Duration::from_secs(90);
 
@@ -67,8 +70,15 @@ impl ClusterWatch {
             .cloned()
             .map(Some)
             .collect();
-        if settings.follow_rollouts {
+        if settings.follow_rollouts || settings.watch_all_namespaces {
             scopes = [None].into();
+        }
+        if settings.watch_all_namespaces {
+            watch.add(&resource::<PodDisruptionBudget>(), None, |all| {
+                &mut all.budgets
+            });
+        }
+        if settings.follow_rollouts {
             watch.add(&resource::<Namespace>(), None, |all| &mut all.namespaces);
             watch.add(&resource::<Deployment>(), None, |all| &mut all.deployments);
             watch.add(&resource::<StatefulSet>(), None, |all| {
@@ -121,7 +131,9 @@ impl ClusterWatch {
         field: ObjectsField<T>,
     ) {
         let path = api.resource_url().to_owned();
-        let config = watcher::Config::default().page_size(PAGE_SIZE);
+        let config = watcher::Config::default()
+            .page_size(PAGE_SIZE)
+            .timeout(WATCH_SECONDS);
         let mut events = watcher::watcher(api, config).default_backoff().boxed();
         let mut listed = Objects::new();
         while let Some(event) = events.next().await {

@@ -16,6 +16,7 @@ use url::Url;
 
 use super::fault::SettingOrigin;
 use super::value::{SettingItem, SettingValue};
+use crate::kubernetes::KubernetesAccount;
 use crate::kubernetes::is_key;
 use crate::secret::Secret;
 use crate::settings::LogFormat;
@@ -209,6 +210,41 @@ pub(super) fn taint_key(item: &SettingItem) -> Result<String, String> {
         true => Ok(text.to_owned()),
         false => Err(format!(
             "{text:?} is not a taint's key such as \"example.com/darner\", without value and effect"
+        )),
+    }
+}
+
+pub(super) fn kubernetes_account(item: &SettingItem) -> Result<KubernetesAccount, String> {
+    let what = "a service account with its namespace, such as \"darner/darner-unpack\"";
+    let text = kubernetes_name(item, what)?;
+    let parts = text
+        .split_once('/')
+        .map(|(namespace, name)| KubernetesAccount {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        });
+    parts.ok_or_else(|| format!("{text:?} is not {what}"))
+}
+
+pub(super) fn kubernetes_role(item: &SettingItem) -> Result<String, String> {
+    let text = text(item)?;
+    let fits = |letter: char| letter.is_ascii_alphanumeric() || "-_.:".contains(letter);
+    match text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.chars().all(fits) {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "{text:?} is not the name of a role, such as \"darner-unpack\""
+        )),
+    }
+}
+
+pub(super) fn kubernetes_quantity(item: &SettingItem) -> Result<String, String> {
+    let text = text(item)?;
+    let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
+    let is_unit = ["", "m", "k", "M", "G", "Ki", "Mi", "Gi"].contains(&&text[number.len()..]);
+    match is_unit && number.parse().is_ok_and(|number: f64| number >= 0.0) {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "{text:?} is not a quantity such as \"10m\" or \"32Mi\""
         )),
     }
 }

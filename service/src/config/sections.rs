@@ -235,6 +235,13 @@ fn kubernetes(mut section: Section<'_>) -> KubernetesSettings {
     let seed_stateful_set = section.read("seed_stateful_set", parse::kubernetes_stateful_set);
     let unpack_namespaces = section.read("unpack_namespaces", parse::kubernetes_namespaces);
     let follow_rollouts = section.read("follow_rollouts", parse::boolean);
+    let watch_all_namespaces = section.read("watch_all_namespaces", parse::boolean);
+    let rollouts_account = section.read("rollouts_account", parse::kubernetes_account);
+    let rollouts_role = section.read("rollouts_role", parse::kubernetes_role);
+    let unpack_role = section.read("unpack_role", parse::kubernetes_role);
+    let pod_labels = section.read("pod_labels", parse::labels);
+    let pod_cpu = section.read("pod_cpu", parse::kubernetes_quantity);
+    let pod_memory = section.read("pod_memory", parse::kubernetes_quantity);
     let startup_taint = section.read("startup_taint", parse::taint_key);
     let startup_timeout = section.read_typed("startup_timeout", parse::nonzero_duration);
     let port = section.read("mirror_admin_port", |item| parse::count(item, 1..=65_535));
@@ -246,6 +253,13 @@ fn kubernetes(mut section: Section<'_>) -> KubernetesSettings {
         seed_stateful_set,
         unpack_namespaces: unpack_namespaces.unwrap_or_default(),
         follow_rollouts: follow_rollouts.unwrap_or(false),
+        watch_all_namespaces: watch_all_namespaces.unwrap_or(false),
+        rollouts_account,
+        rollouts_role,
+        unpack_role,
+        pod_labels: pod_labels.unwrap_or_default(),
+        pod_cpu,
+        pod_memory,
         startup_taint,
         startup_timeout: startup_timeout.unwrap_or(STARTUP_TIMEOUT),
         mirror_admin_port: port.unwrap_or(MIRROR_ADMIN_PORT.into()),

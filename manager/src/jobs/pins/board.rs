@@ -13,7 +13,7 @@ use darner_proto::preheat::{Order, OrderId, OrderReport};
 
 use crate::jobs::board::ABSENT_MS;
 use crate::jobs::job::{ItemState, JobItem};
-use crate::jobs::kubelet::{KubeletOutcome, KubeletPull};
+use crate::jobs::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
 use crate::jobs::unpack::{UnpackStage, WithoutUnpacker};
 use crate::jobs::{JobRequest, TargetNodes};
 use crate::membership::MemberKey;
@@ -154,10 +154,15 @@ impl PinBoard {
     pub(crate) fn kubelet_pulls(&self) -> Vec<KubeletPull> {
         let mut pulls = Vec::new();
         for (id, pin) in &self.pins {
+            let on_nodes = ImageOnNodes::of(pin.images().map(|image| &image.item));
             let images = pin.images().filter(|image| image.item.is_with_kubelet());
-            pulls.extend(images.filter_map(|PinnedImage { item, found, .. }| {
-                let order = order(id, &pin.request, item)?;
-                KubeletPull::of(order, &item.node, found.as_deref(), &pin.request.pod)
+            pulls.extend(images.filter_map(|image| {
+                let order = order(id, &pin.request, &image.item)?;
+                // Only a check must ask the registry, through the kubelet.
+                let tag = pin.tags.get(usize::try_from(image.item.image).ok()?)?;
+                let known = tag.digest.as_deref().filter(|_| !image.is_check);
+                let digest = image.found.as_deref().or(known);
+                KubeletPull::of(order, &image.item, digest, &on_nodes, &pin.request.pod)
             }));
         }
         pulls

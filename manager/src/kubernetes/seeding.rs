@@ -1,0 +1,114 @@
+//! Has the seeds fetch the images of rollouts, and of pods that wait for a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use darner_service::clock::now_seconds;
+use darner_service::telemetry::with_causes;
+
+use super::rollouts::{AwaitedImage, SeedProgress};
+use crate::jobs::job::{ItemState, Job, JobPhase};
+use crate::jobs::{JobError, Jobs, MAX_RUNNING};
+
+/// No job is started while so many run, so that they cannot crowd out the jobs of people.
+const MAX_JOBS: usize = MAX_RUNNING / 4;
+
+pub(super) struct ImageSeeder {
+    jobs: Jobs,
+    progress: BTreeMap<AwaitedImage, SeedProgress>,
+    /// The ids of the jobs that have not ended.
+    running: BTreeMap<AwaitedImage, String>,
+}
+
+impl ImageSeeder {
+    pub(super) fn new(jobs: Jobs) -> Self {
+        Self {
+            jobs,
+            progress: BTreeMap::new(),
+            running: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn progress(&self, image: &AwaitedImage) -> SeedProgress {
+        self.progress
+            .get(image)
+            .copied()
+            .unwrap_or(SeedProgress::Fetching)
+    }
+
+    /// Starts one more job, and follows the others. The job for an image that is neither wanted nor `is_in_use` is cancelled.
+    pub(super) async fn follow(
+        &mut self,
+        wanted: &BTreeSet<AwaitedImage>,
+        is_in_use: impl Fn(&str) -> bool,
+    ) {
+        self.progress.retain(|image, _| wanted.contains(image));
+        for (image, id) in std::mem::take(&mut self.running) {
+            let job = match wanted.contains(&image) || is_in_use(&image.image) {
+                true => self.jobs.get(&id).await.map_err(JobError::from),
+                false => self.jobs.cancel(&id, &actor(&image)).await.map(Some),
+            };
+            match job {
+                Ok(job) => self.note(image, job),
+                Err(_) => drop(self.running.insert(image, id)),
+            }
+        }
+        let is_new = |image: &&AwaitedImage| {
+            !self.progress.contains_key(image) && !self.running.contains_key(image)
+        };
+        let Some(next) = wanted
+            .iter()
+            .find(is_new)
+            .filter(|_| self.jobs.running() < MAX_JOBS)
+        else {
+            return;
+        };
+        let job = self.start(next).await.unwrap_or_else(|error| {
+            if !matches!(error, JobError::NoTargets) {
+                let (error, image) = (with_causes(&error), &next.image);
+                tracing::warn!(
+                    error,
+                    image,
+                    "the seeds do not fetch the image of a workload"
+                );
+            }
+            None
+        });
+        self.note(next.clone(), job);
+    }
+
+    /// All managers arrive at the same job within an hour.
+    async fn start(&self, wanted: &AwaitedImage) -> Result<Option<Job>, JobError> {
+        // The kubelet will report a wrong name.
+        let Ok(image) = wanted.image.parse() else {
+            return Ok(None);
+        };
+        let architecture = wanted.architecture.as_ref();
+        let platform = architecture.and_then(|it| format!("linux/{it}").parse().ok());
+        let (actor, hour) = (actor(wanted), (now_seconds() / 3600).to_string());
+        let job = self
+            .jobs
+            .preheat_seeds(image, platform, &actor, &hour)
+            .await?;
+        match job.phase() {
+            JobPhase::Cancelled => self.jobs.retry(&job.id, &actor).await.map(Some),
+            _ => Ok(Some(job)),
+        }
+    }
+
+    fn note(&mut self, image: AwaitedImage, job: Option<Job>) {
+        let mut items = job.iter().flat_map(|job| &job.items);
+        let progress = match items.find(|item| item.state == ItemState::Done) {
+            Some(item) => SeedProgress::Held(item.held.total_bytes),
+            None if job.as_ref().is_some_and(|job| !job.is_ended()) => SeedProgress::Fetching,
+            None => SeedProgress::Unable,
+        };
+        if let Some(job) = job.filter(|job| !job.is_ended()) {
+            self.running.insert(image.clone(), job.id);
+        }
+        self.progress.insert(image, progress);
+    }
+}
+
+fn actor(image: &AwaitedImage) -> String {
+    format!("kubernetes/{}", image.namespace)
+}
