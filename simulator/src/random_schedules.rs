@@ -15,6 +15,8 @@ use crate::tests::{number, run};
 const DEFAULT_RUNS: u64 = 12;
 /// The pieces that may be read twice, for each layer and for each fault.
 const SPARE_PIECES: u64 = 2;
+/// Without ranges a trial cannot split a layer, and 1/N of the image may be read twice.
+const SPARE_SHARE_WITHOUT_RANGES: u64 = 8;
 
 struct Schedule {
     rng: SimRng,
@@ -111,7 +113,11 @@ fn while_contact_holds_upstream_sends_one_copy() {
         let report = run(&schedule.flags);
         let piece = Geometry::of(schedule.size / schedule.layers).piece_length();
         let extra = (number(&report, "/bytes_from/upstream") - schedule.size as f64) / piece as f64;
-        let allowed = (SPARE_PIECES * (schedule.layers + schedule.faults)) as f64;
+        let of_trials = match schedule.flags.contains("--no-ranges") {
+            true => schedule.size / SPARE_SHARE_WITHOUT_RANGES / piece,
+            false => 0,
+        };
+        let allowed = (SPARE_PIECES * (schedule.layers + schedule.faults) + of_trials) as f64;
         match report.is_complete() && extra <= allowed {
             true => Ok(()),
             false => Err(format!(

@@ -35,8 +35,10 @@ const TRIAL_LENGTH: Duration = Duration::from_secs(8);
 const MAX_TRIAL_BYTES: u64 = 64 << 20;
 /// Without ranges, a trial has at most 1/N of the content.
 const DUPLICATED_SHARE: u64 = 8;
-/// The time between two trials of a reader that gets bytes, and of one that gets none.
+/// The time between two trials of a reader that gets bytes, and of one that gets none. The first doubles with each trial that
+/// has read bytes twice.
 const PAUSE: Duration = Duration::from_secs(30);
+const MAX_DOUBLINGS: u32 = 4;
 const PAUSE_IF_SILENT: Duration = Duration::from_secs(1);
 /// Nodes repeat a complaint with each report.
 const COMPLAINT_LIFETIME: Duration = Duration::from_secs(2);
@@ -53,6 +55,7 @@ struct PastTrials {
     ended_at: Duration,
     /// Challengers that have not kept up. It selects the next one.
     failures: usize,
+    duplicates: u32,
 }
 
 #[derive(Debug)]
@@ -112,13 +115,12 @@ impl Trials {
     }
 
     fn may_challenge(&self, now: Duration, lease: &GrantedLease) -> bool {
-        let pause = if lease.pace.is_silent(now) {
-            PAUSE_IF_SILENT
-        } else {
-            PAUSE
+        let pause = |past: &PastTrials| match lease.pace.is_silent(now) {
+            true => PAUSE_IF_SILENT,
+            false => PAUSE * (1 << past.duplicates.min(MAX_DOUBLINGS)),
         };
         let past = self.past.get(&lease.holder);
-        past.is_none_or(|past| now >= past.ended_at + pause)
+        past.is_none_or(|past| now >= past.ended_at + pause(past))
             && self
                 .running
                 .values()
@@ -298,6 +300,8 @@ impl SchedulerState {
         } else if self.hosts.get(trial.reader).is_some() {
             let past = self.trials.past.entry(trial.reader).or_default();
             past.ended_at = now;
+            let is_duplicate = !trial.plan.is_split && trial.challenger_bytes > 0;
+            past.duplicates = past.duplicates.saturating_add(is_duplicate.into());
             past.failures += usize::from(verdict == Verdict::NoBetter);
         }
         if verdict == Verdict::NoBetter {

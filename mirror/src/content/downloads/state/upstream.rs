@@ -129,6 +129,8 @@ pub(super) enum OwnRead {
 #[derive(Debug)]
 struct RunningRangeRead {
     pieces: Range<u32>,
+    /// The piece after the last one that it has delivered. It does not report those that the node holds already.
+    position: u32,
     stage: RangeReadStage,
     /// Since when it delays a client.
     in_the_way_since: Option<Duration>,
@@ -418,8 +420,12 @@ impl UpstreamReader {
             return;
         }
         let is_beyond = |read: &RunningRangeRead| {
-            let next = core.held.end_of_run(read.pieces.start);
-            if next >= read.pieces.end || assigned.iter().any(|range| range.contains(&next)) {
+            // The node may have got the pieces behind its lease from their new reader already.
+            let of = |index| assigned.iter().find(|range| range.contains(&index));
+            let held_until =
+                |range: &Range<u32>| range.end.min(core.held.end_of_run(read.position));
+            let next = of(read.position).map_or(read.position, held_until);
+            if next >= read.pieces.end || of(next).is_some() {
                 return false;
             }
             let rest = core.geometry.bytes_of_run(next, read.pieces.end - next);
@@ -436,6 +442,7 @@ impl UpstreamReader {
         let is_additional = !self.reads.is_empty();
         let running = RunningRangeRead {
             pieces: pieces.clone(),
+            position: pieces.start,
             stage: RangeReadStage::Requested { at: core.now },
             in_the_way_since: None,
         };
@@ -499,10 +506,11 @@ impl UpstreamReader {
         {
             *pieces += 1;
         }
-        let mut reads = self.reads.values();
+        let mut reads = self.reads.values_mut();
         let Some(read) = reads.find(|read| read.pieces.contains(&index)) else {
             return;
         };
+        read.position = read.position.max(index + 1);
         let RangeReadStage::Answered { at, latency } = read.stage else {
             return;
         };

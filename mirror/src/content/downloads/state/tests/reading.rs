@@ -380,6 +380,21 @@ fn a_lease_that_shrinks_stops_what_is_outside_it() {
 }
 
 #[test]
+fn a_read_stops_at_the_end_of_its_lease_although_the_node_holds_the_rest() {
+    let mut download = download(17);
+    download.apply(at(0), lease(1, vec![0..16]));
+    download.apply(at(1), lease(1, vec![0..8]));
+    for index in 8..16 {
+        download.apply(at(2), DownloadEvent::Arrived { index });
+    }
+    for index in 0..8 {
+        let actions = download.apply(at(3), DownloadEvent::ReadPiece { index });
+        let is_cancelled = actions.contains(&DownloadAction::CancelRead(1));
+        assert_eq!(is_cancelled, index == 7, "{index}: {actions:?}");
+    }
+}
+
+#[test]
 fn a_reader_of_all_pieces_follows_parents_only_when_its_lease_ends_or_shrinks() {
     let subscribed = |actions: Vec<DownloadAction>| -> Vec<String> {
         let parents = actions.into_iter().filter_map(|action| match action {
