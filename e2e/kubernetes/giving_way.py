@@ -1,13 +1,16 @@
 """The scenes in which unpacking must stay out of the workloads' way. They use the release of starts.py."""
 
 import json
+import re
 import signal
 import time
 
 from cluster import PASSWORD, PRIVATE, USER, Cluster, run, wait_for
-from release import helm
+from release import helm, kubectl, rolled_out
 from starts import (
+    PINNED,
     REGISTRIES,
+    TAINT,
     TIMEOUT,
     VALUES_FILE,
     apply,
@@ -17,6 +20,7 @@ from starts import (
     image_ids,
     install,
     log_in,
+    node_states,
     preheat,
     team,
     workload,
@@ -106,21 +110,52 @@ def slow_registry(cluster: Cluster) -> None:
     team("delete", "daemonset/rolling")
 
 
-def turned_off(cluster: Cluster) -> None:
-    """A pod that Darner has left in a team's namespace goes when rollouts are turned off."""
+def silent_watch(cluster: Cluster) -> None:
+    """The startup taint is removed in time although the controllers' connections to the API server have gone silent."""
     install(cluster)
-    run("kubectl", "create", "namespace", "left")
+    controllers = ("get", "pods", "--selector=app.kubernetes.io/component=controller")
+    addresses = kubectl(*controllers, "--output=jsonpath={.items[*].status.podIP}").split()
+    peers = re.findall(
+        r"([\d.]+)\]?:(\d+) *$", run("ss", "-Htn", "state", "established", "( sport = :6443 )"), re.MULTILINE
+    )
+    rules = [
+        f"to {address} ipproto tcp sport 6443 dport {port} blackhole" for address, port in peers if address in addresses
+    ]
+    assert len(rules) >= len(addresses), peers
+    for rule in rules:
+        run("ip", "rule", "add", *rule.split())
+    node = cluster.nodes[0].name
+    run("kubectl", "taint", "node", node, f"{TAINT}:NoSchedule")
+    wait_for(
+        "the taint to go", 60, lambda: TAINT not in run("kubectl", "get", "node", node, "--output=jsonpath={.spec}")
+    )
+    for rule in rules:
+        run("ip", "rule", "del", *rule.split())
+
+
+def turned_off(cluster: Cluster) -> None:
+    """A pod that Darner has left goes when rollouts are turned off. Jobs go on after one of their namespaces is deleted."""
+    install(cluster)
+    for namespace in ("left", "preview"):
+        run("kubectl", "create", "namespace", namespace)
     roll_out(cluster, "left", "missing", PRIVATE, **HELD)
     wait_for("a pull", TIMEOUT, lambda: unpack_pods("left"))
     # Darner loses the right to delete the pod, as it does in the upgrade.
     run("kubectl", "delete", "clusterrolebinding", "darner-darner-rollouts")
     time.sleep(5)
     assert unpack_pods("left")
-    helm("upgrade", f"--values={VALUES_FILE}", "--set=rollouts.enabled=false", seconds=TIMEOUT)
+    changes = ("--set=rollouts.enabled=false", "--set=unpack.namespaces={team,preview}")
+    helm("upgrade", f"--values={VALUES_FILE}", *changes, seconds=TIMEOUT)
     wait_for_no_pulls("left")
+    run("kubectl", "delete", "namespace", "preview")
+    kubectl("delete", "pods", "--selector=app.kubernetes.io/component=manager")
+    rolled_out(TIMEOUT)
+    log_in()
+    wait_for("all nodes", TIMEOUT, lambda: list(node_states().values()) == ["up"] * (len(cluster.nodes) + 1))
+    preheat(PINNED[0], "--to=nodes")
     helm("upgrade", f"--values={VALUES_FILE}", seconds=TIMEOUT)
     log_in()
     run("kubectl", "delete", "namespace", "left", "--wait=false")
 
 
-SCENES = [no_room, quotas_and_budgets, pin_of_a_private_image, slow_registry, turned_off]
+SCENES = [no_room, quotas_and_budgets, pin_of_a_private_image, slow_registry, silent_watch, turned_off]

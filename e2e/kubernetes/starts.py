@@ -283,6 +283,12 @@ def pins(cluster: Cluster) -> None:
     """A node that joins later unpacks the images that are pinned for its label, and follows their tags."""
     node, _ = late_node(cluster)
     wait_for("the pinned images", TIMEOUT, lambda: set(PINNED) <= image_ids(node).keys())
+
+    def times(reason: str, prefix: str) -> list[str]:
+        found = (it for it in events(f"reason={reason}") if it["source"].get("host") == node.name)
+        return [it["firstTimestamp"] for it in found if it["involvedObject"]["name"].startswith(prefix)]
+
+    assert max(times("Started", "first")) < min(times("Pulling", "darner-unpack-")), "a pin came before the first pod"
     before = image_ids(node)
     for image in PINNED:
         cluster.push(image)

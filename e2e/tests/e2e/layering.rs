@@ -139,7 +139,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
         &[
             "mirror/src/sources/upstream",
             "manager/src/oidc",
-            "manager/src/kubernetes/taint",
+            "manager/src/kubernetes/mirrors",
             "service/src/traces/client",
         ],
     ),
