@@ -300,10 +300,20 @@ fn a_grant_expires_after_an_hour() {
         }
         // The content is still cached for clients that the registry authorises.
         upstream.on().await?;
-        let before = upstream.request_log().blob_bytes(&image);
+        // The 416 of a check has an error text as its body.
+        let reads = || {
+            let requests = image
+                .blobs
+                .iter()
+                .flat_map(|blob| upstream.request_log().of_blob(&blob.digest));
+            requests
+                .filter(|request| matches!(request.status, 200 | 206))
+                .count()
+        };
+        let before = reads();
         let [alice, stranger] = clients_at(24 * 60 + 1)?;
         alice.pull(&image).await?;
-        ensure!(upstream.request_log().blob_bytes(&image) == before);
+        ensure!(reads() == before, "{}", upstream.request_log().describe());
         let refused = stranger.get(&blob).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         Ok(())
