@@ -148,6 +148,8 @@ fn a_data_directory_is_made_for_its_owner() {
                 HostsFileOutcome::Unchanged
             );
         }
+        // A user namespace has no such user.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
         Err(error) => assert_eq!(error.kind(), io::ErrorKind::PermissionDenied),
     }
 }
