@@ -62,6 +62,8 @@ def time_without_pod(cluster: Cluster, image: str, annotation: str | None) -> li
     """How long each node lacks its pod in a rolling update of a DaemonSet, in the order of the update."""
     apply(starts.workload("DaemonSet", "timed", annotation=annotation, minReadySeconds=MIN_READY_SECONDS))
     team("rollout", "status", "daemonset/timed", "--timeout=120s")
+    # Darner skips a node that lists the image, and a kubelet lists a removed one for up to 40 s.
+    wait_for("nodes without the image", 60, lambda: not annotation or image not in team("get", "nodes", "-o", "json"))
     old, deleted = pods_by_node(cluster), {}
     team("set", "image", "daemonset/timed", f"app={image}")
 
