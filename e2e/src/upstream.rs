@@ -76,9 +76,21 @@ enum ProxyHost {
 
 impl TestUpstream {
     /// Checks that upstream has sent the image once, and at most a hundredth of it again.
+    ///
+    /// On a slow link a second node may try the reader's last pieces. If the link then becomes fast, upstream has sent those
+    /// pieces before the reader can close its response. So an upstream that was throttled may send a twentieth again.
     pub fn check_read_once(&self, image: &TestImage) -> Result<()> {
         let ratio = self.request_log().ratio(image);
-        ensure!(ratio <= 1.01, "{ratio}:\n{}", self.request_log().describe());
+        let limit = if self.state.link.was_throttled() {
+            1.05
+        } else {
+            1.01
+        };
+        ensure!(
+            ratio <= limit,
+            "{ratio}:\n{}",
+            self.request_log().describe()
+        );
         Ok(())
     }
 

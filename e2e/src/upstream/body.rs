@@ -35,6 +35,11 @@ impl ProxyLink {
         usage.bytes_per_second = bytes_per_second;
     }
 
+    /// Whether a body has waited for the link.
+    pub(super) fn was_throttled(&self) -> bool {
+        self.state.lock().free_at.is_some()
+    }
+
     pub(super) fn pause(&self, lasts: Duration) {
         self.state.lock().free_at = Some(Instant::now() + lasts);
     }
