@@ -18,6 +18,7 @@ use darner_service::telemetry::with_causes;
 use futures_util::{StreamExt as _, stream};
 use kube::Client;
 
+use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
 use crate::members::Members;
 
@@ -58,6 +59,7 @@ pub(crate) fn start_in_manager(
     settings: &Settings,
     members: &Members,
     jobs: &Jobs,
+    images: &ImageCatalogHandle,
     health: &ProcessHealth,
     shutdown: &ProcessShutdown,
 ) -> Result<(), ControllerStartError> {
@@ -71,7 +73,7 @@ pub(crate) fn start_in_manager(
         .then(|| start_watch(settings, health, shutdown))
         .transpose()?;
     if let Some(watch) = watch.clone() {
-        let driver = PullDriver::new(watch, kubernetes, Some(jobs.clone()))?;
+        let driver = PullDriver::new(watch, kubernetes, Some((jobs.clone(), images.clone())))?;
         spawn(shutdown, driver.run());
     }
     if kubernetes.mirror_daemon_set.is_some() || kubernetes.seed_stateful_set.is_some() {

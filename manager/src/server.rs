@@ -195,7 +195,7 @@ impl ManagerInstance {
         let mut served = Api::new(parts, shutdown.clone());
         served.join_address = JoinAddress::new(manager, rpc.address());
         let tls = tls(manager)?;
-        kubernetes::start_in_manager(settings, &members, &jobs, health, shutdown)?;
+        kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
         Ok(Self {
             served,
             invitation,

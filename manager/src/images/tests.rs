@@ -355,3 +355,22 @@ fn an_index_is_known_by_the_images_it_lists() {
     };
     assert_eq!(names(&catalog, Visibility::Public, &of_index).len(), 2);
 }
+
+#[test]
+fn an_image_has_a_size_once_a_node_holds_all_of_it() {
+    let mut catalog = Catalog::default();
+    let size = |catalog: &Catalog, name: &str, architecture| {
+        catalog.size_if_held(&name.parse().unwrap(), architecture)
+    };
+    let report = |blobs| full_report(vec![held("a", "team/app", true, blobs)], vec![facts("a")]);
+    catalog.apply(&node("one"), report(&[true, false, true]));
+    assert_eq!(size(&catalog, "team/app", None), None);
+    catalog.apply(&node("one"), report(&[true; 3]));
+    assert_eq!(size(&catalog, "team/app", Some("amd64")), Some(600));
+    assert_eq!(
+        size(&catalog, &format!("team/app@{}", digest("a")), None),
+        Some(600)
+    );
+    assert_eq!(size(&catalog, "team/app", Some("arm64")), None);
+    assert_eq!(size(&catalog, "team/app:2", None), None);
+}

@@ -10,6 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName};
+use darner_proto::oci::ImageName;
 use darner_proto::pulls::display_name;
 
 use super::catalog::{Catalog, CatalogImage};
@@ -210,19 +211,7 @@ impl Catalog {
 
     /// Whether a node holds a public image of this repository, and if `reference` is given, with that tag or digest.
     pub fn is_public(&self, repository: &Repository, reference: Option<&Reference>) -> bool {
-        // A repository's images are adjacent, on both sides of any key.
-        let digest = Digest::sha256(&[]);
-        let middle = (
-            repository.clone(),
-            ImageKey {
-                digest,
-                private: false,
-            },
-        );
-        let is_own = |((name, _), _): &(&(Repository, ImageKey), _)| name == repository;
-        let before = self.by_name.range(..&middle).rev().take_while(is_own);
-        let all = before.chain(self.by_name.range(&middle..).take_while(is_own));
-        let mut public = all.filter_map(|(_, id)| self.images.get(id).filter(|it| !it.key.private));
+        let mut public = self.images_of(repository).filter(|it| !it.key.private);
         public.any(|image| match reference {
             Some(Reference::Tag(tag)) => image
                 .names
@@ -233,6 +222,42 @@ impl Catalog {
             }
             None => true,
         })
+    }
+
+    /// The bytes of the image of this name, if a node holds all of it. Without `architecture`, any platform counts.
+    pub fn size_if_held(&self, name: &ImageName, architecture: Option<&str>) -> Option<u64> {
+        let repository = &name.repository;
+        let is_named = |image: &&CatalogImage| match &name.reference {
+            Reference::Tag(tag) => self.tags_of(image, repository).contains(&tag.to_string()),
+            Reference::Digest(digest) => {
+                image.key.digest == *digest || image.indexes.contains(digest)
+            }
+        };
+        let held = self.images_of(repository).filter(|it| it.complete > 0);
+        let facts = held.filter(is_named).filter_map(|it| it.facts.as_ref());
+        // An image outside an index runs wherever it is pulled, and may name no platform.
+        let fitting = facts.filter(|facts| {
+            let own = facts.platform.split('/').nth(1);
+            own.zip(architecture).is_none_or(|(own, it)| own == it)
+        });
+        let sizes = fitting.map(|facts| facts.blobs.iter().map(|blob| blob.size));
+        sizes.map(|it| it.fold(0, u64::saturating_add)).max()
+    }
+
+    fn images_of<'a>(
+        &'a self,
+        repository: &'a Repository,
+    ) -> impl Iterator<Item = &'a CatalogImage> {
+        // A repository's images are adjacent, on both sides of any key.
+        let key = ImageKey {
+            digest: Digest::sha256(&[]),
+            private: false,
+        };
+        let middle = (repository.clone(), key);
+        let is_own = move |((name, _), _): &(&(Repository, ImageKey), _)| name == repository;
+        let before = self.by_name.range(..&middle).rev().take_while(is_own);
+        let all = before.chain(self.by_name.range(&middle..).take_while(is_own));
+        all.filter_map(|(_, id)| self.images.get(id))
     }
 
     /// Whether the node reports its images to this manager.

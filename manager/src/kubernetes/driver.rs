@@ -18,6 +18,7 @@ use super::rollouts::{self, RolloutFacts, RolloutPull, SeedProgress};
 use super::seeding::ImageSeeder;
 use super::watch::ClusterWatch;
 use super::{ControllerStartError, concurrently, publish};
+use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
 use crate::jobs::kubelet::{KubeletOutcome, KubeletPull};
 
@@ -61,13 +62,13 @@ impl PullDriver {
     pub(super) fn new(
         watch: ClusterWatch,
         settings: &KubernetesSettings,
-        jobs: Option<Jobs>,
+        manager: Option<(Jobs, ImageCatalogHandle)>,
     ) -> Result<Self, ControllerStartError> {
         Ok(Self {
             pods: PullPods::new(watch.clone(), settings)?,
             watch,
-            seeder: jobs.clone().map(ImageSeeder::new),
-            jobs,
+            jobs: manager.as_ref().map(|(jobs, _)| jobs.clone()),
+            seeder: manager.map(|(jobs, images)| ImageSeeder::new(jobs, images)),
             job_namespaces: settings.unpack_namespaces.clone(),
             rollouts_account: settings.rollouts_account.clone(),
             queue: PullQueue::new(AdmissionRules::of(settings)),

@@ -29,6 +29,8 @@ pub(super) enum SeedProgress {
     Held(u64),
     /// The seeds lack credentials, or there are none.
     Unable,
+    /// As [`SeedProgress::Unable`], but a mirror holds an image of that name whole, with this size.
+    OnMirror(u64),
 }
 
 /// What the pulls depend on, beside the cluster's objects.
@@ -81,14 +83,16 @@ pub(super) fn pulls(cluster: &ClusterObjects, facts: &RolloutFacts<'_>) -> Vec<R
     let pulls = new.into_iter().filter_map(|new| {
         let image = &new.container.image;
         let seeds = (facts.seeds)(&new.awaited());
+        let is_starting = starting.contains(image);
         let bytes = match seeds {
             SeedProgress::Held(bytes) => Some(bytes),
-            SeedProgress::Fetching | SeedProgress::Unable => None,
+            // Without a pod that has just pulled it, the tag may have moved since.
+            SeedProgress::OnMirror(bytes) if is_starting || running.contains(image) => Some(bytes),
+            _ => None,
         };
         let is_held = bytes.is_some() || running.contains(image);
-        let goes_first =
-            seeds == SeedProgress::Unable && new.workload.is_paused && !starting.contains(image);
-        let needs_secret = new.has_pull_secrets() && bytes.is_none();
+        let goes_first = seeds != SeedProgress::Fetching && new.workload.is_paused && !is_starting;
+        let needs_secret = new.has_pull_secrets() && !matches!(seeds, SeedProgress::Held(_));
         let account = facts
             .account
             .filter(|_| !needs_secret && !facts.refused.contains(image));

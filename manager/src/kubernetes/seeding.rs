@@ -6,6 +6,7 @@ use darner_service::clock::now_seconds;
 use darner_service::telemetry::with_causes;
 
 use super::rollouts::{AwaitedImage, SeedProgress};
+use crate::images::ImageCatalogHandle;
 use crate::jobs::job::{ItemState, Job, JobPhase};
 use crate::jobs::{JobError, Jobs, MAX_RUNNING};
 
@@ -14,25 +15,35 @@ const MAX_JOBS: usize = MAX_RUNNING / 4;
 
 pub(super) struct ImageSeeder {
     jobs: Jobs,
+    images: ImageCatalogHandle,
     progress: BTreeMap<AwaitedImage, SeedProgress>,
     /// The ids of the jobs that have not ended.
     running: BTreeMap<AwaitedImage, String>,
 }
 
 impl ImageSeeder {
-    pub(super) fn new(jobs: Jobs) -> Self {
+    pub(super) fn new(jobs: Jobs, images: ImageCatalogHandle) -> Self {
         Self {
             jobs,
+            images,
             progress: BTreeMap::new(),
             running: BTreeMap::new(),
         }
     }
 
     pub(super) fn progress(&self, image: &AwaitedImage) -> SeedProgress {
-        self.progress
-            .get(image)
-            .copied()
-            .unwrap_or(SeedProgress::Fetching)
+        match self.progress.get(image).copied() {
+            Some(SeedProgress::Unable) => self
+                .size_on_mirrors(image)
+                .map_or(SeedProgress::Unable, SeedProgress::OnMirror),
+            progress => progress.unwrap_or(SeedProgress::Fetching),
+        }
+    }
+
+    fn size_on_mirrors(&self, image: &AwaitedImage) -> Option<u64> {
+        let name = image.image.parse().ok()?;
+        self.images
+            .with_state(|catalog| catalog.size_if_held(&name, image.architecture.as_deref()))
     }
 
     /// Starts one more job, and follows the others. The job for an image that is neither wanted nor `is_in_use` is cancelled.

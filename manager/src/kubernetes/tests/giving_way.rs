@@ -48,6 +48,16 @@ fn a_rollout_waits_until_the_seeds_or_a_pod_have_its_image() {
 }
 
 #[test]
+fn a_private_rollout_begins_when_the_first_pods_mirror_has_the_image() {
+    let mut cluster = rollout(None, Some("true"));
+    assert_eq!(pulls_of(&cluster, SeedProgress::OnMirror(7), &[]), []);
+    add_pod(&mut cluster, "a", "web:2", waiting("ContainerCreating", ""));
+    let pulls = pulls_of(&cluster, SeedProgress::OnMirror(7), &[]);
+    assert_eq!(namespaces(&pulls), ["team"; 3]);
+    assert!(pulls[0].facts.is_held && pulls[0].facts.bytes == Some(7));
+}
+
+#[test]
 fn one_node_goes_first_with_the_private_image_of_a_paused_rollout() {
     let (mut cluster, mut queue) = (rollout(None, Some("true")), PullQueue::default());
     assert_eq!(pulls_of(&cluster, SeedProgress::Unable, &[]), []);
