@@ -387,6 +387,7 @@ def start_control_plane(api):
         "--authorization-mode=RBAC",
         f"--cert-dir={PLACE}/apiserver",
         "--etcd-servers=http://127.0.0.1:2379",
+        "--feature-gates=ImageVolume=true",
         "--kubelet-preferred-address-types=InternalIP",
         "--service-account-issuer=https://kubernetes.default.svc",
         f"--service-account-key-file={settings}/accounts.key",

@@ -8,6 +8,7 @@ import time
 from cluster import PASSWORD, PRIVATE, USER, Cluster, run, wait_for
 from release import helm, kubectl, rolled_out
 from starts import (
+    PAUSE,
     PINNED,
     REGISTRIES,
     TAINT,
@@ -21,10 +22,12 @@ from starts import (
     install,
     log_in,
     node_states,
+    pod,
     preheat,
     team,
     workload,
 )
+from webhook import rewriting
 
 HELD = {"updateStrategy": {"type": "OnDelete"}}
 
@@ -110,6 +113,44 @@ def slow_registry(cluster: Cluster) -> None:
     team("delete", "daemonset/rolling")
 
 
+def rewritten_images(cluster: Cluster) -> None:
+    """A workload whose pods a webhook gives other images is in no rollout."""
+    install(cluster)
+    old, new = "registry.k8s.io/", "ghcr.io/"
+    cluster.push(PAUSE.replace(old, new))
+    named = f"{old}team/rewritten:1"
+    for image in (named, named.replace(old, new)):
+        cluster.push(image)
+    with rewriting("team", old, new):
+        probe = ("create", "--dry-run=server", "--filename=-", "--output=json")
+        wait_for("the webhook", TIMEOUT, lambda: new in team(*probe, input=json.dumps(pod("probe", [PAUSE]))))
+        daemon_set = workload("DaemonSet", "rewritten")
+        daemon_set["spec"]["template"]["spec"]["containers"][0]["image"] = named
+        apply(daemon_set)
+        team("rollout", "status", "daemonset/rewritten", f"--timeout={TIMEOUT}s")
+        # A real rollout that began later shows that Darner has looked at the first workload.
+        cluster.push("docker.io/team/later:2")
+        roll_out(cluster, "team", "later", "docker.io", **HELD)
+        event("later", "UnpackedAhead")
+    assert not events("involvedObject.name=rewritten,reason=UnpackedAhead")
+    assert not any(named in image_ids(node) for node in cluster.nodes)
+    team("delete", "daemonsets", "rewritten", "later")
+
+
+def image_volume(cluster: Cluster) -> None:
+    """The image of a volume that a template gains is unpacked ahead, with the workload's pull secret."""
+    install(cluster)
+    image = f"{PRIVATE}/team/weights:1"
+    cluster.push(image)
+    apply(workload("DaemonSet", "volume", **HELD))
+    pods = ("get", "pods", "--selector=app=volume")
+    wait_for("the pods", TIMEOUT, lambda: team(*pods).count("Running") == len(cluster.nodes))
+    volumes = [{"name": "weights", "image": {"reference": image}}]
+    team("patch", "daemonset/volume", "--patch", json.dumps({"spec": {"template": {"spec": {"volumes": volumes}}}}))
+    wait_for("the image on all nodes", TIMEOUT, lambda: all(image in image_ids(node) for node in cluster.nodes))
+    team("delete", "daemonset/volume")
+
+
 def silent_watch(cluster: Cluster) -> None:
     """The startup taint is removed in time although the controllers' connections to the API server have gone silent."""
     install(cluster)
@@ -158,4 +199,13 @@ def turned_off(cluster: Cluster) -> None:
     run("kubectl", "delete", "namespace", "left", "--wait=false")
 
 
-SCENES = [no_room, quotas_and_budgets, pin_of_a_private_image, slow_registry, silent_watch, turned_off]
+SCENES = [
+    no_room,
+    quotas_and_budgets,
+    pin_of_a_private_image,
+    slow_registry,
+    rewritten_images,
+    image_volume,
+    silent_watch,
+    turned_off,
+]
