@@ -30,13 +30,13 @@ extraObjects: []
 # - name: acme.azurecr.io                # ECR, Artifact Registry and ACR need an entry only for settings like these
 #   cloud_identity: true                 # logs in as the pod or the node; see serviceAccount below
 #   open_repositories: [team/app]        # every client of the nodes may read these, with this entry's credentials
-# - name: "*"                            # every other registry that images are pulled from
-#   private: true                        # also those in private networks
 # Also mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper, as in docs/how-to/registries.md, private-images.md and outages.md.
 # - name: "*.dkr.ecr.us-east-1.amazonaws.com"  # each registry called so, at https:// and its name
 #   private: true                              # they may have addresses of private networks
 #   keep_private_on_node: true                 # nodes do not share their private images
 upstreams: []
+# Mirrors also serve registries that are neither built in nor in `upstreams`.
+unnamedRegistries: true
 # The registry meant by requests that name none (dockerd names none).
 defaultUpstream: docker.io
 
@@ -207,6 +207,8 @@ mirror:
   hostPath: /var/lib/darner
   # Leaves it there when the chart is uninstalled.
   keepData: false
+  # Mirrors also trust the certificate authorities of their node. An init container without privileges copies them from /etc.
+  nodeTrustStore: true
   # For public and private content together. store.private_capacity in `settings` gives private content separate space.
   capacity: 20GiB
   # Percent of the node's disk that the mirror keeps free, whatever its capacity. It must be above the kubelet's eviction

@@ -18,11 +18,14 @@ mod clusters;
 mod collection;
 mod disk;
 mod images;
+mod import;
+mod imports;
 mod job_tables;
 mod job_target;
 mod jobs;
 pub(crate) mod live_names;
 mod login;
+mod mirror_client;
 mod name_list;
 mod nodes;
 mod output;
@@ -84,6 +87,8 @@ pub(crate) enum ClusterCommand {
     Nodes(ApiCommand<nodes::NodesArgs>),
     /// List the images on nodes, and remove them
     Images(ApiCommand<images::ImagesCommand>),
+    /// Bring images from a disk into the cluster, so that nodes need no registry
+    Import(ApiCommand<import::ImportArgs>),
     /// Show which nodes have an image, are pulling it, and lack it
     Rollout(ApiCommand<rollout::RolloutArgs>),
     /// List recent pulls, and show why one was slow or bypassed the mirror
@@ -126,8 +131,9 @@ impl ClusterCommand {
             Self::Preheat(it) => return it.command.run(&it.flags.session()?).await,
             Self::Job(it) => return it.command.run(&it.flags.session()?).await,
             Self::Rollout(it) => return it.command.run(&it.flags.session()?).await,
+            Self::Import(it) => return it.command.run(&it.flags).await,
             Self::Nodes(it) => it.command.run(&it.flags.session()?).await?,
-            Self::Images(it) => it.command.run(&it.flags.session()?).await?,
+            Self::Images(it) => it.command.run(it.flags).await?,
             Self::Pulls(it) => it.command.run(&it.flags).await?,
             Self::Savings(it) => it.command.run(&it.flags).await?,
             Self::Disk(it) => it.command.run(&it.flags).await?,

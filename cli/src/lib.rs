@@ -21,6 +21,7 @@ mod doctor;
 mod file_lock;
 mod flags;
 mod get;
+mod import;
 mod join;
 mod leave;
 mod limits;

@@ -52,6 +52,7 @@ mod step;
 pub(crate) mod test_pull;
 #[cfg(test)]
 mod tests;
+mod trust_store;
 pub(crate) mod watch;
 
 use crate::run::{OutputFormat, result, say, say_lines};

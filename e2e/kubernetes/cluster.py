@@ -291,13 +291,14 @@ def write_settings(token):
     settings.mkdir(parents=True)
     run("openssl", "genrsa", "-out", settings / "accounts.key", "2048")
     names = ",".join(f"DNS:{name}" for name in HOSTS)
-    # Self-signed, so that trusting it trusts nothing else.
-    run(
-        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"),
-        *("-days", "2", "-subj", "/CN=registries", "-addext", f"subjectAltName={names}"),
-        *("-addext", "basicConstraints=critical,CA:FALSE"),
-        *("-keyout", settings / "registry.key", "-out", settings / "registry.pem"),
-    )
+    # Self-signed, so that trusting one trusts nothing else. Darner's image lacks that of the private registry.
+    for name in ("registry", "private"):
+        run(
+            *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"),
+            *("-days", "2", "-subj", f"/CN={name}", "-addext", f"subjectAltName={names}"),
+            *("-addext", "basicConstraints=critical,CA:FALSE"),
+            *("-keyout", settings / f"{name}.key", "-out", settings / f"{name}.pem"),
+        )
     (settings / "tokens.csv").write_text(f"{token},admin,admin,system:masters\n")
     hosts = {"localhost": "127.0.0.1"} | HOSTS
     (settings / "hosts").write_text("".join(f"{address} {name}\n" for name, address in hosts.items()))
@@ -351,7 +352,10 @@ def write_settings(token):
     (settings / "passwords").write_text(f"{USER}:{PASSWORD_HASH}\n")
     documents["private.yaml"] = documents["registry.yaml"] | {
         "storage": {"filesystem": {"rootdirectory": str(PLACE / "private")}},
-        "http": documents["registry.yaml"]["http"] | {"addr": ":5443"},
+        "http": {
+            "addr": ":5443",
+            "tls": {"certificate": str(settings / "private.pem"), "key": str(settings / "private.key")},
+        },
         "auth": {"htpasswd": {"realm": "private", "path": str(settings / "passwords")}},
     }
     for name, document in documents.items():
@@ -424,7 +428,8 @@ def push(name, layers, config):
     writer.finish(writer.image(layers, config))
     # skopeo resolves names with /etc/hosts. A bind mount in a namespace leaves the machine's file unchanged.
     hosts = PLACE / "settings/hosts"
-    certificates = {"SSL_CERT_FILE": str(PLACE / "settings/registry.pem")}
+    registry = "private" if name.startswith(PRIVATE) else "registry"
+    certificates = {"SSL_CERT_FILE": str(PLACE / f"settings/{registry}.pem")}
     login = f"--dest-creds={USER}:{PASSWORD}" if name.startswith(PRIVATE) else ""
     copy = f"mount --bind {hosts} /etc/hosts && skopeo --insecure-policy copy -q {login} oci:{layout} docker://{name}"
     run("unshare", "--mount", "sh", "-c", copy, env=os.environ | certificates)

@@ -12,7 +12,7 @@ from cluster import CONTROL_PLANE, TOOLS, Cluster, Node, run, wait_for
 
 PORT = 8099
 # The release's second upstream.
-VALUES = ("--set=upstreams[1].name=huggingface.co", f"--set=upstreams[1].url=http://{CONTROL_PLANE}:{PORT}")
+VALUES = ("--set=upstreams[0].name=huggingface.co", f"--set=upstreams[0].url=http://{CONTROL_PLANE}:{PORT}")
 MODEL, COMMIT, TOKEN = "Team/Gated", "1" * 40, "hf_user"
 WEIGHTS = os.urandom(8 << 20)
 HASH = hashlib.sha256(WEIGHTS).hexdigest()

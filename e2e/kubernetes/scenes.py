@@ -15,6 +15,7 @@ import benchmark
 import giving_way
 import model_pods
 import starts
+import without_registry
 from cluster import (
     CONSOLE,
     CONTROL_PLANE,
@@ -446,10 +447,9 @@ def private_pulls(cluster):
 
 @scene
 def install(cluster):
-    """A new install reuses the remaining volumes. A wildcard upstream mirrors registries in a private network."""
+    """A new install reuses the remaining volumes. It mirrors private registries whose certificate only the nodes trust."""
     with Pulls("helm install", cluster.nodes):
-        own_registry = ("--set=upstreams[0].name=*", "--set=upstreams[0].private=true")
-        helm("install", "--create-namespace", "--set=models.enabled=true", *own_registry, *model_pods.VALUES)
+        helm("install", "--create-namespace", "--set=models.enabled=true", *model_pods.VALUES)
     pulls(cluster, "registry.example.com", "registry.example.com")
     private_pulls(cluster)
     models = kubectl("get", "service", "darner-models", "--output=jsonpath={.spec.clusterIP}")
@@ -473,7 +473,7 @@ def without_servers(cluster):
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
 
 
-scenes += starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
+scenes += [without_registry.imports] + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
 
 
 def is_open(file):

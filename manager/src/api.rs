@@ -25,6 +25,7 @@ use crate::database::ManagerDatabase;
 use crate::figures::NodeCounterTracker;
 use crate::hooks::Hooks;
 use crate::images::ImageCatalogHandle;
+use crate::imports::Imports;
 use crate::jobs::Jobs;
 use crate::jobs::pins::Pins;
 use crate::jobs::schedules::Schedules;
@@ -45,6 +46,7 @@ pub(crate) mod concealed;
 mod etag;
 pub(crate) mod health;
 pub(crate) mod images;
+pub(crate) mod imports;
 pub(crate) mod jobs;
 pub(crate) mod join;
 pub(crate) mod listener;
@@ -101,6 +103,7 @@ pub struct Api {
     pub hooks: Hooks,
     pub counters: NodeCounterTracker,
     pub images: ImageCatalogHandle,
+    pub imports: Imports,
     pub pulls: PullHistory,
     pub removals: Removals,
     /// Running downloads between nodes.
@@ -162,6 +165,7 @@ impl Api {
             oidc,
         } = parts;
         Self {
+            imports: Imports::new(database.clone(), members.clone()),
             members,
             clusters,
             pulls: PullHistory::new(database.clone()),
@@ -243,6 +247,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(get, "/upstreams", overview::upstreams),
         route!(get, "/images", images::list),
         route!(get, "/images/{digest}", images::show),
+        route!(get, "/imports", imports::list),
         route!(get, "/rollout", rollout::show),
         route!(get, "/pulls", pulls::list),
         route!(get, "/pulls/{id}", pulls::show),
@@ -278,6 +283,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
     ];
     let operator = vec![
         route!(delete, "/images/{digest}", removals::remove),
+        route!(delete, "/imports", imports::remove),
         route!(delete, "/nodes/{id}", members::remove_node),
         route!(get, "/removals", removals::list),
         route!(get, "/removals/{number}", removals::show),
@@ -294,6 +300,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(delete, "/schedules/{name}", schedules::remove),
     ];
     let admin = vec![
+        route!(post, "/imports", imports::add),
         route!(post, "/nodes/{id}/revoke", join::revoke_node),
         route!(get, "/join-tokens", join::list),
         route!(post, "/join-tokens", join::create),

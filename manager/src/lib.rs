@@ -23,6 +23,7 @@ pub mod database;
 pub mod figures;
 pub mod hooks;
 pub mod images;
+pub mod imports;
 pub mod jobs;
 pub mod kubernetes;
 pub mod members;

@@ -29,6 +29,7 @@ use tonic::{Request, Response, Status};
 use crate::authority::{self, Authority};
 use crate::figures::NodeCounterTracker;
 use crate::images::ImageCatalogHandle;
+use crate::imports::Imports;
 use crate::jobs::Jobs;
 use crate::members::{ConfigurationWatch, Members};
 use crate::membership::{MAX_MIRRORS, MemberKey, MembershipRefusal};
@@ -70,6 +71,7 @@ struct ManagerService {
     jobs: Jobs,
     counters: NodeCounterTracker,
     images: ImageCatalogHandle,
+    imports: Imports,
     removals: Removals,
     watchers: Arc<Semaphore>,
     metrics: ManagerMetrics,
@@ -87,6 +89,7 @@ pub(crate) struct RpcParts {
     pub(crate) removals: Removals,
     pub(crate) counters: NodeCounterTracker,
     pub(crate) images: ImageCatalogHandle,
+    pub(crate) imports: Imports,
     pub(crate) pull_reports: PullReportQueue,
     pub(crate) metrics: ManagerMetrics,
 }
@@ -101,6 +104,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         removals,
         counters,
         images,
+        imports,
         pull_reports,
         metrics,
     } = parts;
@@ -109,6 +113,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
     };
     let catalog = catalog::CatalogService {
         images: images.clone(),
+        imports: imports.clone(),
         members: members.clone(),
     };
     let authority = AuthorityServer::new(authority::rpc::AuthorityService {
@@ -121,6 +126,7 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         jobs,
         counters,
         images,
+        imports,
         removals,
         watchers: Arc::new(Semaphore::new(MAX_WATCHERS)),
         metrics,
@@ -216,6 +222,9 @@ impl Manager for ManagerService {
             known,
             orders: orders.iter().map(Into::into).collect(),
             pins: self.jobs.pins_of(&key),
+            imports: self
+                .imports
+                .keep_alive(&key, request.imports.filter(|_| known)),
             holdings: self.images.sequence(&key),
             removals: removals.iter().map(Into::into).collect(),
             keep_alive_ms: interval.map_or(0, ms),

@@ -271,6 +271,7 @@ impl ManagerInstance {
             removals: removals.clone(),
             counters: counters.clone(),
             images: images.clone(),
+            imports: served.imports.clone(),
             metrics,
         };
         let serving = rpc::serve(rpc, parts, shutdown.clone());
@@ -286,6 +287,7 @@ impl ManagerInstance {
             drop(guard);
         });
         shutdown.spawn(served.schedules.clone().run(shutdown.clone()));
+        shutdown.spawn(served.imports.clone().run(shutdown.clone()));
         shutdown.spawn(served.pins.clone().run(shutdown.clone()));
         shutdown.spawn(served.clusters.clone().run(shutdown.clone()));
         let api = match tls {

@@ -9,6 +9,7 @@ pub(crate) mod blocked;
 pub mod downloads;
 mod flights;
 pub(crate) mod holdings;
+pub mod imports;
 pub mod names;
 pub(crate) mod prefetch;
 pub(crate) mod pulls;

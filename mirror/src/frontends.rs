@@ -7,6 +7,7 @@
 pub(crate) mod accounting;
 pub(crate) mod clients;
 pub mod files;
+pub(crate) mod imports;
 pub(crate) mod models;
 pub mod peers;
 pub mod proxy;

@@ -8,12 +8,10 @@ use std::sync::Arc;
 
 use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
-use darner_proto::pattern::RegistryPattern;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
 use darner_service::directory::orders::Orders;
 use darner_service::directory::{Directory, DirectoryError};
-use darner_service::gossip::GossipHandle;
 use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::ProcessIdentity;
 use darner_service::identity::local::LocalError;
@@ -31,6 +29,7 @@ use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::DownloadMetrics;
 use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
 use crate::content::holdings::{HeldImagesReporter, StoreScanner};
+use crate::content::imports::{ImportSpreader, ImportsFileError, KnownImports};
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
 use crate::content::removal::Remover;
@@ -83,6 +82,7 @@ pub struct MirrorServer {
     held_images_reporter: HeldImagesReporter,
     runtime: Option<(RuntimeContent, RuntimeImageList, HealthPart)>,
     remover: Remover,
+    imports: (ImportSpreader, ContentService, HealthPart),
     listening: ListenMetrics,
     part: HealthPart,
     shutdown: ProcessShutdown,
@@ -96,6 +96,8 @@ pub enum MirrorStartError {
         #[source]
         source: StoreError,
     },
+    #[error("cannot open the list of imported images")]
+    Imports(#[from] ImportsFileError),
     #[error("cannot set up an upstream")]
     Upstream(#[source] UpstreamError),
     #[error("private content cannot be served")]
@@ -144,6 +146,7 @@ impl MirrorServer {
     ) -> Result<Self, MirrorStartError> {
         let part = health.part("mirror");
         let store = open_store(settings, metrics).await?;
+        let known_imports = KnownImports::open(&settings.data_dir, &store)?;
         let bandwidth = Bandwidth::new(&settings.limits, metrics);
         let upstreams = upstreams(settings, metrics, shutdown)?.limited(bandwidth.clone());
         let signer = signer(settings)?;
@@ -152,7 +155,7 @@ impl MirrorServer {
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
         let offers = PrivateOffers::default();
-        let held = inventory(&store, &offers, pieces_metrics.clone());
+        let held = inventory(&store, &offers, &known_imports, pieces_metrics.clone());
         let gossip = gossip(settings, &me, &identity, metrics, shutdown);
         let schedulers = schedulers(&directory, gossip.as_ref());
         let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
@@ -176,6 +179,13 @@ impl MirrorServer {
         PortCheck::start(&swarm, &peers, health, shutdown);
         let private = PrivateContent::open(settings, &identity, &parts, offers, metrics).await?;
         let downloads = Downloads::new(parts.clone());
+        let imports = ImportSpreader {
+            known: known_imports,
+            manager: directory.imports().cloned(),
+            gossip,
+            swarm: swarm.clone(),
+            peers: peers.clone(),
+        };
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let blocked = rules.blocked().clone();
         let content = ContentService::new(
@@ -183,6 +193,7 @@ impl MirrorServer {
             downloads.clone(),
             private.clone(),
             blocked,
+            imports.known.clone(),
             metrics,
         );
         let repair = Repair::new(
@@ -195,15 +206,17 @@ impl MirrorServer {
         let scanner = StoreScanner::new(
             &store,
             private.as_ref().map(PrivateContent::store),
+            &imports.known,
             content.pulls(),
         );
-        let clients = ClientListeners::bind(settings, &content, &parts, &scanner, metrics).await?;
+        let clients =
+            ClientListeners::bind(settings, &content, &parts, &scanner, &imports, metrics).await?;
         let serving = serving(
             settings,
             (&downloads, &parts),
             &content,
             resolver.clone(),
-            gossip,
+            &imports,
             pieces_metrics,
         );
         let for_nodes = private
@@ -220,6 +233,7 @@ impl MirrorServer {
             held_images_reporter: HeldImagesReporter::new(scanner, &directory),
             runtime: runtime(settings, health, &store, private.as_ref(), resolver),
             remover: remover(&store, private.as_ref(), &directory),
+            imports: (imports, content.clone(), health.part("imports")),
             store,
             private,
             swarm,
@@ -256,6 +270,7 @@ impl MirrorServer {
             held_images_reporter,
             runtime,
             remover,
+            imports,
             listening,
             part,
             shutdown,
@@ -279,6 +294,7 @@ impl MirrorServer {
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
         shutdown.spawn(held_images_reporter.report_changes(shutdown.clone()));
         shutdown.spawn(remover.carry_out(shutdown.clone()));
+        keep_imports(imports, &shutdown);
         if let Some((content, images, health)) = runtime {
             shutdown.spawn(content.follow(health, shutdown.clone()));
             shutdown.spawn(images.learn(shutdown.clone()));
@@ -297,6 +313,22 @@ impl MirrorServer {
             store.flush().await;
         });
     }
+}
+
+/// Follows the list of imported images and keeps their copies, until the process drains.
+fn keep_imports(
+    (imports, content, health): (ImportSpreader, ContentService, HealthPart),
+    shutdown: &ProcessShutdown,
+) {
+    health.ready();
+    let ending = shutdown.clone();
+    shutdown.spawn(async move {
+        tokio::select! {
+            () = imports.run() => {}
+            () = content.keep_copies_of_imports(health) => {}
+            () = ending.draining() => {}
+        }
+    });
 }
 
 /// Follows the container runtime's content, if the settings name its directory.
@@ -338,15 +370,15 @@ fn upstreams(
     metrics: &MetricsRegistry,
     shutdown: &ProcessShutdown,
 ) -> Result<Upstreams, MirrorStartError> {
-    let mut patterns = settings.upstreams.iter().map(|upstream| &upstream.name);
-    if !patterns.any(RegistryPattern::matches_all) {
-        tracing::info!(
-            "images of registries that are neither built in nor have an [[upstream]] are not mirrored; add one with name = \"*\" to mirror every registry"
-        );
-    }
     figures::report_open_repositories(&settings.upstreams, metrics);
     let upstreams = Upstreams::new(&settings.upstreams, metrics, shutdown);
-    let upstreams = upstreams.and_then(|all| all.with_clouds(settings.mirror.role));
+    let role = settings.mirror.role;
+    let mut upstreams = upstreams.and_then(|all| all.with_clouds(role));
+    // A seed needs them for other nodes, whatever its own listener.
+    let registry = &settings.registry;
+    if registry.serves_unnamed(role) {
+        upstreams = upstreams.and_then(|all| all.with_unnamed(role));
+    }
     let routed = upstreams.and_then(|all| all.routed(&settings.routes));
     routed.map_err(MirrorStartError::Upstream)
 }
@@ -371,7 +403,7 @@ fn serving(
     (downloads, parts): (&Downloads, &DownloadDependencies),
     content: &ContentService,
     resolver: Resolver,
-    gossip: Option<GossipHandle>,
+    imports: &ImportSpreader,
     metrics: PiecesMetrics,
 ) -> PeerServerState {
     PeerServerState {
@@ -385,7 +417,8 @@ fn serving(
         holds: Arc::new(Semaphore::new(MAX_HOLDS)),
         bandwidth: parts.bandwidth.clone(),
         metrics,
-        gossip,
+        gossip: imports.gossip.clone(),
+        imports: imports.clone(),
         shutdown: parts.shutdown.clone(),
     }
 }

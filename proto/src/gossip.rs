@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::id::{HostId, MAX_LABELS, Role, parse_address};
+use crate::id::{Host, HostId, MAX_LABELS, Role, parse_address};
 use crate::invalid::Invalid;
 use crate::wire;
 
@@ -39,6 +39,21 @@ pub struct MemberDetails {
     pub role: Role,
     /// Location labels such as `zone` and `rack`, and any others that the operator set.
     pub labels: BTreeMap<String, String>,
+}
+
+impl Member {
+    /// The member as a target of requests; `None` if only its id is known.
+    pub fn host(&self) -> Option<Host> {
+        let details = self.details.clone()?;
+        Some(Host {
+            id: self.id.clone(),
+            address: details.address,
+            role: details.role,
+            labels: details.labels,
+            signing_key: None,
+            upload_slots: 0,
+        })
+    }
 }
 
 impl MemberDetails {

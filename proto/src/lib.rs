@@ -17,6 +17,7 @@ pub mod gossip;
 pub mod holdings;
 pub mod hub;
 pub mod id;
+pub mod imports;
 pub mod invalid;
 pub mod manager;
 pub mod name;

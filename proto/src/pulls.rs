@@ -187,6 +187,8 @@ pub struct PullId(u64);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodePulls {
     pub node: String,
+    #[serde(default)]
+    pub has_manager: bool,
     /// Running and ended pulls, the latest first.
     pub items: Vec<PullRecord>,
     /// Private records that were left off for lack of the token.

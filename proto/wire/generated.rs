@@ -1494,6 +1494,9 @@ pub struct KeepAliveRequest {
     /// What the host lacks although it works; hosts of earlier versions send none.
     #[prost(message, repeated, tag = "6")]
     pub shortcomings: ::prost::alloc::vec::Vec<Shortcoming>,
+    /// The last KeepAliveReply.imports whose list the node has. Left out by schedulers, and by nodes of earlier versions.
+    #[prost(fixed64, optional, tag = "7")]
+    pub imports: ::core::option::Option<u64>,
 }
 /// A degraded part of a host: the host still serves without it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1610,6 +1613,9 @@ pub struct KeepAliveReply {
     /// The pins that select the host, as the job in their orders' ids. It evicts the content of these orders last.
     #[prost(string, repeated, tag = "6")]
     pub pins: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The summary of the manager's list of imported images.
+    #[prost(fixed64, tag = "7")]
+    pub imports: u64,
 }
 /// Removes content that was held when the removal was requested.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2693,6 +2699,12 @@ impl GossipKind {
         }
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportsMessage {
+    /// An ImportExchange of src/imports/list.rs.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub json: ::prost::bytes::Bytes,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HoldingsReport {
     #[prost(string, tag = "1")]
@@ -2885,6 +2897,27 @@ pub mod catalog_client {
             req.extensions_mut().insert(GrpcMethod::new("darner.v1.Catalog", "Tell"));
             self.inner.unary(req, path, codec).await
         }
+        /// One step of the exchange by which the node gets the list of imported images.
+        pub async fn imports(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ImportsMessage>,
+        ) -> std::result::Result<tonic::Response<super::ImportsMessage>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/darner.v1.Catalog/Imports",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("darner.v1.Catalog", "Imports"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2905,6 +2938,11 @@ pub mod catalog_server {
             &self,
             request: tonic::Request<super::HoldingsReport>,
         ) -> std::result::Result<tonic::Response<super::HoldingsReply>, tonic::Status>;
+        /// One step of the exchange by which the node gets the list of imported images.
+        async fn imports(
+            &self,
+            request: tonic::Request<super::ImportsMessage>,
+        ) -> std::result::Result<tonic::Response<super::ImportsMessage>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct CatalogServer<T> {
@@ -3010,6 +3048,49 @@ pub mod catalog_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TellSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/darner.v1.Catalog/Imports" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportsSvc<T: Catalog>(pub Arc<T>);
+                    impl<T: Catalog> tonic::server::UnaryService<super::ImportsMessage>
+                    for ImportsSvc<T> {
+                        type Response = super::ImportsMessage;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ImportsMessage>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Catalog>::imports(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -27,7 +27,7 @@ mod value;
 pub use fault::{ConfigError, SettingFault, SettingOrigin, StartFault};
 pub use listeners::listeners;
 pub use sections::MAX_REQUESTS;
-pub use upstreams::{HUB, KNOWN, default_connections, is_given, known_url, of_clouds};
+pub use upstreams::{HUB, KNOWN, default_connections, is_given, known_url, of_unlisted};
 
 /// The command that the settings are for; some defaults and rules depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -34,6 +34,7 @@ use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 
 pub mod holdings;
+pub mod imports;
 pub mod leave;
 mod manager_problem;
 pub mod orders;
@@ -157,7 +158,7 @@ impl Directory {
                 stored: Arc::new(stored),
                 identity: identity.clone(),
             },
-            directory.links.clone(),
+            &mut directory.links,
         );
         shutdown.spawn(session.run(shutdown.clone()));
         Ok(directory)
@@ -209,6 +210,11 @@ impl Directory {
             .following
             .current()
             .or_else(|| links.registration.current())
+    }
+
+    /// The manager's list of imported images; `None` without a manager.
+    pub fn imports(&self) -> Option<&imports::ManagerImports> {
+        self.links.imports.as_ref()
     }
 
     /// The orders of the manager; empty without one.

@@ -20,7 +20,7 @@ pub mod own_address;
 pub mod pem;
 pub mod postgres_url;
 pub mod printable;
-mod replace;
+pub mod replace;
 pub mod secret;
 pub mod settings;
 pub mod shutdown;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Writes `bytes` to `path` with mode 0600. A crash leaves the old file or the new one: it is written
 /// to a temporary file, synced and renamed, and the directory is synced.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut partial = path.to_owned();
     partial.add_extension("new");
     let mut options = OpenOptions::new();

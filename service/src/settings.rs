@@ -99,6 +99,9 @@ pub struct RegistrySettings {
     pub listen: SocketAddr,
     /// Registry for requests that do not name one. Default: `"docker.io"`.
     pub default_upstream: RegistryName,
+    /// Also mirrors registries that are neither built in nor have an `[[upstream]]`, if `listen` is a loopback address.
+    /// They may be in a private network; a seed then leaves them to the mirrors. Default: `true`.
+    pub unnamed_registries: bool,
     /// A client gets headers or an error within this time. Default: `"10s"`.
     pub first_byte_timeout: Duration,
     /// Requests in progress at once; more wait. A response that is sent from a file does not count. Default:
@@ -112,6 +115,13 @@ pub struct RegistrySettings {
     /// do. If this is set, `/v2/` asks every client for a token; clients without credentials get an anonymous
     /// one. Needs `tls` unless `listen` is a loopback address.
     pub logins: Vec<RegistryName>,
+}
+
+impl RegistrySettings {
+    /// A seed also reads such registries for mirrors, wherever it listens for clients.
+    pub fn serves_unnamed(&self, role: Role) -> bool {
+        self.unnamed_registries && (self.listen.ip().is_loopback() || role == Role::Seed)
+    }
 }
 
 /// `[[upstream]]`: a registry. Those that are built in need no entry.

@@ -170,6 +170,9 @@ capacity = {{ .capacity | default (include "darner.volumeCapacity" .persistence)
 {{- define "darner.upstreams" -}}
 [registry]
 default_upstream = {{ .Values.defaultUpstream | quote }}
+{{- if eq (toString .Values.unnamedRegistries) "false" }}
+unnamed_registries = false
+{{- end }}
 {{- range $index, $upstream := .Values.upstreams }}
 
 [[upstream]]

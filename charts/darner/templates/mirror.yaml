@@ -83,6 +83,18 @@ spec:
             - { name: data, mountPath: /var/lib/darner }
             - { name: containerd-metadata, mountPath: /host/containerd/metadata, readOnly: true }
         {{- end }}
+        {{- if .Values.mirror.nodeTrustStore }}
+        # Copies the certificate authorities that the node trusts. The mirror itself does not see the node's /etc.
+        - name: trust-store
+          image: {{ include "darner.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: ["setup", "trust-store", "--root=/host"]
+          resources: {{- toYaml .Values.mirror.setupResources | nindent 12 }}
+          securityContext: {{- include "darner.roleSecurity" (list . "mirror") | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/darner }
+            - { name: node-etc, mountPath: /host/etc, readOnly: true }
+        {{- end }}
         {{- if $setsDiscard }}
         - name: discard-layers
           {{- include "darner.hostContainer" (list .) | nindent 10 }}
@@ -98,6 +110,9 @@ spec:
             - { name: DARNER_PIECES__ADVERTISE, value: "[$(HOST_IP)]:{{ .Values.mirror.piecesPort }}" }
             - { name: DARNER_REGISTRY__LISTEN, value: "127.0.0.1:{{ .Values.mirror.registryPort }}" }
             - { name: DARNER_ADMIN__LISTEN, value: "[$(HOST_IP)]:{{ .Values.mirror.adminPort }}" }
+            {{- if .Values.mirror.nodeTrustStore }}
+            - { name: SSL_CERT_DIR, value: "/etc/ssl/certs:/var/lib/darner/node-authorities" }
+            {{- end }}
             {{- with .Values.models }}
             {{- if .enabled }}
             - { name: DARNER_MODELS__LISTEN, value: "[$(HOST_IP)]:{{ .port }}" }
@@ -138,6 +153,10 @@ spec:
         {{- include "darner.volumes" (list . "mirror") | nindent 8 }}
         - name: data
           hostPath: { path: {{ .Values.mirror.hostPath }}, type: DirectoryOrCreate }
+        {{- if .Values.mirror.nodeTrustStore }}
+        - name: node-etc
+          hostPath: { path: /etc, type: Directory }
+        {{- end }}
         {{- if .Values.mirror.containerd.configure }}
         - name: certs
           hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }

@@ -90,6 +90,16 @@ pub(crate) enum ClientError {
     },
     #[error("{0}")]
     Usage(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+pub(super) fn typed<T: serde::de::DeserializeOwned>(response: Value) -> Result<T, ClientError> {
+    serde_json::from_value(response).map_err(|error| {
+        ClientError::Usage(format!(
+            "the manager's response cannot be read: {error}; use the same version of darner"
+        ))
+    })
 }
 
 fn why_unreachable(error: &reqwest::Error) -> String {

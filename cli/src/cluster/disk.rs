@@ -6,8 +6,8 @@ use darner_proto::id::HostId;
 use serde_json::json;
 
 use super::client::ClientError;
+use super::mirror_client::MirrorFlags;
 use super::output::print_line;
-use super::pull_source::PullSourceFlags;
 use super::savings::print_answer;
 use super::table::ColumnFit::{Omit, Shorten};
 use super::table::{CliTable, column, formatted};
@@ -39,7 +39,7 @@ pub(crate) struct DiskArgs {
     #[arg(long, value_name = "KEY", default_value = "size")]
     sort: DiskOrder,
     #[command(flatten)]
-    source: PullSourceFlags,
+    source: MirrorFlags,
 }
 
 impl DiskArgs {
@@ -51,7 +51,7 @@ impl DiskArgs {
                     .disk(node)
                     .await?
             }
-            None => self.source.mirror()?.disk().await?,
+            None => self.source.client()?.disk().await?,
         };
         if self.sort == DiskOrder::LastUsed {
             disk.usage.items.sort_by_key(|item| item.last_used_ms);

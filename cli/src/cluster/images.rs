@@ -1,6 +1,7 @@
 //! `darner images`: which nodes hold which images.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -12,9 +13,12 @@ use serde_json::{Value, json};
 use super::cells::{self, elements, printable, short_digest, tagged_names, text};
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
+use super::imports::{IMPORTS, ImportRegister};
+use super::mirror_client::MirrorFlags;
+use super::pull_source::PullSource;
 use super::table::ColumnFit::{Below, Omit, Shorten};
 use super::table::{CliTable, column, formatted};
-use super::{live_names, paths};
+use super::{ClusterFlags, live_names, paths};
 
 /// Minimum number of digits of a full digest.
 const FULL_DIGEST: usize = 64;
@@ -114,6 +118,11 @@ pub(crate) struct ImagesCommand {
     /// Only images on this node
     #[arg(long, value_name = "ID", add = live_names::nodes())]
     node: Option<String>,
+    /// Only the images of darner import. Without a manager, only these are listed
+    #[arg(long, conflicts_with_all = ["digest", "node"])]
+    imported: bool,
+    #[command(flatten)]
+    mirror: MirrorFlags,
 }
 
 #[derive(Debug, Args)]
@@ -130,7 +139,7 @@ enum ImagesSubcommand {
     /// Remove an image from every node
     ///
     /// Each node removes the manifest and the layers that no other image needs, at once or when it is up again. The
-    /// digest of an index removes the images of all its platforms.
+    /// digest of an index removes the images of all its platforms. An imported image loses its names too.
     Rm {
         #[command(flatten)]
         image: ImageDigestArg,
@@ -145,7 +154,46 @@ enum ImagesSubcommand {
 }
 
 impl ImagesCommand {
-    pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
+    pub(super) async fn run(self, flags: ClusterFlags) -> Result<(), ClientError> {
+        let register = self.register(flags.login_file.as_deref()).await?;
+        let has_manager = matches!(register, ImportRegister::Manager(_));
+        match &self.command {
+            None if self.imported || !has_manager => {
+                let mut rows = register.list().await?;
+                rows.retain(|row| self.name.iter().all(|part| row.name.contains(part)));
+                flags
+                    .output
+                    .list(&IMPORTS, rows.iter().map(|row| json!(row)).collect());
+                return Ok(());
+            }
+            Some(ImagesSubcommand::Rm { image, .. })
+                if register.remove(&image.digest, &flags.output).await? =>
+            {
+                return Ok(());
+            }
+            _ => {}
+        }
+        let ImportRegister::Manager(client) = register else {
+            return Err(ClientError::Failed(
+                "this cluster has no manager, so it can only list and remove imported images, by the names that darner images shows".to_owned(),
+            ));
+        };
+        let output = flags.output;
+        self.run_at_manager(&ApiSession { client, output }).await
+    }
+
+    /// The manager, unless a mirror says that the cluster has none.
+    async fn register(&self, login: Option<&Path>) -> Result<ImportRegister, ClientError> {
+        match self.mirror.open(login)? {
+            PullSource::Manager(client) => Ok(ImportRegister::Manager(client)),
+            PullSource::Mirror(mirror) => match ImportRegister::of_mirror(&mirror, login).await {
+                Err(_) if !self.mirror.names_a_mirror() => Err(ClientError::NoLogin),
+                register => register,
+            },
+        }
+    }
+
+    async fn run_at_manager(self, api: &ApiSession) -> Result<(), ClientError> {
         match self.command {
             None => {
                 let filter = json!({ "name": self.name, "digest": self.digest, "node": self.node });

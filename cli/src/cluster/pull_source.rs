@@ -2,112 +2,41 @@
 //!
 //! A mirror sends its plain records and totals. The manager's own code turns them into the API's answers.
 
-use std::fs;
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
-use clap::Args;
 use darner_manager::pulls::query::{PeriodQuery, PullQuery};
 use darner_manager::pulls::totals::{BypassList, Savings};
 use darner_manager::pulls::views::{DiskView, PullView};
 use darner_proto::id::HostId;
-use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId, TOKEN_FILE};
+use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId};
 use darner_service::clock::now_ms;
-use darner_service::telemetry::with_causes;
-use reqwest::{Method, StatusCode, Url};
+use reqwest::{Method, StatusCode};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::client::{ClientError, ManagerApiClient, env_directory, login_file};
+use super::client::{ClientError, ManagerApiClient, login_file, typed};
+use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::paths;
-use crate::pull::client::parse_mirror;
 use crate::run::say;
 
 pub(super) const PULLS: &str = "/api/v1/pulls";
-const LOCAL_MIRROR: &str = "http://127.0.0.1:7420";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Debug, Args)]
-pub(super) struct PullSourceFlags {
-    /// Ask this mirror instead of the manager [default without a login: http://127.0.0.1:7420]
-    #[arg(long, global = true, display_order = 98, value_name = "URL", value_parser = parse_mirror)]
-    via: Option<Box<Url>>,
-    /// That mirror's data_dir, whose token shows private names [default: /var/lib/darner or ~/.local/state/darner]
-    #[arg(long, global = true, display_order = 99, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-}
 
 pub(super) enum PullSource {
     Manager(ManagerApiClient),
-    Mirror(MirrorRecordsClient),
+    Mirror(MirrorClient),
 }
 
-pub(super) struct MirrorRecordsClient {
-    url: String,
-    token: Option<String>,
-}
-
-impl PullSourceFlags {
+impl MirrorFlags {
     /// The manager, unless a flag names a mirror or the user has never logged in.
     pub(super) fn open(&self, login: Option<&Path>) -> Result<PullSource, ClientError> {
-        if self.via.is_none() && self.data_dir.is_none() && login_file(login).is_ok() {
+        if !self.names_a_mirror() && login_file(login).is_ok() {
             match ManagerApiClient::logged_in(login) {
                 Err(ClientError::NoLogin) if login.is_none() => {}
                 client => return client.map(PullSource::Manager),
             }
         }
-        self.mirror().map(PullSource::Mirror)
+        self.client().map(PullSource::Mirror)
     }
-
-    pub(super) fn mirror(&self) -> Result<MirrorRecordsClient, ClientError> {
-        let token = match &self.data_dir {
-            Some(directory) => {
-                let path = directory.join(TOKEN_FILE);
-                let unreadable = |error| {
-                    ClientError::Usage(format!(
-                        "--data-dir: {} cannot be read: {error}",
-                        path.display()
-                    ))
-                };
-                Some(fs::read_to_string(&path).map_err(unreadable)?)
-            }
-            // This host's token goes to no other host unasked.
-            None if self.via.as_deref().is_none_or(is_loopback) => default_token(),
-            None => None,
-        };
-        let url = self.via.as_deref().map_or(LOCAL_MIRROR, Url::as_str);
-        Ok(MirrorRecordsClient {
-            url: url.trim_end_matches('/').to_owned(),
-            token,
-        })
-    }
-}
-
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost"
-        || host
-            .parse()
-            .is_ok_and(|address: IpAddr| address.is_loopback())
-}
-
-/// The newest token in the default data directories: each start of a mirror writes one.
-fn default_token() -> Option<String> {
-    let home = || Some(env_directory("HOME")?.join(".local/state"));
-    let states = env_directory("XDG_STATE_HOME")
-        .or_else(home)
-        .into_iter()
-        .chain(["/var/lib".into()]);
-    let tokens = states.filter_map(|state| {
-        let path = state.join("darner").join(TOKEN_FILE);
-        Some((
-            fs::metadata(&path).ok()?.modified().ok()?,
-            fs::read_to_string(path).ok()?,
-        ))
-    });
-    tokens.max().map(|(_, token)| token)
 }
 
 impl PullSource {
@@ -213,15 +142,7 @@ async fn ask(
         .await
 }
 
-fn typed<T: DeserializeOwned>(response: Value) -> Result<T, ClientError> {
-    serde_json::from_value(response).map_err(|error| {
-        ClientError::Usage(format!(
-            "the manager's response cannot be read: {error}; use the same version of darner"
-        ))
-    })
-}
-
-impl MirrorRecordsClient {
+impl MirrorClient {
     pub(super) async fn disk(&self) -> Result<DiskView, ClientError> {
         let records: NodePulls = self.get(PULLS_PATH).await?;
         Ok(DiskView::new(
@@ -249,35 +170,5 @@ impl MirrorRecordsClient {
             ));
         }
         Ok(records)
-    }
-
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        // The token is for the mirror only.
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none());
-        let http = http
-            .timeout(REQUEST_TIMEOUT)
-            .build()
-            .map_err(ClientError::Http)?;
-        let mut request = http.get(format!("{}{path}", self.url));
-        if let Some(token) = &self.token {
-            request = request.bearer_auth(token.trim());
-        }
-        let failed = |error: reqwest::Error| ClientError::MirrorUnreachable {
-            mirror: self.url.clone(),
-            why: with_causes(&error.without_url()),
-        };
-        let response = request.send().await.map_err(failed)?;
-        match response.status() {
-            StatusCode::OK => response.json().await.map_err(failed),
-            status => Err(ClientError::Refused {
-                status,
-                detail: format!(
-                    "the mirror at {} shows no records; it must run this version, and other hosts need --data-dir",
-                    self.url
-                ),
-            }),
-        }
     }
 }

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 use super::cells::{self, elements, printable, text};
 use super::client::ClientError;
 use super::collection::ApiCollection;
+use super::mirror_client::MirrorFlags;
 use super::output::print_line;
-use super::pull_source::{self, PullSourceFlags};
+use super::pull_source::{self};
 use super::savings::{PeriodArgs, print_answer};
 use super::table::ColumnFit::{Below, Omit, Shorten};
 use super::table::{CliTable, column, formatted};
@@ -120,7 +121,7 @@ pub(crate) struct PullsCommand {
     #[arg(long, value_name = "N", default_value = "50", value_parser = clap::value_parser!(u16).range(1..=1000))]
     limit: u16,
     #[command(flatten)]
-    source: PullSourceFlags,
+    source: MirrorFlags,
 }
 
 #[derive(Debug, Subcommand)]

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::ClusterFlags;
 use super::cells::{self, elements, printable, text};
 use super::client::ClientError;
+use super::mirror_client::MirrorFlags;
 use super::output::{OutputFlags, print_line};
-use super::pull_source::PullSourceFlags;
 use super::table::ColumnFit::{Omit, Shorten};
 use super::table::{CliTable, column, formatted};
 
@@ -49,7 +49,7 @@ pub(crate) struct SavingsArgs {
     #[command(flatten)]
     period: PeriodArgs,
     #[command(flatten)]
-    source: PullSourceFlags,
+    source: MirrorFlags,
 }
 
 impl PeriodArgs {

@@ -11,7 +11,7 @@ use darner_proto::id::Role;
 use darner_proto::name::{Reference, RegistryName, RepositoryName};
 use darner_proto::oci::ImageName;
 use darner_service::cloud;
-use darner_service::config::{HUB, KNOWN, of_clouds};
+use darner_service::config::{HUB, KNOWN, of_unlisted};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::{self, Settings};
 use darner_service::shutdown::ProcessShutdown;
@@ -39,7 +39,18 @@ const PROBE: (&str, &str) = ("library/hello-world", "latest");
 pub(super) async fn run_checks(settings: &Settings, images: &[ImageName]) -> Vec<Finding> {
     let metrics = MetricsRegistry::default();
     let upstreams = Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default());
-    let upstreams = match upstreams.and_then(|all| all.with_clouds(settings.mirror.role)) {
+    let (role, serves_unnamed) = (
+        settings.mirror.role,
+        settings.registry.serves_unnamed(settings.mirror.role),
+    );
+    let upstreams = upstreams.and_then(|all| all.with_clouds(role));
+    let upstreams = match upstreams.and_then(|all| {
+        if serves_unnamed {
+            all.with_unnamed(role)
+        } else {
+            Ok(all)
+        }
+    }) {
         Ok(upstreams) => upstreams,
         Err(error) => {
             return vec![
@@ -48,14 +59,16 @@ pub(super) async fn run_checks(settings: &Settings, images: &[ImageName]) -> Vec
             ];
         }
     };
-    let configured = named(&settings.upstreams, images).into_iter();
+    let configured = named(&settings.upstreams, images, serves_unnamed).into_iter();
     let configured = configured.filter_map(|(name, given)| Some((given, upstreams.get(&name)?)));
     let configured: Vec<_> = configured.collect();
     let probes = configured.iter();
     let probes = probes.map(|(given, upstream)| check_upstream(given, upstream, images));
     let mut findings: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
     merge_unreachable(&mut findings);
-    findings.extend(unconfigured(&settings.upstreams, images));
+    if !serves_unnamed {
+        findings.extend(unconfigured(&settings.upstreams, images));
+    }
     findings.extend(settings.upstreams.iter().filter_map(open_repositories));
     findings.extend(left(&metrics.encode().unwrap_or_default()));
     findings.push(clock(configured.iter().map(|(_, upstream)| upstream.api())).await);
@@ -86,14 +99,15 @@ fn merge_unreachable(findings: &mut Vec<Finding>) {
 /// The fix for a registry that is not configured.
 pub(super) fn add_upstream_fix(registry: &RegistryName) -> String {
     format!(
-        "add an [[upstream]] with name = \"{registry}\", or with name = \"*\" for every registry"
+        "add an [[upstream]] for {registry} to the settings, as docs/how-to/registries.md shows"
     )
 }
 
-/// The registries named in the settings, or by an image that matches a pattern in the settings.
+/// The registries named in the settings, or by an image that the mirror would serve.
 fn named(
     upstreams: &[settings::UpstreamSettings],
     images: &[ImageName],
+    serves_unnamed: bool,
 ) -> BTreeMap<RegistryName, settings::UpstreamSettings> {
     // Most clusters need no models: the hub is checked only if its settings were changed.
     let is_set =
@@ -102,7 +116,13 @@ fn named(
     let listed = listed.filter_map(|given| given.name.single_registry());
     let names = listed.chain(images.iter().map(|image| image.repository.registry.clone()));
     names
-        .filter_map(|name| Some((name.clone(), settings_of(upstreams, &name)?)))
+        .filter_map(|name| {
+            let unnamed = || serves_unnamed.then(|| of_unlisted(Role::Mirror).of(&name));
+            Some((
+                name.clone(),
+                settings_of(upstreams, &name).or_else(unnamed)?,
+            ))
+        })
         .collect()
 }
 
@@ -114,7 +134,7 @@ fn settings_of(
     let covering = upstreams.iter().filter(|given| given.name.covers(name));
     match covering.max_by_key(|given| given.name.specificity()) {
         Some(closest) => Some(closest.of(name)),
-        None => cloud::is_registry(name.as_str()).then(|| of_clouds(Role::Mirror).of(name)),
+        None => cloud::is_registry(name.as_str()).then(|| of_unlisted(Role::Mirror).of(name)),
     }
 }
 
@@ -433,7 +453,7 @@ mod tests {
         let upstreams = [settings::UpstreamSettings::new(covering, "https://*", 1)];
         let images = ["a.r.example/b:c", "other.example/b:c", "b.azurecr.io/c"]
             .map(|image| image.parse().unwrap());
-        let named = named(&upstreams, &images);
+        let named = named(&upstreams, &images, false);
         let urls: Vec<_> = named.values().map(|given| given.url.as_str()).collect();
         assert_eq!(urls, ["https://a.r.example", "https://b.azurecr.io"]);
         assert_eq!(unconfigured(&upstreams, &images).len(), 1);

@@ -11,7 +11,7 @@ use darner_service::settings::Settings;
 
 /// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's database, or the files
 /// of other programs.
-const MIRROR_FILES: [&str; 14] = [
+const MIRROR_FILES: [&str; 16] = [
     "store",
     "private",
     "registry-tls",
@@ -25,6 +25,8 @@ const MIRROR_FILES: [&str; 14] = [
     "membership-mirror.json",
     "membership-seed.json",
     "mirror.pid",
+    "node-authorities",
+    darner_mirror::content::imports::IMPORTS_FILE,
     darner_proto::pulls::TOKEN_FILE,
 ];
 /// Extensions of those files while they are written.

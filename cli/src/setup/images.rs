@@ -1,5 +1,5 @@
-//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels. The mirror
-//! does not read this metadata itself, since it also holds the settings of every container.
+//! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels, and its images' names.
+//! The mirror does not read this metadata itself, since it also holds the settings of every container.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
+use darner_proto::oci::ImageName;
 
 use super::bolt::{BoltBucket, BoltDatabase, BoltItem};
 
@@ -43,7 +44,7 @@ pub(crate) struct RuntimeImagesArgs {
 }
 
 impl RuntimeImagesArgs {
-    /// The list: a line for each blob and repository.
+    /// The list: a line for each blob and repository, and one for each image and name.
     pub(super) fn read(&self) -> io::Result<String> {
         let mut tries = 1;
         loop {
@@ -69,6 +70,9 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
         let BoltItem::Bucket(namespace) = item else {
             continue;
         };
+        if let Some(images) = database.bucket(&namespace, "images")? {
+            lines.extend(names(&database, &images)?);
+        }
         let content = database.bucket(&namespace, "content")?;
         let blobs = match &content {
             Some(content) => database.bucket(content, "blob")?,
@@ -80,6 +84,28 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
                 .and_then(|name| name.parse().ok());
             if let (Some(digest), BoltItem::Bucket(blob)) = (digest, item) {
                 lines.extend(lines_of(&database, &digest, &blob)?);
+            }
+        }
+    }
+    Ok(lines)
+}
+
+/// The lines `image DIGEST NAME`, which earlier versions skip.
+fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<String>> {
+    let mut lines = Vec::new();
+    for (name, item) in database.items(images)? {
+        // The runtime also names each image by its id.
+        let name = String::from_utf8(name).ok().filter(|it| it.contains('/'));
+        let name = name.and_then(|it| it.parse::<ImageName>().ok());
+        let (Some(name), BoltItem::Bucket(image)) = (name, item) else {
+            continue;
+        };
+        let target = database.bucket(&image, "target")?;
+        for (key, item) in target.map_or(Ok(Vec::new()), |it| database.items(&it))? {
+            if let (b"digest", BoltItem::Value(digest)) = (&key[..], item)
+                && let Ok(digest) = String::from_utf8_lossy(&digest).parse::<Digest>()
+            {
+                lines.push(format!("image {digest} {name}\n"));
             }
         }
     }
@@ -146,10 +172,18 @@ mod tests {
             (DIGEST, BoltTestNode::Bucket(blob)),
             ("other", BoltTestNode::Bucket(vec![])),
         ];
-        let namespace = vec![(
-            "content",
-            BoltTestNode::Bucket(vec![("blob", BoltTestNode::Bucket(blobs))]),
-        )];
+        let image = || {
+            let target = vec![("digest", BoltTestNode::Value(DIGEST))];
+            BoltTestNode::Bucket(vec![("target", BoltTestNode::Bucket(target))])
+        };
+        let images = vec![("docker.io/library/a:1", image()), (DIGEST, image())];
+        let namespace = vec![
+            (
+                "content",
+                BoltTestNode::Bucket(vec![("blob", BoltTestNode::Bucket(blobs))]),
+            ),
+            ("images", BoltTestNode::Bucket(images)),
+        ];
         let version = vec![
             ("k8s.io", BoltTestNode::Bucket(namespace)),
             ("version", BoltTestNode::Value("3")),
@@ -168,7 +202,7 @@ mod tests {
         assert_eq!(
             images.read().unwrap(),
             format!(
-                "{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
+                "image {DIGEST} docker.io/library/a:1\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
             )
         );
     }

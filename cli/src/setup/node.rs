@@ -17,13 +17,14 @@ use darner_service::telemetry::with_causes;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::discard::DiscardLayersArgs;
-use super::edit::hosts::{adopt, names, strip, table};
+use super::edit::hosts::{HostFields, adopt, names, strip, table};
 use super::edit::{EditError, line_endings};
 use super::error::NodeError;
 use super::host::FileState;
 use super::images::RuntimeImagesArgs;
 use super::plan::OURS;
 use super::step::FileStep;
+use super::trust_store::TrustStoreArgs;
 use crate::run::{say, say_lines, show};
 
 #[cfg(test)]
@@ -41,6 +42,7 @@ pub(crate) enum NodeCommand {
     DataDir(DataDir),
     RuntimeImages(RuntimeImagesArgs),
     DiscardLayers(DiscardLayersArgs),
+    TrustStore(TrustStoreArgs),
 }
 
 /// Write containerd's host file for every registry into a directory, and nothing else
@@ -148,6 +150,7 @@ impl NodeCommand {
             Self::HostsFile(file) => (file.path(), file.run()?, file.missed()),
             Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
             Self::DiscardLayers(discard) => return discard.run(),
+            Self::TrustStore(store) => return Ok(copy_authorities(store)),
             Self::RuntimeImages(images) => match list_images(images) {
                 Ok((done, count)) => (images.list.clone(), done, Some(count)),
                 // As an init container, a failure would keep the mirror from starting.
@@ -171,6 +174,16 @@ impl NodeCommand {
     }
 }
 
+/// Does not fail: as an init container, that would keep the mirror from starting.
+fn copy_authorities(store: &TrustStoreArgs) -> String {
+    let (certificates, file) = (store.read(), store.file.display());
+    let count = certificates.len();
+    match write(&store.file, &String::from_iter(certificates)) {
+        Ok(_) => format!("{file}: written, with {count} certificates"),
+        Err(error) => format!("warning: {file} cannot be written: {error}"),
+    }
+}
+
 /// Also returns the number of entries, as text.
 fn list_images(images: &RuntimeImagesArgs) -> Result<(HostsFileOutcome, String), NodeError> {
     let list = images.read().map_err(NodeError::Images)?;
@@ -188,7 +201,7 @@ impl HostsFile {
 
     fn run(&self) -> Result<HostsFileOutcome, NodeError> {
         let path = self.path();
-        let table = table(&self.mirror, None);
+        let table = table(&self.mirror, &HostFields::default());
         let wanted = format!(
             "{OURS} hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n{table}"
         );
@@ -197,7 +210,8 @@ impl HostsFile {
             source,
         };
         if self.adopt {
-            let with_mirror = |text: &str| adopt(&strip(text)?, &self.mirror, None);
+            let with_mirror =
+                |text: &str| adopt(&strip(text)?, &self.mirror, &HostFields::default());
             self.edit_others(with_mirror).map_err(failed)?;
         }
         match state(&path, &wanted).map_err(failed)? {
@@ -284,7 +298,7 @@ impl HostsFile {
                 "not pulled through the mirror: {}. Each has a directory of its own beside {EVERY_REGISTRY}: \
                  remove that, run this with --adopt, or put this table before the others of the {FILE} in it:\n{}",
                 missed.join(", "),
-                table(&self.mirror, None).trim_end()
+                table(&self.mirror, &HostFields::default()).trim_end()
             )
         })
     }

@@ -32,9 +32,8 @@ pub(super) struct RuntimePlan {
 pub(crate) enum Edit {
     /// Create the file with this text.
     Own(String),
-    /// Add the mirror before the other hosts. With TLS, the path is that of the mirror's
-    /// certificate authority.
-    Hosts(Option<PathBuf>),
+    /// Add the mirror before the other hosts.
+    Hosts(hosts::HostFields),
     /// Add the mirror before the other ones.
     DaemonJson,
     /// Replace containerd's configuration by this text, which has the key for the directory of host
@@ -112,9 +111,7 @@ impl Edit {
                  hosts.toml run this with --adopt:\n{}",
                 without_comments(text)
             ))),
-            (Self::Hosts(ca), base) => {
-                hosts::adopt(base.unwrap_or_default(), mirror, ca.as_deref())
-            }
+            (Self::Hosts(fields), base) => hosts::adopt(base.unwrap_or_default(), mirror, fields),
             (Self::DaemonJson, base) => json::add(base, mirror),
             (Self::ContainerdConfig(text), _) => Ok(text.clone()),
             (Self::RegistriesYaml(registries, ca), base) => {

@@ -233,7 +233,7 @@ async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     unknown.truncate(MAX_NAMED);
     (!unknown.is_empty()).then(|| {
         let names = unknown.join(", ");
-        format!("images of {names}{more} are not mirrored. Add an [[upstream]] with name = \"*\", or one for each")
+        format!("images of {names}{more} are not mirrored. Add an [[upstream]] for each, or an entry in the chart's upstreams")
     })
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::{HttpAnswer, TestClient};
-use darner_e2e::cluster::start_up;
+use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::Scene;
 use darner_e2e::upstream::{NAME, TestUpstream};
@@ -52,8 +52,14 @@ struct Target {
 
 impl Target {
     async fn start(scene: &Scene) -> Result<Self> {
+        Self::start_with(scene, false).await
+    }
+
+    async fn start_with(scene: &Scene, serves_unnamed: bool) -> Result<Self> {
         let upstream = TestUpstream::start(scene).await?;
-        let up = start_up(scene, &upstream).await?;
+        let settings =
+            up_settings(scene, &upstream)?.set("registry.unnamed_registries", serves_unnamed);
+        let up = Darner::start(scene, "up", "up", &settings).await?;
         let address = up.address("registry")?;
         Ok(Self {
             upstream,
@@ -219,63 +225,81 @@ fn invalid_registry_names() {
 }
 
 #[test]
-fn registries_that_are_not_configured() {
-    scene::run("unknown_registries", async |scene| {
-        let mut target = Target::start(scene).await?;
-        let sentinel = Sentinel::start().await?;
-        let port = sentinel.address.port();
-        let loopback_spellings = [
-            "127.0.0.1",
-            "localhost",
-            "0.0.0.0",
-            "2130706433",
-            "0x7f000001",
-            "127.1",
-        ];
-        let loopback_hosts = format_each(&loopback_spellings, |host| format!("{host}:{port}"));
-        let other_hosts = [
-            "169.254.169.254",
-            "10.0.0.1:22",
-            "localhost",
-            "evil.test",
-            "registry.test:5000",
-            "registry.tes",
-        ];
-        let mut targets = Vec::new();
-        for ns in loopback_hosts.iter().map(String::as_str).chain(other_hosts) {
-            let escaped = ns.replace(':', "%3A");
-            targets.push(format!("/v2/test/tiny/manifests/v1?ns={escaped}"));
-            targets.push(format!("/v2/test/tiny/blobs/sha256:{HEX}?ns={ns}"));
-        }
-        let local = &loopback_hosts[0];
-        for both in [format!("{NAME}&ns={local}"), format!("{local}&ns={NAME}")] {
-            targets.push(format!("/v2/test/tiny/manifests/v1?ns={both}"));
-        }
-        // In the path such a name is a malformed repository of the default registry.
-        targets.extend(
-            loopback_hosts
-                .iter()
-                .map(|host| format!("/v2/{host}/test/tiny/manifests/v1")),
-        );
-        target.expect(&targets, &REFUSED).await?;
-        // Neither a header nor the request line can choose the host to connect to.
-        for headers in [
-            format!("X-Forwarded-Host: {local}\r\n"),
-            format!("X-Original-Url: http://{local}/\r\n"),
-        ] {
-            raw::request(target.address, "GET", "/v2/", &headers).await?;
-        }
-        let absolute = format!("http://{local}/v2/");
-        raw::request(target.address, "GET", &absolute, "").await?;
-        raw::request(target.address, "CONNECT", local, "").await?;
-        target.check_unaffected().await?;
-        let connections = sentinel.connections.load(Ordering::Relaxed);
-        ensure!(
-            connections == 0,
-            "{connections} connections to an unconfigured host"
-        );
-        Ok(())
-    });
+fn a_fixed_list_refuses_other_registries() {
+    registries_that_are_not_configured(false);
+}
+
+#[test]
+fn unnamed_registries_never_lead_to_this_machine() {
+    registries_that_are_not_configured(true);
+}
+
+fn registries_that_are_not_configured(serves_unnamed: bool) {
+    scene::run(
+        &format!("unknown_registries_{serves_unnamed}"),
+        async |scene| {
+            let mut target = Target::start_with(scene, serves_unnamed).await?;
+            let sentinel = Sentinel::start().await?;
+            let port = sentinel.address.port();
+            let loopback_spellings = [
+                "127.0.0.1",
+                "localhost",
+                "0.0.0.0",
+                "2130706433",
+                "0x7f000001",
+                "127.1",
+            ];
+            let loopback_hosts = format_each(&loopback_spellings, |host| format!("{host}:{port}"));
+            let other_hosts = [
+                "169.254.169.254",
+                "10.0.0.1:22",
+                "localhost",
+                "evil.test",
+                "registry.test:5000",
+                "registry.tes",
+            ];
+            let other_hosts = other_hosts.into_iter().filter(|_| !serves_unnamed);
+            let mut targets = Vec::new();
+            for ns in loopback_hosts.iter().map(String::as_str).chain(other_hosts) {
+                let escaped = ns.replace(':', "%3A");
+                targets.push(format!("/v2/test/tiny/manifests/v1?ns={escaped}"));
+                targets.push(format!("/v2/test/tiny/blobs/sha256:{HEX}?ns={ns}"));
+            }
+            let local = &loopback_hosts[0];
+            for both in [format!("{NAME}&ns={local}"), format!("{local}&ns={NAME}")] {
+                targets.push(format!("/v2/test/tiny/manifests/v1?ns={both}"));
+            }
+            // In the path such a name is a malformed repository of the default registry.
+            targets.extend(
+                loopback_hosts
+                    .iter()
+                    .map(|host| format!("/v2/{host}/test/tiny/manifests/v1")),
+            );
+            let unavailable = [(503, "MANIFEST_UNKNOWN"), (404, "BLOB_UNKNOWN")]
+                .into_iter()
+                .filter(|_| serves_unnamed);
+            target
+                .expect(&targets, &Vec::from_iter(unavailable.chain(REFUSED)))
+                .await?;
+            // Neither a header nor the request line can choose the host to connect to.
+            for headers in [
+                format!("X-Forwarded-Host: {local}\r\n"),
+                format!("X-Original-Url: http://{local}/\r\n"),
+            ] {
+                raw::request(target.address, "GET", "/v2/", &headers).await?;
+            }
+            let absolute = format!("http://{local}/v2/");
+            raw::request(target.address, "GET", &absolute, "").await?;
+            raw::request(target.address, "CONNECT", local, "").await?;
+            target.check_unaffected().await?;
+            let connections = sentinel.connections.load(Ordering::Relaxed);
+            ensure!(
+                connections == 0,
+                "{connections} connections to an unconfigured host"
+            );
+            Ok(())
+        },
+    );
 }
 
 #[test]

@@ -174,13 +174,13 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
             let _serving = serve_tls(&pair, clouds.address()).await?;
             let was_asked = |host: &str| clouds.seen().iter().any(|it| it.header("host") == host);
             let layer = image.blob_path(image.blobs.last().context("no layer")?);
-            for registry in [LOCAL, REDIRECTING.0, OTHER] {
+            for registry in [LOCAL, REDIRECTING.0] {
                 let client = TestClient::new(&up, registry)?.with_credentials(LOGIN.0, LOGIN.1);
                 let response = client.get(&layer).await;
                 ensure!(!response.is_ok_and(|it| it.status == 200), "{registry}");
             }
             ensure!(was_asked(REDIRECTING.0) && !was_asked(REDIRECTING.1));
-            ensure!(!was_asked(LOCAL) && !was_asked(OTHER));
+            ensure!(!was_asked(LOCAL));
             // It cannot resolve these names, so it pulls through its `_default` mirror or not at all.
             let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
             for (registry, storage, _) in REGISTRIES {

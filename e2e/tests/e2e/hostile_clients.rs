@@ -176,7 +176,9 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
 fn malformed_requests_cause_no_outgoing_connection() {
     scene::run("rough_alone", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?);
+        // Some of these requests are valid but for the name of their registry.
+        let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?)
+            .set("registry.unnamed_registries", false);
         let mut command = netns::command()?;
         command.arg(machine::darner()?);
         let mirror = Darner::start_by(scene, "mirror", "mirror", &settings, command).await?;

@@ -76,8 +76,13 @@ const LAYERS: [&str; 8] = [
 
 /// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
 /// by the two that route, and by the models for what only the hub can answer.
-const FRONT_ENDS: [(&str, &[&str]); 9] = [
-    ("clients", &["registry", "models", "files", "records"]),
+const FRONT_ENDS: [(&str, &[&str]); 10] = [
+    (
+        "clients",
+        &["registry", "models", "files", "records", "imports"],
+    ),
+    // Only for their refusals and the operator's token.
+    ("imports", &["files", "records"]),
     // Only for its refusals and its check of the host name.
     ("records", &["files"]),
     ("proxy", &["registry", "files"]),
@@ -157,6 +162,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
         &[
             "manager/src/database",
             "manager/src/users",
+            "manager/src/imports",
             "manager/src/jobs",
             "manager/src/removals",
             "manager/src/pulls",

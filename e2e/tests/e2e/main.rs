@@ -32,6 +32,7 @@ mod hostile_upstream;
 mod identity;
 mod idle_connections;
 mod images;
+mod imports;
 mod joining;
 mod large_files;
 mod layering;

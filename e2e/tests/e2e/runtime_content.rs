@@ -20,7 +20,7 @@ use darner_e2e::image::{TestBlob, TestImage};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::system::{Release, System};
 use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{machine, operator, preheating, process, tree, wait};
 use darner_proto::id::Role;
 use http::{Method, Request};
@@ -213,6 +213,58 @@ fn containerds_content_is_shared_and_stored_once() {
         ensure!(layer.digest.matches(&reading.bytes().await?));
         rig.pull_from_cluster(&warm, after).await
     });
+}
+
+fn earlier_images_are_served_in_an_outage(seeds: usize) {
+    scene::run(&format!("runtime_outage_{seeds}"), async |scene| {
+        let mut rig = RuntimeContentCluster::with_seeds(scene, seeds).await?;
+        let images = rig.upstream.images.clone();
+        let (image, unconfirmed) = (&images.multi, &images.tiny);
+        let containerd = rig
+            .containerd(Release::Forky, &[image, unconfirmed])
+            .await?;
+        let path = format!("/v2/{}/", unconfirmed.repository);
+        rig.upstream
+            .rule(InjectionRule::new(&path, InjectedFault::Status(404)));
+        let before = rig.upstream.request_log().count();
+        let _warm = rig.warm_mirror(containerd.root()).await?;
+        operator::set_up(scene, &rig.cluster.manager)?;
+        let has_tag = async || {
+            let listed = operator::run_json(scene, &["images", &image.reference(NAME)]).ok()?;
+            (listed[0]["complete_nodes"] == 1).then_some(())
+        };
+        wait::until("the registry to confirm the tag", has_tag).await?;
+        let requests = rig.upstream.request_log().requests();
+        ensure!(
+            requests[before..]
+                .iter()
+                .all(|it| it.method == Method::HEAD || !it.path.contains("/manifests/")),
+            "{}",
+            rig.upstream.request_log().describe()
+        );
+
+        rig.upstream.off();
+        let new = rig.empty_mirror("new").await?;
+        let cold = Containerd::start(scene, "cold", &new.url("registry")?).await?;
+        cold.pull(&image.reference(NAME)).await?;
+        cold.pull(&image.digest_reference(NAME)).await?;
+        let client = TestClient::new(&new, NAME)?;
+        ensure!(
+            client.pull(unconfirmed).await.is_err()
+                && client.pull_by_digest(unconfirmed).await.is_err()
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn earlier_images_are_served_in_an_outage_with_a_seed() {
+    earlier_images_are_served_in_an_outage(1);
+}
+
+#[test]
+fn earlier_images_are_served_in_an_outage_without_seeds() {
+    earlier_images_are_served_in_an_outage(0);
 }
 
 #[test]

@@ -209,7 +209,9 @@ fn set_up_skopeo_pulls_through_the_mirror() {
         let upstream = TestUpstream::start(scene).await?;
         // A registry with a port: these clients take no such name in a path.
         let name = "ported.test:8443";
-        let settings = up_settings(scene, &upstream)?.upstream(name, &upstream.url());
+        let settings = up_settings(scene, &upstream)?
+            .upstream(name, &upstream.url())
+            .set("registry.unnamed_registries", false);
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let root = scene.make_directory("host")?;
         let etc = root.join("etc/containers");

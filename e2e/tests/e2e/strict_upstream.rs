@@ -379,6 +379,7 @@ fn a_pattern_applies_to_unlisted_registries() {
         let settings = settings.registries("*.behind-the-proxy.example");
         let settings = with_ca_file(settings, authority.file());
         let settings = with_client_certificate(settings, &clients.certify("client", &[])?);
+        let settings = settings.set("registry.unnamed_registries", false);
         let up = start(scene, "up", settings, &[("HTTPS_PROXY", &tunnel.url())]).await?;
         let image = &scene.images().multi;
         TestClient::new(&up, HOST)?.pull(image).await?;

@@ -186,6 +186,31 @@ fn an_image_that_upstream_has_lost_is_kept_for_a_time() {
     });
 }
 
+#[test]
+fn referrers_are_held_on_any_node_and_across_a_restart() {
+    scene::run("off_referrers", async |scene| {
+        let mut upstream = TestUpstream::start(scene).await?;
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
+        let (image, clients) = (&upstream.images.tiny.clone(), cluster.clients()?);
+        let path = |subject| format!("{}/referrers/{subject}", image.repository);
+        clients[0].pull(image).await?;
+        let list = clients[0].get(&path(image.digest)).await?;
+        ensure!(list.status == 200, "{}", list.describe());
+        upstream.off();
+        cluster.seeds[0].stop().await?;
+        cluster.seeds[0].restart().await?;
+        cluster.wait_for_nodes().await?;
+        let held = clients[1].get(&path(image.digest)).await?;
+        ensure!(
+            held.body == list.body && held.header("warning").is_ok(),
+            "{}",
+            held.describe()
+        );
+        ensure!(clients[1].get(&path(image.largest()?.digest)).await?.status == 503);
+        Ok(())
+    });
+}
+
 mod timed {
     use super::*;
 

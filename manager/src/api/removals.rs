@@ -6,6 +6,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
+use darner_proto::imports::ImportSelector;
 use serde::Serialize;
 
 use super::Api;
@@ -107,6 +108,9 @@ pub(crate) async fn begin(
         catalog.image(visibility, &key).or_else(listed)
     });
     let name = name(&image.ok_or_else(absent)?);
+    // Nodes keep the content of an imported image for as long as it is imported.
+    let imported = ImportSelector::Manifest(key);
+    api.imports.remove(&imported, &caller.actor()).await?;
     create_removal(api, caller, &RemovalRequest { key, name }).await
 }
 

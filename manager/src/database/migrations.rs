@@ -27,6 +27,7 @@ macro_rules! embedded {
             45 "0045_pins",
             46 "0046_pulls",
             47 "0047_departures",
+            48 "0048_imports",
         )
     };
     ($directory:literal: $($version:literal $file:literal,)*) => {

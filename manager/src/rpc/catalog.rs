@@ -1,18 +1,21 @@
 //! The gRPC service for reports of the images that nodes hold (`catalog.proto`): checks and limits
-//! them.
+//! them. It also gives nodes the list of imported images.
 
 use darner_proto::holdings::{HoldingsReport, MAX_REPORT};
+use darner_proto::imports::ImportExchange;
 use darner_proto::wire;
 use darner_proto::wire::catalog_server::{Catalog, CatalogServer};
-use darner_service::identity::PeerCaller;
+use darner_service::identity::{PeerCaller, PeerRole};
 use tonic::{Request, Response, Status};
 
 use crate::images::ImageCatalogHandle;
+use crate::imports::Imports;
 use crate::members::Members;
 
 #[derive(Debug)]
 pub(super) struct CatalogService {
     pub(super) images: ImageCatalogHandle,
+    pub(super) imports: Imports,
     pub(super) members: Members,
 }
 
@@ -38,5 +41,15 @@ impl Catalog for CatalogService {
         }
         let reply = self.images.report(&key, HoldingsReport::try_from(request)?);
         Ok(Response::new((&reply).into()))
+    }
+
+    async fn imports(
+        &self,
+        request: Request<wire::ImportsMessage>,
+    ) -> Result<Response<wire::ImportsMessage>, Status> {
+        PeerCaller::of(&request).require(PeerRole::NODES)?;
+        let theirs = ImportExchange::parse(&request.get_ref().json)?;
+        let json = self.imports.list().answer(&theirs).to_json().into();
+        Ok(Response::new(wire::ImportsMessage { json }))
     }
 }

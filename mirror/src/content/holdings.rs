@@ -17,6 +17,7 @@ use darner_proto::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES,
     MAX_NAMES, MAX_TAGS, TagName,
 };
+use darner_proto::imports::ImportList;
 use darner_proto::oci::Platform;
 use darner_proto::pulls::DiskUsage;
 use darner_service::directory::Directory;
@@ -28,9 +29,11 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use crate::content::imports::{self, KnownImports};
 use crate::content::names::MAX_MANIFEST;
 use crate::content::pulls::PullRecorder;
 use crate::content::store::{ContentStore, RepositoryRecords, StoreEvent};
+use crate::sources::upstream::referrers_subject;
 pub(crate) use manifest::HeldManifest;
 
 /// Debounces changes, so that a pull causes only a few scans.
@@ -53,6 +56,7 @@ pub(crate) struct HeldImagesReporter {
 #[derive(Debug, Clone)]
 pub(crate) struct StoreScanner {
     stores: (ContentStore, Option<ContentStore>),
+    imports: KnownImports,
     known: Arc<Mutex<ParsedManifests>>,
     pulls: PullRecorder,
 }
@@ -64,17 +68,19 @@ impl StoreScanner {
     pub(crate) fn new(
         public: &ContentStore,
         private: Option<&ContentStore>,
+        imports: &KnownImports,
         pulls: &PullRecorder,
     ) -> Self {
         Self {
             stores: (public.clone(), private.cloned()),
+            imports: imports.clone(),
             known: Arc::default(),
             pulls: pulls.clone(),
         }
     }
 
     pub(crate) fn images(&self) -> HoldingsSnapshot {
-        scan_stores(&self.stores, &mut self.known.lock())
+        scan_stores(&self.stores, &self.imports.list(), &mut self.known.lock())
     }
 
     pub(crate) fn disk(&self, images: &HoldingsSnapshot) -> DiskUsage {
@@ -101,6 +107,7 @@ impl HeldImagesReporter {
     pub(crate) async fn report_changes(self, shutdown: ProcessShutdown) {
         let mut public = self.scanner.stores.0.events();
         let mut private = self.scanner.stores.1.as_ref().map(ContentStore::events);
+        let mut imports = self.scanner.imports.watch();
         let mut scan_timer = interval(SCAN_INTERVAL);
         scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut disk_due_at = Instant::now();
@@ -108,6 +115,7 @@ impl HeldImagesReporter {
             tokio::select! {
                 _ = scan_timer.tick() => {}
                 () = changed(&mut public) => {}
+                Ok(()) = imports.changed() => {}
                 () = async { match &mut private {
                     Some(private) => changed(private).await,
                     None => std::future::pending().await,
@@ -150,6 +158,7 @@ async fn changed(events: &mut Receiver<StoreEvent>) {
 /// Lists the held images. `known` caches parsed manifests between scans.
 fn scan_stores(
     (store, private): &(ContentStore, Option<ContentStore>),
+    imports: &ImportList,
     known: &mut ParsedManifests,
 ) -> HoldingsSnapshot {
     let mut scan = HeldImagesScan {
@@ -165,6 +174,9 @@ fn scan_stores(
         for repository in store.repositories() {
             scan.add(store, &repository, true);
         }
+    }
+    for repository in imports::as_records(imports) {
+        scan.add(store, &repository, false);
     }
     *known = scan.known;
     scan.snapshot
@@ -309,6 +321,7 @@ fn parent_indexes(image: &Digest, listed: &BTreeMap<Digest, Vec<Digest>>) -> BTr
 /// What a repository calls an image: its tags, and those of the indexes above it.
 fn name(name: &RepositoryRecords, image: &Digest, indexes: &BTreeSet<Digest>) -> HeldImageName {
     let tags = name.tags.iter();
+    let tags = tags.filter(|(tag, _)| referrers_subject(tag).is_none());
     let tags =
         tags.filter(|(_, record)| record.digest == *image || indexes.contains(&record.digest));
     let mut tags: Vec<_> = tags

@@ -21,6 +21,7 @@ mod children;
 mod coalescing;
 mod driver;
 mod freshness;
+mod learning;
 mod lookup;
 mod nodes;
 mod outage_probe;
@@ -34,7 +35,6 @@ mod withdrawals;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
@@ -50,6 +50,7 @@ use check::CheckMethod;
 pub(crate) use children::links;
 use coalescing::{EarlierAnswers, NODE_PACING, UPSTREAM_PACING};
 pub(crate) use freshness::MAX_STALE_AGE;
+pub(crate) use learning::LearnImageOutcome;
 use nodes::OtherNodes;
 use outage_probe::OutageProbe;
 use records::{Records, StalenessLimit, public_stale_for};
@@ -58,7 +59,7 @@ use registry::RegistryChecks;
 use crate::content::flights::Flights;
 use crate::content::store::ContentStore;
 use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::{Upstreams, declared_media_type};
+use crate::sources::upstream::Upstreams;
 
 /// As a size in the store.
 pub(crate) const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
@@ -87,18 +88,6 @@ pub enum Asker {
     ClientWithOwnRequest,
     /// Another node, which takes this one for an owner.
     Peer,
-}
-
-/// The result of [`Resolver::learn_image`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LearnImageOutcome {
-    /// No request was needed: it is no image, or its registry is not mirrored.
-    Known,
-    Public,
-    /// The registry refuses the image to anonymous clients, or does not have it.
-    NotPublic,
-    /// The registry cannot be reached now; a retry may succeed.
-    Unanswered,
 }
 
 impl Resolver {
@@ -308,35 +297,6 @@ impl Resolver {
             *withdrawal = self.nodes.records.withdrawal(repository, target);
         }
         reply
-    }
-
-    /// Records that the image with this `manifest` is part of a repository, if its configuration is public there: the
-    /// configuration names the content of every layer. Registries do not count this request as a pull.
-    pub(crate) async fn learn_image(
-        &self,
-        repository: &Repository,
-        digest: &Digest,
-        manifest: &Bytes,
-    ) -> LearnImageOutcome {
-        let records = &self.nodes.records;
-        let is_mirrored = records.upstreams.has(&repository.registry);
-        let Some(config) = children::config(manifest).filter(|_| is_mirrored) else {
-            return LearnImageOutcome::Known;
-        };
-        match self
-            .look_up(repository, &ResolveTarget::Blob(config), Asker::Client)
-            .await
-        {
-            LookupAnswer::Found(_) => {
-                let media_type = declared_media_type(manifest).unwrap_or_default();
-                records
-                    .keep_manifest(repository, digest, &media_type, manifest)
-                    .await;
-                LearnImageOutcome::Public
-            }
-            LookupAnswer::Unavailable(_) => LearnImageOutcome::Unanswered,
-            LookupAnswer::Refused(_) | LookupAnswer::Removed(_) => LearnImageOutcome::NotPublic,
-        }
     }
 
     /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.

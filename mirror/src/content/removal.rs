@@ -105,7 +105,8 @@ fn remove(store: &ContentStore, key: &Digest, before: SystemTime) -> Result<u64,
         Some(written) if written <= before => {}
         _ => return Ok(0),
     }
-    let plan = plan(store, key)?;
+    let mut plan = plan(store, key)?;
+    plan.contents.retain(|digest| !store.is_imported(digest));
     // Records first, so that no look-up returns an image whose blobs are being removed.
     store.forget(&plan.records)?;
     Ok(store.remove(&plan.contents))

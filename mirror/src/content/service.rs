@@ -10,18 +10,22 @@
 //! | [`resolve`] | turn a name in a repository into a descriptor, if the caller may read the content |
 //! | [`listed`] | describe what a manifest lists |
 //! | [`files`] | describe a file by digest or by URL, `put` a file into the cluster, and list the `holders` of a digest |
+//! | [`imports`] | describe the content of imported images, and keep copies of it |
+//! | [`referrers`] | hold lists of referrers for an outage, and list those of imported images |
 //! | [`open`] | read ranges of content for a client |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
 
 mod blocks;
 pub(crate) mod files;
+mod imports;
 mod listed;
 mod no_room;
 mod open;
 pub(crate) mod pass_through;
 mod peek;
 mod private;
+mod referrers;
 mod resolution;
 mod resolve;
 mod resolve_call;
@@ -42,6 +46,7 @@ use crate::content::access::challenges::Challenges;
 use crate::content::access::checker::AccessRequest;
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
+use crate::content::imports::KnownImports;
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
 use crate::content::store::{ContentStore, StoreError};
@@ -71,6 +76,7 @@ struct ContentServiceInner {
     /// `None` if this node keeps no private content.
     private: Option<PrivateContent>,
     blocked: Blocklist,
+    imports: KnownImports,
     /// Repositories for which an anonymous request was recently refused.
     not_public: LazyCache<Repository, ()>,
     /// Repositories in which a runtime has just resolved a name to private content.
@@ -186,6 +192,7 @@ impl ContentService {
         public: Downloads,
         private: Option<PrivateContent>,
         blocked: Blocklist,
+        imports: KnownImports,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self(Arc::new(ContentServiceInner {
@@ -193,6 +200,7 @@ impl ContentService {
             public,
             private,
             blocked,
+            imports,
             not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
             private_heads: LazyCache::expiring(MAX_NOT_PUBLIC, FIRST_GET_WITHIN),
             peeks: SentPeeks::default(),

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::frontends::accounting::{BUSY, RequestAccounting};
 use crate::frontends::files::{FileFront, FileRefusal, local};
+use crate::frontends::imports::{self, ImportsFront};
 use crate::frontends::models::{self, ModelsFront};
 use crate::frontends::records::{self, RecordsFront};
 use crate::frontends::registry::RegistryFront;
@@ -39,6 +40,7 @@ pub(crate) struct AllRoutes {
     pub(crate) models: Arc<ModelsFront>,
     pub(crate) files: FileFront,
     pub(crate) records: Arc<RecordsFront>,
+    pub(crate) imports: ImportsFront,
     pub(crate) accounting: Arc<RequestAccounting>,
     /// Set if clients can use TLS.
     pub(crate) tls: Option<LocalTlsServer>,
@@ -115,6 +117,10 @@ impl Front for AllRoutes {
                 path if models::is_ours(path) => self.models.serve(request, &outlet).await,
                 path if records::is_ours(path) => {
                     self.records.clone().serve(request.into_parts().0).await
+                }
+                path if imports::is_ours(path) => {
+                    let (parts, body) = request.into_parts();
+                    Box::pin(self.imports.serve(parts, Body::new(body))).await
                 }
                 // No request to a registry's mirror has a body.
                 _ => self.registry.serve(request.into_parts().0, &outlet).await,

@@ -16,6 +16,7 @@
 //! of the hub's lists with its headers. A manifest that may be outdated is [confirmed](doubts) at the hub first.
 
 mod answers;
+mod descriptions;
 mod doubts;
 mod file;
 mod lists;
@@ -50,6 +51,7 @@ use crate::sources::upstream::hub::is_unavailable;
 use crate::sources::upstream::hub::listing::SIBLINGS;
 use crate::sources::upstream::hub::request::{self, ModelObject, ModelRequest};
 use crate::sources::upstream::{Upstream, Upstreams};
+use descriptions::HubDescriptions;
 use doubts::{HubVerdict, RevisionDoubts};
 use lists::{EntryFilter, KnownRevision, ListCaches};
 
@@ -81,6 +83,7 @@ pub(crate) struct ModelsFront {
     is_plain: bool,
     lists: ListCaches,
     doubts: RevisionDoubts,
+    descriptions: HubDescriptions,
     /// Repositories that clients have changed through this node, for as long as their branches may be cached.
     written: LazyCache<Revision, Duration>,
     /// Branches whose commits clients have learned from the hub itself, by repository.
@@ -139,6 +142,7 @@ impl ModelsFront {
             is_plain,
             lists: ListCaches::default(),
             doubts: RevisionDoubts::default(),
+            descriptions: HubDescriptions::default(),
             written: LazyCache::expiring_by(MAX_REPOSITORIES, |time| *time),
             described: LazyCache::expiring(MAX_REPOSITORIES, DESCRIBED_TTL),
             announced: LazyCache::expiring(MAX_ANNOUNCED, ANNOUNCED_TTL),
@@ -265,7 +269,20 @@ impl ModelCall<'_> {
 
     /// The hub's response, or the mirror's if the hub fails.
     async fn ask_hub_first(&self, request: &ModelRequest, body: Option<Body>) -> Response<Body> {
-        let revision = &request.revision;
+        let (revision, is_info) = (&request.revision, request.object == ModelObject::Info);
+        if is_info && let Some(reused) = self.reused_description(request).boxed().await {
+            return reused;
+        }
+        let from_hub = async {
+            let answer = self.pass(body).await;
+            if !is_info {
+                return answer;
+            }
+            match self.note_description(answer).await {
+                Some(answer) => answer,
+                None => self.pass(None).await,
+            }
+        };
         let in_outage = async {
             let is_slow = !self.hub.is_unreachable()
                 && matches!(
@@ -281,7 +298,7 @@ impl ModelCall<'_> {
             self.shared(request, self.models.lookup_deadline()).await
         };
         let answer = tokio::select! {
-            answer = self.pass(body).boxed() => answer,
+            answer = from_hub.boxed() => answer,
             Some(answer) = in_outage => return answer,
         };
         let status = answer.status();
@@ -395,7 +412,8 @@ impl ModelCall<'_> {
         let known = self.current(request).await?;
         self.pull.inspect(|pull| pull.resolved(&known.manifest));
         let info = &known.listing.info;
-        if known.listing.parts.is_none() || info.contains_key(SIBLINGS) {
+        let has_names = known.listing.parts.is_none() || info.contains_key(SIBLINGS);
+        if has_names && !request.wants_sizes {
             return Ok(answers::info(info));
         }
         // The hub names all files in one call, where its list takes many.
@@ -408,7 +426,7 @@ impl ModelCall<'_> {
         }
         let commit = self.known(&known.commit).await?;
         let parts = self.parts(&commit, &EntryFilter::below("", true)).await?;
-        Ok(answers::info_with_files(info, parts))
+        Ok(answers::info_with_files(info, parts, request.wants_sizes))
     }
 
     /// The repository that stands for a revision.

@@ -9,6 +9,7 @@ mod availability;
 mod complete_content;
 mod gossip;
 pub mod hold_requests;
+mod imports;
 pub mod private;
 mod throttle;
 pub mod upload_queue;
@@ -55,6 +56,7 @@ use tower::ServiceExt as _;
 
 use crate::content::downloads::Downloads;
 use crate::content::downloads::shared::SharedDownload;
+use crate::content::imports::ImportSpreader;
 use crate::content::names::Resolver;
 use crate::content::service::ContentService;
 use crate::content::store::{ContentStore, FileSpan, StoredContent};
@@ -92,6 +94,7 @@ pub struct PeerServerState {
     pub resolver: Resolver,
     /// Knows what is blocked.
     pub(crate) content: ContentService,
+    pub(crate) imports: ImportSpreader,
     /// Decides which files may be read for other nodes.
     pub files: Files,
     /// A seed downloads content that it is asked for and does not have.
@@ -192,6 +195,11 @@ impl PeerListener {
                 post(hold_requests::hold),
             )
             .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
+            .route(&format!("{PATH_PREFIX}/imports"), post(imports::exchange))
+            .route(
+                &format!("{PATH_PREFIX}/imports/{{digest}}"),
+                get(imports::manifest),
+            )
             .route(PATH, get(gossip::list).post(gossip::receive))
             .with_state(self.serving);
         let front = PeersFront {

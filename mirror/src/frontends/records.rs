@@ -26,10 +26,10 @@ use crate::limits::records::MAX_DISK_ITEMS;
 #[derive(Debug)]
 pub(crate) struct RecordsFront {
     node: String,
+    has_manager: bool,
     pulls: PullRecorder,
     scanner: StoreScanner,
-    /// The hash of the `Authorization` header with the token. Hashes are compared in constant time.
-    authorization: Option<blake3::Hash>,
+    token: OperatorToken,
     /// One response is built at a time.
     building: Arc<Mutex<()>>,
 }
@@ -38,40 +38,66 @@ pub(crate) fn is_ours(path: &str) -> bool {
     matches!(path, PULLS_PATH | DISK_PATH)
 }
 
-impl RecordsFront {
+/// The hash of the `Authorization` header with the token in the data directory. Hashes are compared in constant time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OperatorToken(Option<blake3::Hash>);
+
+impl OperatorToken {
     /// Writes a new token. A mirror starts on a full disk too, so that may fail.
-    pub(crate) fn new(settings: &Settings, pulls: PullRecorder, scanner: StoreScanner) -> Self {
-        let path = settings.data_dir.join(TOKEN_FILE);
+    pub(crate) fn write(data_dir: &Path) -> Self {
+        let path = data_dir.join(TOKEN_FILE);
         let token = write_token(&path).inspect_err(|error| {
             tracing::warn!(path = %path.display(), %error, "cannot write the token; this node lists only public pulls until its next start");
         });
-        Self {
-            node: settings.node.id.to_string(),
-            pulls,
-            scanner,
-            authorization: token
-                .ok()
-                .map(|token| blake3::hash(format!("Bearer {token}").as_bytes())),
-            building: Arc::default(),
-        }
+        let header = token.ok().map(|token| format!("Bearer {token}"));
+        Self(header.map(|header| blake3::hash(header.as_bytes())))
     }
 
-    pub(crate) async fn serve(self: Arc<Self>, request: Parts) -> Response<Body> {
+    pub(crate) fn is_in(self, request: &Parts) -> bool {
         let sent = request.headers.get(header::AUTHORIZATION);
-        let has_token =
-            sent.is_some_and(|sent| Some(blake3::hash(sent.as_bytes())) == self.authorization);
+        sent.is_some_and(|sent| Some(blake3::hash(sent.as_bytes())) == self.0)
+    }
+
+    /// Refuses a request that neither comes from this machine nor has the token.
+    pub(crate) fn admit(self, request: &Parts) -> Result<(), FileRefusal> {
         let address = request
             .extensions
             .get::<ClientAddress>()
             .and_then(|address| address.0);
         let is_local = address.is_some_and(|address| address.to_canonical().is_loopback())
             && has_local_host_header(&request.headers);
-        if !has_token && !is_local {
-            let message = format!(
-                "records are served at localhost, or with the bearer token in {TOKEN_FILE} in the data directory"
-            );
-            return FileRefusal::new(StatusCode::FORBIDDEN, message).into_response();
+        if is_local || self.is_in(request) {
+            return Ok(());
         }
+        let message = format!(
+            "records are served at localhost, or with the bearer token in {TOKEN_FILE} in the data directory"
+        );
+        Err(FileRefusal::new(StatusCode::FORBIDDEN, message))
+    }
+}
+
+impl RecordsFront {
+    pub(crate) fn new(
+        settings: &Settings,
+        token: OperatorToken,
+        pulls: PullRecorder,
+        scanner: StoreScanner,
+    ) -> Self {
+        Self {
+            node: settings.node.id.to_string(),
+            has_manager: settings.manager.address.is_some(),
+            pulls,
+            scanner,
+            token,
+            building: Arc::default(),
+        }
+    }
+
+    pub(crate) async fn serve(self: Arc<Self>, request: Parts) -> Response<Body> {
+        if let Err(refusal) = self.token.admit(&request) {
+            return refusal.into_response();
+        }
+        let has_token = self.token.is_in(&request);
         if request.method != Method::GET {
             return FileRefusal::new(StatusCode::METHOD_NOT_ALLOWED, "records are read with GET")
                 .into_response();
@@ -106,6 +132,7 @@ impl RecordsFront {
         }
         let mut pulls = NodePulls {
             node: self.node.clone(),
+            has_manager: self.has_manager,
             ..self.pulls.list()
         };
         if !shows_private {

@@ -39,6 +39,7 @@ use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
 use lists::PublicListCache;
 use logins::Logins;
+use referrers::held::SeenReferrers;
 
 #[derive(Debug)]
 pub(crate) struct RegistryFront {
@@ -51,7 +52,11 @@ pub(crate) struct RegistryFront {
     /// A separate limit for lists of tags, which may be long.
     lists: Admission,
     last_lists: PublicListCache,
+    /// A hash of the last list of referrers that each request got. A change has the cluster read that list too.
+    seen_referrers: SeenReferrers,
     is_loopback_listener: bool,
+    /// Whether clients may name any registry.
+    takes_unnamed: bool,
     /// Whether connections cannot be read by other machines.
     is_confidential: bool,
     /// Accepts credentials that clients store for this mirror's address.
@@ -91,11 +96,12 @@ impl RegistryFront {
         shutdown: &ProcessShutdown,
     ) -> Result<Self, RegistryError> {
         let default_upstream = &settings.default_upstream;
-        if !upstreams.has(default_upstream) {
+        let is_loopback_listener = settings.listen.ip().is_loopback();
+        let takes_unnamed = is_loopback_listener && settings.unnamed_registries;
+        if !takes_unnamed && !upstreams.is_named(default_upstream) {
             return Err(RegistryError::DefaultUpstream(default_upstream.clone()));
         }
         let logins = Logins::new(&settings.logins, default_upstream, upstreams);
-        let is_loopback_listener = settings.listen.ip().is_loopback();
         Ok(Self {
             content: content.clone(),
             prefetcher: Prefetcher::new(content.clone(), shutdown.clone()),
@@ -105,7 +111,9 @@ impl RegistryFront {
             accounting,
             lists: Admission::new(tags::MAX_CONCURRENT_LISTS),
             last_lists: PublicListCache::default(),
+            seen_referrers: SeenReferrers::default(),
             is_loopback_listener,
+            takes_unnamed,
             is_confidential: is_loopback_listener || settings.tls,
             logins: logins.map_err(RegistryError::Logins)?,
         })

@@ -11,13 +11,15 @@ use darner_service::shutdown::ProcessShutdown;
 use super::MirrorStartError;
 use crate::content::downloads::DownloadDependencies;
 use crate::content::holdings::StoreScanner;
+use crate::content::imports::ImportSpreader;
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
 use crate::frontends::files::FileFront;
+use crate::frontends::imports::ImportsFront;
 use crate::frontends::models::ModelsFront;
 use crate::frontends::proxy::ForwardProxyListener;
-use crate::frontends::records::RecordsFront;
+use crate::frontends::records::{OperatorToken, RecordsFront};
 use crate::frontends::registry::{ClusterHandles, RegistryError, RegistryFront};
 use crate::http_server::ListenMetrics;
 
@@ -34,6 +36,7 @@ impl ClientListeners {
         content: &ContentService,
         parts: &DownloadDependencies,
         scanner: &StoreScanner,
+        imports: &ImportSpreader,
         metrics: &MetricsRegistry,
     ) -> Result<Self, MirrorStartError> {
         let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
@@ -60,15 +63,22 @@ impl ClientListeners {
             accounting.clone(),
             is_plain,
         ));
+        let token = OperatorToken::write(&settings.data_dir);
         let routes = AllRoutes {
             registry: images.clone(),
             models: models.clone(),
             files: files.clone(),
             records: Arc::new(RecordsFront::new(
                 settings,
+                token,
                 content.pulls().clone(),
                 scanner.clone(),
             )),
+            imports: ImportsFront {
+                content: content.clone(),
+                imports: imports.clone(),
+                token,
+            },
             accounting,
             tls: local_tls(settings)?,
             is_loopback: listen.ip().is_loopback(),

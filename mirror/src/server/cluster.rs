@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use darner_proto::gossip::MemberDetails;
 use darner_proto::id::{DEFAULT_WEIGHT, Host, WEIGHT_LABEL, repository_key};
+use darner_proto::imports::members_key;
 use darner_proto::piece_map::PieceSigner;
 use darner_service::directory::Directory;
 use darner_service::gossip::{self, GossipHandle, GossipMetrics};
@@ -18,6 +19,7 @@ use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::MirrorStartError;
+use crate::content::imports::KnownImports;
 use crate::content::sharing::offers::PrivateOffers;
 use crate::content::store::{ContentStore, StoreEvent};
 use crate::control::figures;
@@ -134,21 +136,27 @@ pub(super) fn report_state(
 pub(super) fn inventory(
     store: &ContentStore,
     offers: &PrivateOffers,
+    imports: &KnownImports,
     pieces: PiecesMetrics,
 ) -> InventoryCallbacks {
     let (listed, handle) = (store.clone(), store.clone());
     let (listed_offers, offers) = (offers.clone(), offers.clone());
+    let imports = imports.clone();
+    let of_imports = move || (imports.list().summary() != 0).then(members_key);
+    let listed_imports = of_imports.clone();
     InventoryCallbacks {
         sending: Arc::new(move || pieces.sending()),
         keys: Arc::new(move || {
             let mut keys = listed.keys();
             keys.extend(listed.repository_names().iter().map(repository_key));
             keys.extend(listed_offers.stored_tasks());
+            keys.extend(listed_imports());
             keys
         }),
         holds: Arc::new(move |key| {
             handle.size_of(key).is_some()
                 || offers.is_stored(key)
+                || of_imports() == Some(*key)
                 || handle
                     .repository_names()
                     .iter()

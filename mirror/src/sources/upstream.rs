@@ -1,7 +1,7 @@
 //! The guarded client for upstream registries. It sends all registry requests, restricts where they may go, and
 //! validates the responses.
 //!
-//! [`Upstreams`] holds the configured registries, by name or by pattern; no other registry is ever contacted. An
+//! [`Upstreams`] holds the configured registries, by name or by pattern, and optionally all [`unnamed`] ones. An
 //! [`Upstream`] is one of them. It fetches manifests and blobs anonymously or with the operator's credentials, and
 //! relays requests with a client's credentials ([`Upstream::relay`]). [`files`] reads from other hosts.
 //!
@@ -43,6 +43,7 @@ mod origin;
 pub(crate) mod parts;
 mod peer_limits;
 mod quota;
+mod referrers;
 mod refusal;
 mod relay;
 mod requester;
@@ -54,6 +55,7 @@ mod timeouts;
 mod token;
 mod transport;
 mod trust;
+mod unnamed;
 mod validate;
 mod version;
 mod wildcard;
@@ -92,6 +94,9 @@ use health::EndpointFailover;
 pub use lists::RelayedList;
 use metrics::UpstreamMetrics;
 use operator::OperatorHeaders;
+pub(crate) use referrers::{
+    NO_REFERRERS, fallback_tag, lacks_referrers, referrers_subject, referrers_tag,
+};
 pub use refusal::UpstreamRefusal;
 pub use relay::{Relay, Relayed};
 pub use setup::UpstreamSetup;
@@ -219,7 +224,7 @@ impl Upstreams {
     /// Adds the registries of the clouds, with the defaults of `role`. Every entry takes precedence over them.
     pub fn with_clouds(self, role: Role) -> Result<Self, UpstreamError> {
         let mut table = UpstreamTable::clone(&self.table());
-        let setup = UpstreamSetup::from(&config::of_clouds(role));
+        let setup = UpstreamSetup::from(&config::of_unlisted(role));
         table.clouds = Some(Arc::new(Wildcard::of_clouds(setup)?));
         self.put(table);
         Ok(self)
@@ -275,6 +280,12 @@ impl Upstreams {
         table.wildcard(&name).is_some().then_some(name)
     }
 
+    /// Like [`Upstreams::registry_at`], and any other host may be an unnamed registry.
+    pub fn any_registry_at(&self, url: &Url) -> Option<RegistryName> {
+        self.registry_at(url)
+            .or_else(|| registry_name_in(url).filter(|name| self.has(name)))
+    }
+
     /// Applies bandwidth limits to response bodies.
     pub fn limited(self, bandwidth: Bandwidth) -> Self {
         Self {
@@ -295,10 +306,9 @@ impl Upstreams {
         }
     }
 
-    /// Whether the registry that clients call `name` is configured.
+    /// Whether the registry that clients call `name` may be contacted.
     pub fn has(&self, name: &RegistryName) -> bool {
-        let table = self.table();
-        table.registries.contains_key(name) || table.wildcard(name).is_some()
+        self.is_named(name) || self.table().unnamed.is_some()
     }
 
     /// The registry that clients call `name`, if it is configured.

@@ -136,6 +136,7 @@ fn mirror(mut section: Section<'_>, command: ProcessCommand) -> MirrorSettings {
 fn registry(mut section: Section<'_>) -> Option<RegistrySettings> {
     let listen = section.read("listen", parse::socket);
     let default_upstream: Option<RegistryName> = section.read("default_upstream", parse::named);
+    let unnamed_registries = section.read("unnamed_registries", parse::boolean);
     let first_byte_timeout = section.read_typed("first_byte_timeout", parse::nonzero_duration);
     let max_requests = section.read("max_requests", |item| parse::count(item, 1..=65_536));
     let tls = section.read("tls", parse::boolean);
@@ -144,6 +145,7 @@ fn registry(mut section: Section<'_>) -> Option<RegistrySettings> {
     Some(RegistrySettings {
         listen: listen.unwrap_or(local(REGISTRY_PORT)),
         default_upstream: default_upstream.or_else(|| DEFAULT_UPSTREAM.parse().ok())?,
+        unnamed_registries: unnamed_registries.unwrap_or(true),
         first_byte_timeout: first_byte_timeout.unwrap_or(FIRST_BYTE_TIMEOUT),
         max_requests: max_requests.unwrap_or(MAX_REQUESTS) as usize,
         tls: tls.unwrap_or(false),

@@ -88,8 +88,8 @@ pub(super) fn read(
     upstreams
 }
 
-/// The settings for the clouds' registries that no entry covers. The caller restricts it to their hosts.
-pub fn of_clouds(role: Role) -> UpstreamSettings {
+/// The settings for registries that no entry covers.
+pub fn of_unlisted(role: Role) -> UpstreamSettings {
     UpstreamSettings::new(
         RegistryPattern::all(),
         PATTERN_URL,

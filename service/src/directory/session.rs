@@ -16,6 +16,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::holdings::ReportedHoldings;
+use super::imports::ManagerImports;
 use super::manager_problem::{ManagerProblem, StatusSummary};
 use super::orders::Orders;
 use super::pulls::{PullsReporter, ReportedPulls};
@@ -71,6 +72,8 @@ pub(super) struct ManagerLinks {
     pub(super) orders: Orders,
     pub(super) holdings: ReportedHoldings,
     pub(super) pulls: ReportedPulls,
+    /// `None` without a manager.
+    pub(super) imports: Option<ManagerImports>,
     /// A problem with following the configuration.
     pub(super) following: ManagerProblem,
     /// A problem with being registered.
@@ -82,7 +85,7 @@ impl ManagerSession {
         endpoint: &Endpoint,
         host: Host,
         known: KnownConfiguration,
-        links: ManagerLinks,
+        links: &mut ManagerLinks,
     ) -> Self {
         let channel = endpoint
             .clone()
@@ -93,12 +96,13 @@ impl ManagerSession {
             .connect_with_connector_lazy(
                 known.identity.connector(Protocol::Grpc, PeerRole::MANAGER),
             );
+        links.imports = Some(ManagerImports::new(channel.clone()));
         Self {
             client: ManagerClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE),
             host,
             channel,
             known,
-            links,
+            links: links.clone(),
         }
     }
 
@@ -169,7 +173,10 @@ async fn keep_alive(
     host: &Host,
     mut interval: Duration,
     ManagerLinks {
-        orders, holdings, ..
+        orders,
+        holdings,
+        imports,
+        ..
     }: &ManagerLinks,
 ) -> bool {
     let mut any = false;
@@ -186,6 +193,7 @@ async fn keep_alive(
             figures: orders.figures(),
             removed: orders.last_removed(),
             shortcomings: orders.shortcomings(),
+            imports: imports.as_ref().and_then(ManagerImports::taken),
         };
         let sent = holdings.sent();
         match with_timeout(client.keep_alive(request)).await {
@@ -197,6 +205,7 @@ async fn keep_alive(
                 if reply.keep_alive_ms > 0 {
                     interval = clamped_interval(reply.keep_alive_ms);
                 }
+                imports.iter().for_each(|it| it.announce(reply.imports));
                 orders.set_pins(reply.pins);
                 orders.set_orders(reply.orders);
                 orders.remove(reply.removals);

@@ -182,7 +182,7 @@ proptest! {
 
     #[test]
     fn hosts_toml(text in host_file()) {
-        let adopted = hosts::adopt(&text, MIRROR, None).unwrap();
+        let adopted = hosts::adopt(&text, MIRROR, &hosts::HostFields::default()).unwrap();
         prop_assert!(hosts::names(&adopted, MIRROR).unwrap());
         prop_assert!(keeps_lines(&text, &adopted), "{}", adopted);
         prop_assert_eq!(hosts::strip(&adopted).unwrap(), text);
@@ -191,7 +191,7 @@ proptest! {
     #[test]
     fn registries_yaml(text in registries()) {
         // Files that cannot be edited safely are refused.
-        if let Ok(added) = yaml::add(&text, &["*".to_owned()], MIRROR, None) {
+        if let Ok(added) = yaml::add(&text, &["*".to_owned()], MIRROR, &hosts::HostFields::default()) {
             prop_assert_eq!(yaml::endpoints(&added, "*").unwrap(), [MIRROR]);
             prop_assert!(keeps_lines(&text, &added), "{}", added);
             let left = yaml::strip(&added).unwrap().unwrap_or_default();
@@ -212,7 +212,7 @@ fn mutated_files_are_refused_or_can_be_restored() {
         "unqualified-search-registries = [\"a\"]\n[[registry]]\nprefix = \"a\"\nlocation = \"a\"\n",
     ];
     darner_mutate::each_text("runtime-config-files", &good, |text| {
-        if let Ok(adopted) = hosts::adopt(text, MIRROR, None) {
+        if let Ok(adopted) = hosts::adopt(text, MIRROR, &hosts::HostFields::default()) {
             assert!(hosts::names(&adopted, MIRROR).unwrap());
             assert!(hosts::strip(&adopted).is_ok(), "{adopted}");
         }
@@ -223,7 +223,12 @@ fn mutated_files_are_refused_or_can_be_restored() {
         if let Ok(added) = json::add(Some(text), MIRROR) {
             assert!(json::strip(&added, MIRROR).is_ok(), "{added}");
         }
-        if let Ok(added) = yaml::add(text, &["*".to_owned()], MIRROR, None) {
+        if let Ok(added) = yaml::add(
+            text,
+            &["*".to_owned()],
+            MIRROR,
+            &hosts::HostFields::default(),
+        ) {
             assert!(yaml::strip(&added).is_ok(), "{added}");
         }
     });

@@ -65,7 +65,7 @@ fn foreign_host_file_is_not_changed() {
 fn registries_that_miss_the_mirror_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let setup = containerd(dir.path(), "http://127.0.0.1:7420");
-    let ours = table(&setup.mirror, None);
+    let ours = table(&setup.mirror, &Default::default());
     let theirs = "[host.\"https://proxy.example\"]\n";
     for (name, text) in [
         ("quay.io", ours + theirs),

@@ -353,13 +353,15 @@ fn host_file(
     let named = base
         .as_deref()
         .map(|text| hosts::names(text, &options.mirror));
+    let fields = hosts::HostFields {
+        ca: ca.map(Path::to_owned),
+        has_referrers: false,
+    };
     let edit = match named.transpose().map_err(refused)? {
-        Some(named) if named || options.adopt || was_adopted(view, &path) => {
-            Edit::Hosts(ca.map(Path::to_owned))
-        }
+        Some(named) if named || options.adopt || was_adopted(view, &path) => Edit::Hosts(fields),
         _ => Edit::Own(format!(
             "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{}",
-            hosts::table(&options.mirror, ca)
+            hosts::table(&options.mirror, &fields)
         )),
     };
     Ok(TargetFile { path, edit })

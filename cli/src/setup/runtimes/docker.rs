@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use darner_service::config::KNOWN;
 
+use crate::setup::edit::hosts::HostFields;
 use crate::setup::edit::{EditError, json, line_endings};
 use crate::setup::host::{FileState, HostError, HostRoot, ProgramVersion};
 use crate::setup::options::SetupOptions;
@@ -118,9 +119,13 @@ pub(super) fn targets(
         });
     }
     let ca = options.ca_in(&Path::new(host_files::DIRECTORY).join(options.address()));
-    let ca_path = ca.as_ref().map(|target| target.path.clone());
+    let fields = HostFields {
+        ca: ca.as_ref().map(|target| target.path.clone()),
+        // From then on Docker asks for the referrers of most images, and fails without an answer.
+        has_referrers: version.is_some_and(|version| version.is_at_least(29, 1)),
+    };
     let plan = |name| {
-        let file = host_files::plan(view, options, &settings, name, ca_path.as_deref())?;
+        let file = host_files::plan(view, options, &settings, name, &fields)?;
         Ok::<_, PlanError>((name, file))
     };
     let hosts = names.iter().copied().map(plan);

@@ -28,7 +28,11 @@ impl Fixture {
     }
 
     fn scan_stores(&self) -> HoldingsSnapshot {
-        scan_stores(&(self.store.clone(), None), &mut ParsedManifests::new())
+        scan_stores(
+            &(self.store.clone(), None),
+            &ImportList::default(),
+            &mut ParsedManifests::new(),
+        )
     }
 }
 
@@ -139,7 +143,7 @@ async fn a_private_image_counts_the_layers_of_the_public_store() {
     let digest = private.manifest(&app, &layers).await;
     public.put("base").await;
     let stores = (public.store.clone(), Some(private.store.clone()));
-    let snapshot = scan_stores(&stores, &mut ParsedManifests::new());
+    let snapshot = scan_stores(&stores, &ImportList::default(), &mut ParsedManifests::new());
     let held = &snapshot.images[&ImageKey {
         digest,
         private: true,

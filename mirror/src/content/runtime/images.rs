@@ -1,5 +1,6 @@
 //! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
-//! repositories. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
+//! repositories and names. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
+//! No pull renews these answers, so they are renewed here, and the cluster can serve the images in an outage weeks later.
 
 use std::collections::HashSet;
 use std::os::unix::fs::FileExt as _;
@@ -10,10 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
+use darner_proto::oci::ImageName;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{RuntimeContent, open};
 use crate::content::names::{LearnImageOutcome, MAX_MANIFEST, Resolver};
@@ -28,10 +31,13 @@ const IMAGE_CONFIGS: [&str; 2] = [
 const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum and maximum backoff for requests that got no response.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+/// A quarter of the time for which an answer is served in an outage.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
 #[derive(Debug)]
 pub(crate) struct RuntimeImageList {
     labels: Vec<(Digest, Repository)>,
+    names: Vec<(Digest, ImageName)>,
     folder: PathBuf,
     confirmed: Arc<Notify>,
     not_public: Arc<Mutex<HashSet<Repository>>>,
@@ -53,6 +59,7 @@ impl RuntimeImageList {
     pub(crate) fn new(content: &RuntimeContent, resolver: Resolver) -> Self {
         Self {
             labels: content.origins.labels(),
+            names: content.origins.names.clone(),
             folder: content.folder.blobs(),
             confirmed: content.confirmed.clone(),
             not_public: content.not_public.clone(),
@@ -60,7 +67,7 @@ impl RuntimeImageList {
         }
     }
 
-    /// Asks the registries which of the images are public, until each has answered or the process drains.
+    /// Asks the registries which of the images are public, until the process drains.
     pub(crate) async fn learn(self, shutdown: ProcessShutdown) {
         tokio::select! {
             () = self.ask_about_all() => {}
@@ -68,47 +75,83 @@ impl RuntimeImageList {
         }
     }
 
-    async fn ask_about_all(self) {
-        let mut pending = self.labels;
-        let mut pause = RETRY_BACKOFF.0;
+    async fn ask_about_all(&self) {
         loop {
-            let (mut unanswered, mut not_public) = (Vec::new(), Vec::new());
-            for (digest, repository) in pending {
-                let Some(manifest) = manifest(&self.folder, digest).await else {
-                    continue;
-                };
-                match self
-                    .resolver
-                    .learn_image(&repository, &digest, &manifest)
-                    .await
-                {
-                    LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
-                    LearnImageOutcome::NotPublic => {
-                        not_public.push(repository);
-                        tokio::time::sleep(PAUSE).await;
-                    }
-                    LearnImageOutcome::Public => {
-                        self.confirmed.notify_one();
-                        tokio::time::sleep(PAUSE).await;
-                    }
-                    LearnImageOutcome::Known => {}
+            let (mut labels, mut names) = (self.labels.clone(), self.names.clone());
+            let (began, mut pause) = (Instant::now(), RETRY_BACKOFF.0);
+            loop {
+                labels = self.learn_manifests(labels).await;
+                // A name is asked about only once its image is known to be public.
+                let unanswered = self.learn_names(&names).await;
+                if labels.is_empty() {
+                    names = unanswered;
                 }
+                if labels.is_empty() && names.is_empty() || began.elapsed() > RENEWAL_INTERVAL {
+                    break;
+                }
+                sleep(pause).await;
+                pause = (pause * 2).min(RETRY_BACKOFF.1);
             }
-            // Only now, so that a layer that a public image has too is offered as public.
-            self.not_public.lock().extend(not_public);
-            self.confirmed.notify_one();
-            if unanswered.is_empty() {
-                return;
-            }
-            pending = unanswered;
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_BACKOFF.1);
+            sleep_until(began + RENEWAL_INTERVAL).await;
         }
+    }
+
+    /// Returns those that got no answer.
+    async fn learn_manifests(
+        &self,
+        labels: Vec<(Digest, Repository)>,
+    ) -> Vec<(Digest, Repository)> {
+        let (mut unanswered, mut not_public) = (Vec::new(), Vec::new());
+        for (digest, repository) in labels {
+            let Some(manifest) = read_json(&self.folder, digest)
+                .await
+                .filter(|it| is_image(it))
+            else {
+                continue;
+            };
+            match self
+                .resolver
+                .learn_image(&repository, &digest, &manifest)
+                .await
+            {
+                LearnImageOutcome::Known => continue,
+                LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
+                LearnImageOutcome::NotPublic => not_public.push(repository),
+                LearnImageOutcome::Public => self.confirmed.notify_one(),
+            }
+            sleep(PAUSE).await;
+        }
+        // Only now, so that a layer that a public image has too is offered as public.
+        self.not_public.lock().extend(not_public);
+        self.confirmed.notify_one();
+        unanswered
+    }
+
+    /// Returns those that got no answer.
+    async fn learn_names(&self, names: &[(Digest, ImageName)]) -> Vec<(Digest, ImageName)> {
+        let mut unanswered = Vec::new();
+        for (digest, name) in names {
+            let Some(manifest) = read_json(&self.folder, *digest).await else {
+                continue;
+            };
+            match self.resolver.learn_name(name, digest, &manifest).await {
+                LearnImageOutcome::Known => continue,
+                LearnImageOutcome::Unanswered => unanswered.push((*digest, name.clone())),
+                LearnImageOutcome::NotPublic | LearnImageOutcome::Public => {}
+            }
+            sleep(PAUSE).await;
+        }
+        unanswered
     }
 }
 
-/// Reads the runtime's file if it is the manifest of an image. Of a layer it reads one byte.
-async fn manifest(folder: &Path, digest: Digest) -> Option<Bytes> {
+fn is_image(manifest: &[u8]) -> bool {
+    let parsed = serde_json::from_slice::<RuntimeManifestJson>(manifest);
+    parsed.is_ok_and(|it| IMAGE_CONFIGS.contains(&it.config.media_type.as_str()))
+}
+
+/// Reads the runtime's file if it may be a manifest. Of a layer it reads one byte.
+async fn read_json(folder: &Path, digest: Digest) -> Option<Bytes> {
     let path = folder.join(digest.hex());
     let read = tokio::task::spawn_blocking(move || {
         let file = open(&path).ok()?;
@@ -120,9 +163,7 @@ async fn manifest(folder: &Path, digest: Digest) -> Option<Bytes> {
         }
         let mut bytes = vec![0; usize::try_from(size).ok()?];
         file.read_exact_at(&mut bytes, 0).ok()?;
-        let parsed: RuntimeManifestJson = serde_json::from_slice(&bytes).ok()?;
-        let is_image = IMAGE_CONFIGS.contains(&parsed.config.media_type.as_str());
-        (is_image && digest.matches(&bytes)).then(|| Bytes::from(bytes))
+        digest.matches(&bytes).then(|| Bytes::from(bytes))
     });
     read.await.ok()?
 }
@@ -135,7 +176,7 @@ mod tests {
     async fn only_manifests_of_images_are_asked_about() {
         let folder = tempfile::tempdir().unwrap();
         let with = |config| format!(r#"{{"config":{{"mediaType":"{config}"}},"layers":[]}}"#);
-        for (text, is_image) in [
+        for (text, expected) in [
             (with(IMAGE_CONFIGS[0]), true),
             (with(IMAGE_CONFIGS[1]), true),
             (with("application/vnd.oci.empty.v1+json"), false),
@@ -144,8 +185,8 @@ mod tests {
         ] {
             let digest = Digest::sha256(text.as_bytes());
             std::fs::write(folder.path().join(digest.hex()), &text).unwrap();
-            let found = manifest(folder.path(), digest).await;
-            assert_eq!(found.is_some(), is_image, "{text}");
+            let found = read_json(folder.path(), digest).await;
+            assert_eq!(found.is_some_and(|it| is_image(&it)), expected, "{text}");
         }
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
+use darner_proto::oci::ImageName;
 
 use crate::content::store::ContentStore;
 
@@ -20,6 +21,8 @@ const MAX_ENTRIES: usize = 100_000;
 #[derive(Debug)]
 pub(super) struct RuntimeBlobOrigins {
     labels: HashMap<Digest, Vec<Repository>>,
+    /// The images, each with the digest of its index or manifest.
+    pub(super) names: Vec<(Digest, ImageName)>,
     held: HashSet<Digest>,
     held_file: PathBuf,
     is_saved: bool,
@@ -33,13 +36,15 @@ impl RuntimeBlobOrigins {
             String::from_utf8_lossy(&bytes).into_owned()
         };
         let mut labels: HashMap<_, Vec<_>> = HashMap::new();
-        for (digest, repository) in read(LABELS).lines().filter_map(label).take(MAX_ENTRIES) {
+        let list = read(LABELS);
+        for (digest, repository) in list.lines().filter_map(label).take(MAX_ENTRIES) {
             labels.entry(digest).or_default().push(repository);
         }
         let held = read(HELD);
         let held = held.lines().filter_map(|line| line.parse().ok());
         Self {
             labels,
+            names: list.lines().filter_map(name).take(MAX_ENTRIES).collect(),
             held: held.take(MAX_ENTRIES).collect(),
             held_file: data_dir.join(HELD),
             is_saved: true,
@@ -97,6 +102,11 @@ impl RuntimeBlobOrigins {
             tracing::debug!(%error, "cannot record which of the runtime's blobs are public; will retry");
         }
     }
+}
+
+fn name(line: &str) -> Option<(Digest, ImageName)> {
+    let (digest, name) = line.strip_prefix("image ")?.split_once(' ')?;
+    Some((digest.parse().ok()?, name.parse().ok()?))
 }
 
 fn label(line: &str) -> Option<(Digest, Repository)> {

@@ -100,7 +100,7 @@ impl ContentService {
             .strip_suffix("/manifests")
             .or(rest.strip_suffix("/blobs"))?;
         let repository = Repository {
-            registry: self.0.public.parts().upstreams.registry_at(url)?,
+            registry: self.0.public.parts().upstreams.any_registry_at(url)?,
             name: name.parse().ok()?,
         };
         let is_named = match reference.parse().ok()? {

@@ -1,6 +1,6 @@
 //! Files by digest: finds them in the cluster, and takes them from clients. [`version`] describes files by URL.
 
-mod replicas;
+pub(super) mod replicas;
 mod version;
 mod writer;
 

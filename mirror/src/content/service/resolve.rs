@@ -1,5 +1,5 @@
 //! Turns a name into a [`Descriptor`]. [`super::resolution`] decides which answer of the registry the caller gets; this file
-//! applies the operator's blocks and open repositories to it.
+//! applies the operator's blocks, imports and open repositories to it.
 //!
 //! For private content upstream is asked first, whether the content is held or not, so that a refusal tells nothing
 //! about the store.
@@ -123,6 +123,33 @@ impl ContentService {
         caller: Caller<'_>,
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
+        let (name, deadline) = ((repository, target), caller.deadline);
+        if let Some(imported) = self.find_imported(repository, target) {
+            let imported = imported?;
+            return match Box::pin(self.describe_imported(name, &imported, deadline)).await {
+                Err(ResolveError::Unavailable(_)) => {
+                    let by_digest = target.by_digest(imported.digest);
+                    Box::pin(self.resolve_upstream(repository, &by_digest, caller)).await
+                }
+                described => described,
+            };
+        }
+        let resolved = self.resolve_upstream(repository, target, caller).await;
+        // A node that has just started may have got the list of imports meanwhile.
+        if let Err(ResolveError::Unavailable(_)) = resolved
+            && let Some(imported) = self.find_imported(repository, target)
+        {
+            return Box::pin(self.describe_imported(name, &imported?, deadline)).await;
+        }
+        resolved
+    }
+
+    async fn resolve_upstream(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        caller: Caller<'_>,
+    ) -> Result<Descriptor, ResolveError> {
         let call = ResolveCall::new(self, (repository, target), caller, false)?;
         let must_log_in =
             call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
@@ -283,7 +310,7 @@ impl ContentService {
     }
 
     /// Refuses what is blocked, now that `target` is known to mean `digest`.
-    fn refuse_resolved(
+    pub(super) fn refuse_resolved(
         &self,
         repository: &Repository,
         target: &ResolveTarget,

@@ -77,6 +77,11 @@ impl StoreCapacity {
         *self.bytes.lock()
     }
 
+    /// The bytes that full stores evict down to.
+    pub(super) fn after_eviction(&self) -> u64 {
+        self.bytes() - self.bytes() / 10
+    }
+
     /// The bytes that each store may keep in its quarantine.
     pub(super) fn quarantine_limit(&self) -> u64 {
         self.bytes() / QUARANTINE_SHARE / self.stores.count().max(1)

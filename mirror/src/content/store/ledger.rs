@@ -160,6 +160,8 @@ pub(super) struct Ledger {
     terms: RetentionTerms,
     /// Blobs that go only when no other can.
     evicted_last: HashSet<Digest>,
+    /// The content of imported images, which is evicted last too.
+    imported: HashSet<Digest>,
     used: u64,
     of_runtime: u64,
     /// The part of `used` that is reserved but not yet allocated on the disk.
@@ -182,6 +184,7 @@ impl Ledger {
             partials: HashMap::new(),
             terms: RetentionTerms::default(),
             evicted_last: HashSet::new(),
+            imported: HashSet::new(),
             used: 0,
             of_runtime: 0,
             unallocated: 0,

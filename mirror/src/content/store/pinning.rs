@@ -34,6 +34,24 @@ impl ContentStore {
         self.inner.ledger.lock().evict_last(blobs);
     }
 
+    /// Replaces the content of imported images, held or not. It is evicted last, and no term or order removes it. What is no
+    /// longer imported is removed, unless a repository or a term needs it. Blocks.
+    pub(crate) fn set_imported(&self, contents: HashSet<Digest>) {
+        let mut released = self.inner.ledger.lock().set_imported(contents);
+        released.retain(|it| self.links_to(it).is_empty() && self.term(it).is_none());
+        self.remove(&released);
+    }
+
+    pub(crate) fn is_imported(&self, digest: &Digest) -> bool {
+        self.inner.ledger.lock().is_imported(digest)
+    }
+
+    /// Whether imported content of this size fits without the eviction of other imported content, which may be the last copy.
+    pub(crate) fn fits_beside_imports(&self, size: u64) -> bool {
+        let imported = self.inner.ledger.lock().imported_bytes();
+        imported.saturating_add(size) <= self.inner.capacity.after_eviction()
+    }
+
     /// The term for which content is kept, if there is one.
     pub fn term(&self, digest: &Digest) -> Option<RetentionTerm> {
         self.inner
@@ -46,12 +64,13 @@ impl ContentStore {
 
 impl StoreInner {
     /// Removes expired terms, and returns the contents to remove with them. Contents that belong to
-    /// a repository stay until they are evicted.
+    /// a repository or an imported image stay until they are evicted.
     pub(super) fn take_expired_terms(&self) -> Vec<Digest> {
         let mut ledger = self.ledger.lock();
-        let ended = ledger.terms().ended(TermClock::now());
+        let mut ended = ledger.terms().ended(TermClock::now());
         let terms = ended.iter().map(|digest| ledger.terms().forget(digest));
         let changes: Vec<IndexChange> = terms.collect();
+        ended.retain(|digest| !ledger.is_imported(digest));
         drop(ledger);
         if !changes.is_empty() {
             self.submit_best_effort(changes);

@@ -38,7 +38,7 @@ impl Preheater {
         tag: Option<&Tag>,
     ) -> Result<PreheatContent, PreheatError> {
         let registry = &image.repository.registry;
-        if !self.upstreams.has(registry) {
+        if !self.upstreams.has(registry) && !self.content.has_imports_of(registry) {
             return Err(PreheatError::Unknown(registry.to_string()));
         }
         let repository = &image.repository;
@@ -132,10 +132,12 @@ impl Preheater {
             .check_url(&Method::GET, url, &HeaderMap::new())?;
         if !matches!(hosts.route(url), None | Some(RouteTo::Swarm)) {
             let host = url.authority().parse();
-            return Err(match host.is_ok_and(|host| self.upstreams.has(&host)) {
-                true => PreheatError::RegistryUrl,
-                false => PreheatError::Route,
-            });
+            return Err(
+                match host.is_ok_and(|host| self.upstreams.is_named(&host)) {
+                    true => PreheatError::RegistryUrl,
+                    false => PreheatError::Route,
+                },
+            );
         }
         self.content.check_redirect(url).await?;
         let head = hosts.head(url, true).await?;

@@ -39,6 +39,7 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
     let url = given(&rule.url).or_else(|| known_url(&rule.registry))?;
     let defaults = UpstreamSettings::new(rule.registry.clone(), url, connections);
     Some(UpstreamSetup {
+        is_unnamed: false,
         settings: UpstreamSettings {
             mirrors: rule.mirrors.clone(),
             token_service: given(&rule.token_service),

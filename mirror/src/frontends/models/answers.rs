@@ -10,7 +10,7 @@ use futures_util::stream;
 use serde_json::{Map, Value, json};
 
 use super::lists::EntryFilter;
-use crate::sources::upstream::hub::listing::{HubFile, HubListing, SIBLINGS, joined};
+use crate::sources::upstream::hub::listing::{HubEntry, HubFile, HubListing, SIBLINGS, joined};
 use crate::sources::upstream::hub::{COMMIT, LINKED_ETAG};
 
 pub(super) const ERROR: HeaderName = HeaderName::from_static("x-error-code");
@@ -20,21 +20,36 @@ pub(super) fn info(info: &Map<String, Value>) -> Response<Body> {
     json(serde_json::to_string(info).unwrap_or_default())
 }
 
-/// A description that lacks the names of the files, with those in `parts`.
+/// A description with the files in `parts`.
 pub(super) fn info_with_files(
     info: &Map<String, Value>,
     parts: Vec<Arc<HubListing>>,
+    with_sizes: bool,
 ) -> Response<Body> {
     let fields = info
         .iter()
+        .filter(|(name, _)| *name != SIBLINGS)
         .map(|(name, value)| format!("{}:{value},", json!(name)));
     let start = format!("{{{}\"{SIBLINGS}\":[", fields.collect::<Vec<_>>().concat());
-    let names = parts.into_iter().map(|part| {
+    let names = parts.into_iter().map(move |part| {
         let files = part.tree.iter().filter(|entry| entry.file.is_some());
-        let names = files.map(|entry| format!("{{\"rfilename\":{}}}", json!(entry.path)));
+        let names = files.map(|entry| sibling(entry, with_sizes).to_string());
         names.collect::<Vec<_>>().join(",")
     });
     array(start, names, "]}")
+}
+
+/// A file in a description. The hub names the same facts differently there and in its lists.
+fn sibling(entry: &HubEntry, with_sizes: bool) -> Value {
+    let mut sibling = json!({ "rfilename": entry.path });
+    if with_sizes && let Ok(listed) = serde_json::from_str::<Value>(&entry.json) {
+        sibling["blobId"] = listed["oid"].clone();
+        sibling["size"] = listed["size"].clone();
+        if let large @ Value::Object(_) = &listed["lfs"] {
+            sibling["lfs"] = json!({ "sha256": large["oid"], "size": large["size"], "pointerSize": large["pointerSize"] });
+        }
+    }
+    sibling
 }
 
 /// All entries on one page: llama.cpp reads no second one.
@@ -66,7 +81,7 @@ fn array(
     )))
 }
 
-fn json(body: impl Into<Body>) -> Response<Body> {
+pub(super) fn json(body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     let json = HeaderValue::from_static("application/json; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, json);

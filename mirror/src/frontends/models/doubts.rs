@@ -14,9 +14,9 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use darner_proto::hub::Revision;
 use futures_util::FutureExt as _;
-use serde::Deserialize;
 use tokio::time::timeout;
 
+use super::descriptions::CommitJson;
 use super::lists::KnownRevision;
 use super::{ModelCall, NotShared, answers, repository_key};
 use crate::cache::LazyCache;
@@ -74,7 +74,7 @@ impl RevisionDoubts {
         }
     }
 
-    fn is_missing(&self, commit: &Revision) -> bool {
+    pub(super) fn is_missing(&self, commit: &Revision) -> bool {
         self.outdated.contains_key(&key(commit, commit))
     }
 }
@@ -164,10 +164,6 @@ impl ModelCall<'_> {
     }
 
     async fn verdict_of_api(&self, revision: &Revision, headers: &HeaderMap) -> HubVerdict {
-        #[derive(Deserialize)]
-        struct CommitJson {
-            sha: String,
-        }
         let path = format!("{}?expand=sha", revision.api("revision"));
         let Some(url) = self.hub.at_hub(&path) else {
             return HubVerdict::Unavailable;

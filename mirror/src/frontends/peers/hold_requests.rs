@@ -72,6 +72,9 @@ async fn download_progress(
     if let Some(running) = serving.downloads.running(digest) {
         return Ok(short(running.held_bytes()));
     }
+    if serving.store.is_imported(digest) && !serving.store.fits_beside_imports(size) {
+        return Err(PieceRefusal::NoRoom);
+    }
     let permit = serving.holds.clone().try_acquire_owned();
     let permit = permit.map_err(|_| PieceRefusal::Busy(RETRY_DELAY))?;
     // Without other sources, it is downloaded from nodes only.

@@ -1,20 +1,17 @@
-//! What lists of tags and referrers have in common: each request goes to upstream, and the response is cached only to be
-//! served while upstream is unreachable.
+//! What lists of tags and referrers have in common, and the last lists of tags, which are served while upstream is unreachable.
 //!
-//! Only responses to anonymous requests are cached. They are dropped as soon as an anonymous client
-//! is refused the list, or the repository. A list that names a manifest which upstream
-//! has withdrawn is not served.
+//! Only responses to anonymous requests are cached. They are dropped as soon as an anonymous client is refused the list, or the
+//! repository. A list that names a tag which upstream has withdrawn is not served.
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use darner_proto::name::{Reference, Repository};
+use darner_proto::name::Repository;
 use futures_util::StreamExt as _;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
-use super::request::RequestedObject;
 use super::serve::RegistryCall;
 use super::{RegistryFront, link};
 use crate::cache::LazyCache;
@@ -30,7 +27,6 @@ const MAX_LIST: usize = 2 << 20;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct ListKey {
     repository: Repository,
-    object: String,
     path: String,
     namespace: Option<String>,
     query: Option<String>,
@@ -70,7 +66,6 @@ impl ListKey {
     fn of(call: &RegistryCall<'_>) -> Self {
         Self {
             repository: call.request.repository.clone(),
-            object: call.request.object.to_string(),
             path: call.path.to_owned(),
             namespace: call.request.namespace.clone(),
             query: call.request.query.clone(),
@@ -137,20 +132,16 @@ impl RegistryFront {
         self.ask_upstream(call, request, send).await
     }
 
-    /// Upstream's list, or the cached one while upstream is unreachable.
-    pub(super) async fn list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+    /// Upstream's list of tags, or the cached one while upstream is unreachable.
+    pub(super) async fn tag_list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let upstream = self.upstreams.get(&call.request.repository.registry);
         let is_unreachable = upstream.is_some_and(|upstream| upstream.all_endpoints_down());
         if is_unreachable && let Some(held) = self.cached_list(call).await {
             return Ok(held);
         }
-        let listed = match &call.request.object {
-            RequestedObject::Referrers(digest) => self.referrers(call, digest).await,
-            _ => self.tags(call).await,
-        };
-        match listed {
+        match self.tags(call).await {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
-            Ok(reply) if is_stale(&reply) => Ok(reply),
+            Ok(reply) if reply.is_stale() => Ok(reply),
             Ok(reply) => self.cache_list(call, reply).await,
             Err(refusal) => self.cached_list(call).await.ok_or(refusal),
         }
@@ -178,22 +169,12 @@ impl RegistryFront {
         })
     }
 
-    /// Whether upstream has withdrawn the repository, the subject of the list, or one of its entries.
+    /// Whether upstream has withdrawn the repository, or one of the tags.
     fn is_outdated(&self, call: &RegistryCall<'_>, list: &[u8]) -> bool {
         let list: Value = serde_json::from_slice(list).unwrap_or_default();
-        let entries = |name| {
-            list.get(name)
-                .and_then(Value::as_array)
-                .into_iter()
-                .flatten()
-        };
-        let names = entries("tags").chain(entries("manifests").map(|entry| &entry["digest"]));
-        let names = names.filter_map(|name| name.as_str()?.parse().ok());
-        let subject = match call.request.object {
-            RequestedObject::Referrers(digest) => Some(Reference::Digest(digest)),
-            _ => None,
-        };
-        let mut all = names.chain(subject).map(Some).chain([None]);
+        let tags = list["tags"].as_array().into_iter().flatten();
+        let tags = tags.filter_map(|name| name.as_str()?.parse().ok());
+        let mut all = tags.map(Some).chain([None]);
         all.any(|manifest| {
             self.content
                 .is_withdrawn(&call.request.repository, manifest)
@@ -211,9 +192,9 @@ impl RegistryFront {
         // The whole list is in memory already.
         let list = to_bytes(body, usize::MAX).await;
         let list = list.map_err(|_| call.unavailable("the registry did not send the list"))?;
-        match (head.status, &call.request.object) {
-            (StatusCode::OK, _) if call.is_head() || list.len() > MAX_LIST => {}
-            (StatusCode::OK, _) => {
+        match head.status {
+            StatusCode::OK if call.is_head() || list.len() > MAX_LIST => {}
+            StatusCode::OK => {
                 let cached = CachedList {
                     headers: head.headers.clone(),
                     // A copy, since the response's buffer counts against the limit of lists in
@@ -223,17 +204,7 @@ impl RegistryFront {
                 };
                 self.last_lists.0.insert(key, cached).await;
             }
-            (StatusCode::UNAUTHORIZED, RequestedObject::Tags) => {
-                self.last_lists.forget(&key.repository)
-            }
-            // A registry may forbid one kind of list. Referrers may be under a tag, for which clients need a token.
-            _ => {
-                let subject = call.request.object.to_string();
-                let is_same = move |other: &ListKey| {
-                    other.repository == key.repository && other.object == subject
-                };
-                self.last_lists.0.invalidate_keys(is_same);
-            }
+            _ => self.last_lists.forget(&key.repository),
         }
         Ok(Reply {
             response: Response::from_parts(head, Body::from(list)),
@@ -242,7 +213,9 @@ impl RegistryFront {
     }
 }
 
-fn is_stale(reply: &Reply) -> bool {
-    let warning = reply.response.headers().get(header::WARNING);
-    warning.is_some_and(|warning| warning == STALE_WARNING)
+impl Reply {
+    pub(super) fn is_stale(&self) -> bool {
+        let warning = self.response.headers().get(header::WARNING);
+        warning.is_some_and(|warning| warning == STALE_WARNING)
+    }
 }

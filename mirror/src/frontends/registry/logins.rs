@@ -282,7 +282,7 @@ impl Logins {
             let repository = scope.strip_prefix("repository:");
             let first = repository.and_then(|name| name.split_once('/'));
             let named = first.and_then(|(first, _)| request::of_path(first));
-            let named = named.filter(|name| self.upstreams.has(name));
+            let named = named.filter(|name| self.upstreams.is_named(name));
             let registry = named.unwrap_or_else(|| self.default.clone());
             match repository.is_some() && self.registries.contains(&registry) {
                 true => return TokenScope::Registry(registry),

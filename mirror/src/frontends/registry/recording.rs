@@ -38,6 +38,7 @@ impl RegistryFront {
     pub(super) fn record_not_mirrored(&self, parts: &Parts) {
         let all = KnownRegistries {
             known: |_: &RegistryName| true,
+            takes_unnamed: true,
             default: &self.default_upstream,
         };
         if let Ok(RegistryRequest::Of(request)) = request::parse(&parts.uri, all)

@@ -5,6 +5,8 @@
 //! registry has no referrers at all, and give up. The filter by artifact type is applied here if
 //! upstream does not apply it.
 
+pub(super) mod held;
+
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_proto::digest::Digest;
@@ -15,22 +17,18 @@ use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::STALE_WARNING;
-use crate::sources::upstream::{MAX_MANIFEST, RelayedList};
+use crate::sources::upstream::{
+    MAX_MANIFEST, NO_REFERRERS, RelayedList, STALE_WARNING, fallback_tag, lacks_referrers,
+};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// The empty list, in the form of the specification.
-const NONE: &[u8] =
-    br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
-/// The specification's limit on the digest's part in a referrers tag.
-const TAG_HEX: usize = 64;
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
 const FILTER: &str = "artifactType";
 /// Any other query parameter is from a link to a later page.
 const FIRST_PAGE_PARAMETERS: [&str; 2] = [FILTER, "n"];
 
 impl RegistryFront {
-    pub(super) async fn referrers(
+    async fn referrers(
         &self,
         call: &RegistryCall<'_>,
         digest: &Digest,
@@ -59,7 +57,7 @@ impl RegistryFront {
             RelayedList::Response(_) | RelayedList::NotAtMirrors => {}
         }
         // The index under the tag has no pages, so it would end the list here.
-        if parameters(call).any(|(name, _)| !FIRST_PAGE_PARAMETERS.contains(&&*name)) {
+        if !is_first_page(call) {
             return Err(call.unavailable("the registry did not send this page of the list"));
         }
         self.referrers_by_tag(call, digest).await
@@ -72,11 +70,11 @@ impl RegistryFront {
     ) -> Result<Reply, RegistryRefusal> {
         let request = UpstreamRequest {
             method: Method::GET,
-            path: format!("manifests/{}", tag(digest)),
+            path: format!("manifests/{}", fallback_tag(digest)),
             query: None,
             accept: Some(HeaderValue::from_static(INDEX)),
         };
-        let (mut list, mut headers) = (Bytes::from_static(NONE), HeaderMap::new());
+        let (mut list, mut headers) = (Bytes::from_static(NO_REFERRERS), HeaderMap::new());
         match self.ask_for_list(call, request).await? {
             RelayedList::Response(relayed) => match relayed.status() {
                 status if status.is_success() && is_index(&relayed.headers) => {
@@ -86,7 +84,7 @@ impl RegistryFront {
                 _ => return self.pass(call, relayed).await,
             },
             RelayedList::NotAtMirrors => {
-                if let Some(cached) = self.cached_list(call).await {
+                if let Some(cached) = self.held_referrers(call, digest).await {
                     return Ok(cached);
                 }
                 headers.insert(header::WARNING, HeaderValue::from_static(STALE_WARNING));
@@ -135,17 +133,13 @@ impl RegistryCall<'_> {
 /// GitLab resolves the tag to the manifest itself, whose entries are not referrers.
 fn without_subject(list: Bytes, subject: &Digest) -> Bytes {
     match subject.matches(&list) {
-        true => Bytes::from_static(NONE),
+        true => Bytes::from_static(NO_REFERRERS),
         false => list,
     }
 }
 
-/// The responses of registries that do not have this API.
-fn lacks_referrers(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED
-    )
+fn is_first_page(call: &RegistryCall<'_>) -> bool {
+    parameters(call).all(|(name, _)| FIRST_PAGE_PARAMETERS.contains(&&*name))
 }
 
 fn is_index(headers: &HeaderMap) -> bool {
@@ -194,28 +188,16 @@ fn filtered(index: &[u8], wanted: &[String]) -> Option<Bytes> {
     Some(index.to_string().into())
 }
 
-fn tag(digest: &Digest) -> String {
-    let hex = digest.hex();
-    let cut = &hex[..hex.len().min(TAG_HEX)];
-    format!("{}-{cut}", digest.algorithm())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
 
     #[test]
-    fn the_tag_is_cut_to_the_specifications_length() {
-        let digest: Digest = format!("sha512:{}", "ab".repeat(64)).parse().unwrap();
-        assert_eq!(tag(&digest), format!("sha512-{}", "ab".repeat(32)));
-    }
-
-    #[test]
     fn index_is_not_mistaken_for_its_own_referrers() {
         let index = Bytes::from_static(br#"{"manifests":[{"digest":"sha256:00"}]}"#);
         let (itself, other) = (Digest::sha256(&index), Digest::sha256(b"other"));
-        assert_eq!(without_subject(index.clone(), &itself), NONE);
+        assert_eq!(without_subject(index.clone(), &itself), NO_REFERRERS);
         assert_eq!(without_subject(index.clone(), &other), index);
     }
 

@@ -54,8 +54,10 @@ impl fmt::Display for RequestedObject {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KnownRegistries<'a, F> {
-    /// Whether a registry may be contacted.
+    /// Whether a registry is named in the settings or by an import.
     pub(super) known: F,
+    /// Whether any other registry may be contacted too.
+    pub(super) takes_unnamed: bool,
     /// The registry for requests that name none.
     pub(super) default: &'a RegistryName,
 }
@@ -250,10 +252,18 @@ where
         }
         None => match prefix {
             Some((prefix, rest)) if (registries.known)(&prefix) => (prefix, rest),
+            // Docker Hub has no owner with a dot in its name. Other registries may.
+            Some((prefix, rest))
+                if registries.takes_unnamed
+                    && registries.default.as_str() == DOCKER_HUB
+                    && prefix.as_str().contains(['.', '[']) =>
+            {
+                (prefix, rest)
+            }
             _ => (registries.default.clone(), path),
         },
     };
-    if !(registries.known)(&registry) {
+    if !registries.takes_unnamed && !(registries.known)(&registry) {
         let message = format!("{registry} is not a registry this mirror is configured for");
         return Err(RegistryRefusal::new(
             StatusCode::NOT_FOUND,

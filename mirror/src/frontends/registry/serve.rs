@@ -77,6 +77,9 @@ impl RegistryFront {
         let span = TraceParent::current();
         span.text("darner.repository", repository);
         span.text("darner.object", object);
+        if self.takes_unnamed {
+            self.upstreams.admit_local(&repository.registry);
+        }
         logins::drop_foreign_account(&mut parts, &repository.registry);
         let pull = self.begin_pull(&parts, &request);
         let mut accounted = self.accounting.begin(outlet, pull.as_ref());
@@ -133,7 +136,10 @@ impl RegistryFront {
 
     fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {
         KnownRegistries {
-            known: |name: &RegistryName| self.upstreams.has(name),
+            known: |name: &RegistryName| {
+                self.upstreams.is_named(name) || self.content.has_imports_of(name)
+            },
+            takes_unnamed: self.takes_unnamed,
             default: &self.default_upstream,
         }
     }
@@ -144,7 +150,10 @@ impl RegistryFront {
             RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
             RequestedObject::Blob(digest) => ResolveTarget::Blob(*digest),
             _ if self.content.is_repository_blocked(repository) => return Err(self.block(call)),
-            RequestedObject::Tags | RequestedObject::Referrers(_) => return self.list(call).await,
+            RequestedObject::Tags => return self.tag_list(call).await,
+            RequestedObject::Referrers(subject) => {
+                return Box::pin(self.referrers_list(call, subject)).await;
+            }
         };
         let was_private = self.content.is_known_private(repository);
         let asked_at = Instant::now();
@@ -225,7 +234,16 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         blob: &Descriptor,
     ) -> Result<Reply, RegistryRefusal> {
-        let described = describe(blob, BYTES);
+        let mut described = describe(blob, BYTES);
+        // Ollama reads a blob from the address that its first response names.
+        let agent = call.headers.get(header::USER_AGENT);
+        if agent.is_some_and(|agent| agent.as_bytes().starts_with(b"ollama/")) {
+            insert(
+                &mut described,
+                header::LOCATION,
+                format!("./{}", blob.digest),
+            );
+        }
         let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
         if wants_all && !conditions::is_known(call.headers, &described) {
             self.prefetcher
@@ -282,6 +300,10 @@ impl RegistryFront {
                 } = call.request;
                 tracing::warn!(source = %repository, %object, detail, "cannot resolve a name");
                 self.failed(RequestFailure::Resolve);
+                let upstream = self.upstreams.get(&repository.registry);
+                if upstream.is_none_or(|upstream| upstream.is_out_of_reach()) {
+                    call.record_problem(PullProblem::NotMirrored, &detail);
+                }
                 Err(call.not_held(cause))
             }
         }

@@ -5,6 +5,7 @@ mod client;
 mod connection_pool;
 mod head;
 mod holds;
+mod imports;
 mod proofs;
 mod reachability;
 mod runs;

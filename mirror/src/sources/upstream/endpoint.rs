@@ -58,6 +58,14 @@ pub(super) struct Endpoint {
     warnings: LazyCache<RepositoryName, HeaderValue>,
 }
 
+/// The manifest whose [referrers](super::referrers) the reference stands for.
+fn subject_of(reference: &Reference) -> Option<Digest> {
+    match reference {
+        Reference::Tag(tag) => super::referrers_subject(tag),
+        Reference::Digest(_) => None,
+    }
+}
+
 impl Endpoint {
     pub(super) fn new(requester: RegistryRequester) -> Self {
         Self {
@@ -122,6 +130,14 @@ impl Endpoint {
         access: Access,
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<ManifestHead, UpstreamFault> {
+        // Only the list itself has a digest.
+        if subject_of(reference).is_some() {
+            return Ok(ManifestHead {
+                digest: None,
+                media_type: String::new(),
+                size: None,
+            });
+        }
         let ask = self.ask_manifest(repository, reference, access, retry_policy);
         let from_headers = match self.requester.ask(&ask.head()).await {
             Ok(answer) => {
@@ -165,6 +181,9 @@ impl Endpoint {
         access: Access,
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<FetchedManifest, UpstreamFault> {
+        if let Some(subject) = subject_of(reference) {
+            return Box::pin(self.read_referrers(repository, &subject, retry_policy)).await;
+        }
         if let Reference::Digest(digest) = reference {
             let key = (repository.clone(), access, *digest);
             if let Some(read) = self.known.remove(&key).await {
@@ -273,10 +292,21 @@ impl Endpoint {
         retry_policy: UpstreamRetryPolicy,
     ) -> OutgoingRegistryRequest {
         let rest = format!("manifests/{reference}");
+        self.ask_manifest_at(repository, &rest, access, retry_policy)
+    }
+
+    /// `rest` is the path after the repository.
+    pub(super) fn ask_manifest_at(
+        &self,
+        repository: &RepositoryName,
+        rest: &str,
+        access: Access,
+        retry_policy: UpstreamRetryPolicy,
+    ) -> OutgoingRegistryRequest {
         let ask = self.ask(
             UpstreamRequestKind::Manifest,
             repository,
-            &rest,
+            rest,
             access,
             retry_policy,
         );

@@ -78,6 +78,8 @@ pub(super) enum UpstreamFault {
     Broken(#[source] reqwest::Error),
     #[error("did not answer within {} s", .0.as_secs())]
     TimedOut(Duration),
+    #[error("has never answered this node, and has just failed again")]
+    NeverAnswered,
     #[error("has all of its max_connections in use")]
     Full,
     #[error("sent less than {floor} bytes in {} s", .window.as_secs())]
@@ -164,6 +166,7 @@ impl UpstreamFault {
             | Self::Ended(..)
             | Self::Broken(_)
             | Self::TimedOut(_)
+            | Self::NeverAnswered
             | Self::Full
             | Self::Stalled { .. }
             | Self::Short { .. }
@@ -274,7 +277,7 @@ impl UpstreamFault {
     /// Whether the registry itself is unreachable or failing.
     pub(super) fn is_unreachable(&self) -> bool {
         match self {
-            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) => true,
+            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) | Self::NeverAnswered => true,
             Self::Status(status) => is_failure(*status),
             _ => false,
         }
@@ -314,6 +317,7 @@ impl UpstreamFault {
             | Self::Ended(..)
             | Self::Broken(_)
             | Self::Short { .. }
+            | Self::NeverAnswered
             | Self::StaleCache => FailureCause::Unreachable,
             Self::Redirects(_)
             | Self::Redirect(_)

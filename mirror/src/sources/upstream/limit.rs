@@ -22,7 +22,9 @@ use downloads::{DownloadSlot, DownloadSlots};
 /// One in 4 slots is kept free of blob downloads, so that manifests do not queue behind them.
 const RESERVE: usize = 4;
 /// Caps `Retry-After`.
-const MAX_WAIT: Duration = Duration::from_secs(60);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(60);
+/// The same for the hub. Its quotas have fixed windows of this length, in which each further call fails.
+pub(super) const MAX_HUB_WAIT: Duration = Duration::from_secs(300);
 /// The backoff after a 429 without `Retry-After`.
 const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 const MIN_WAIT: Duration = Duration::from_secs(1);
@@ -151,14 +153,14 @@ impl UpstreamRateLimits {
         }
     }
 
-    /// Backs off from this class for at least `wait`, capped at [`MAX_WAIT`]. Returns the remaining backoff.
+    /// Backs off from this class for at least `wait`, capped at [`MAX_HUB_WAIT`]. Returns the remaining backoff.
     pub(super) fn back_off(
         &self,
         repository: &str,
         class: RateLimitClass,
         wait: Duration,
     ) -> Duration {
-        let (now, wait) = (Instant::now(), wait.min(MAX_WAIT));
+        let (now, wait) = (Instant::now(), wait.min(MAX_HUB_WAIT));
         let mut limits = self.0.lock();
         limits.retain(|_, until| *until > now);
         if limits.len() >= MAX_LIMITS {
@@ -193,13 +195,13 @@ impl RateLimitClass {
 
 /// The backoff from `Retry-After`. A date counts as the longest wait, because the registry's clock may differ from
 /// ours.
-pub(super) fn wait(headers: &HeaderMap) -> Duration {
+pub(super) fn wait(headers: &HeaderMap, longest: Duration) -> Duration {
     let Some(value) = headers.get(RETRY_AFTER) else {
         return DEFAULT_WAIT;
     };
     let seconds = value.to_str().ok().and_then(|text| text.parse().ok());
     seconds.map_or(MAX_WAIT, |seconds| {
-        Duration::from_secs(seconds).clamp(MIN_WAIT, MAX_WAIT)
+        Duration::from_secs(seconds).clamp(MIN_WAIT, longest)
     })
 }
 
@@ -252,7 +254,7 @@ mod tests {
                 headers.insert(RETRY_AFTER, text.parse().unwrap());
             }
             let limits = UpstreamRateLimits::default();
-            limits.back_off("a", MANIFESTS, wait(&headers));
+            limits.back_off("a", MANIFESTS, wait(&headers, MAX_WAIT));
             tokio::time::advance(Duration::from_millis(seconds * 1000 - 1)).await;
             assert!(limits.check("a", MANIFESTS).is_err(), "{header:?}");
             assert!(!limits.left("a").is_zero());

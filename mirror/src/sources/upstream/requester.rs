@@ -24,6 +24,7 @@ use super::setup::UpstreamSetup;
 use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens, repository_at};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
+use super::unnamed::FirstContact;
 use super::validate;
 use crate::sources::bandwidth::SharedPriority;
 
@@ -35,6 +36,7 @@ pub(super) struct RegistryRequester {
     pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
     pub(super) challenges: KnownChallenges,
+    pub(super) contact: parking_lot::Mutex<FirstContact>,
     stop: CancellationToken,
 }
 
@@ -130,6 +132,11 @@ impl RegistryRequester {
             transport,
             tokens: Tokens::new(keyring, stop.clone()),
             challenges: KnownChallenges::default(),
+            contact: parking_lot::Mutex::new(if setup.is_unnamed {
+                FirstContact::Pending
+            } else {
+                FirstContact::Made
+            }),
             stop,
         })
     }
@@ -149,10 +156,15 @@ impl RegistryRequester {
         &self,
         outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
+        self.contact.lock().check(Instant::now())?;
         // The future is too large for the stack.
         let answered = Box::pin(self.answered(outgoing));
         let answer = self.stop.run_until_cancelled(answered).await;
-        answer.unwrap_or(Err(UpstreamFault::Stopping))
+        let answer = answer.unwrap_or(Err(UpstreamFault::Stopping));
+        self.contact
+            .lock()
+            .record(Instant::now(), answer.as_ref().err());
+        answer
     }
 
     async fn answered(
@@ -197,7 +209,13 @@ impl RegistryRequester {
         // Do not retry a refused range: the caller falls back to the whole blob.
         let whole =
             |fault: &UpstreamFault| outgoing.headers.contains_key(RANGE) && fault.is_refusal();
-        let tries = tries.when(|fault| fault.is_transient() && !elsewhere(fault) && !whole(fault));
+        // Do not retry a first contact: the runtime may reach a registry that this node cannot.
+        let is_first = |fault: &UpstreamFault| {
+            matches!(fault, UpstreamFault::Network(_)) && *self.contact.lock() != FirstContact::Made
+        };
+        let tries = tries.when(|fault| {
+            fault.is_transient() && !elsewhere(fault) && !whole(fault) && !is_first(fault)
+        });
         let hop = timeout_at(deadline, tries).await;
         let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(outgoing.retry_policy.headers)))?;
         let is_head = outgoing.method == Method::HEAD;

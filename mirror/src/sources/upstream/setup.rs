@@ -20,6 +20,8 @@ pub struct UpstreamSetup {
     pub ca: Option<Arc<str>>,
     /// Overrides the credentials in the settings.
     pub login: Option<Login>,
+    /// Whether it stands for the registries that no setting names.
+    pub is_unnamed: bool,
 }
 
 /// The certificate authorities that are trusted for a server.
@@ -38,6 +40,7 @@ impl From<&settings::UpstreamSettings> for UpstreamSetup {
             settings: settings.clone(),
             ca: None,
             login: None,
+            is_unnamed: false,
         }
     }
 }
@@ -47,8 +50,7 @@ impl UpstreamSetup {
     pub(super) fn of(&self, registry: &RegistryName) -> Self {
         Self {
             settings: self.settings.of(registry),
-            ca: self.ca.clone(),
-            login: self.login.clone(),
+            ..self.clone()
         }
     }
 
@@ -66,6 +68,7 @@ impl UpstreamSetup {
             },
             ca: self.ca.clone(),
             login: None,
+            is_unnamed: false,
         }
     }
 

@@ -16,6 +16,7 @@ use super::error::UpstreamError;
 use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
 use super::requester::RegistryRequester;
 use super::setup::{Authorities, UpstreamSetup};
+use super::unnamed::UnnamedRegistries;
 use super::wildcard::Wildcard;
 
 /// The registries, and the operator's routes to other hosts.
@@ -26,6 +27,8 @@ pub(super) struct UpstreamTable {
     wildcards: Vec<Arc<Wildcard>>,
     /// For the clouds' registries that none of those covers.
     pub(super) clouds: Option<Arc<Wildcard>>,
+    /// For all other registries.
+    pub(super) unnamed: Option<Arc<UnnamedRegistries>>,
     pub(super) routes: Vec<RouteSettings>,
 }
 
@@ -46,6 +49,7 @@ impl UpstreamTable {
         let mut new = Self {
             routes: self.routes.clone(),
             clouds: self.clouds.clone(),
+            unnamed: self.unnamed.clone(),
             ..Self::default()
         };
         let mut faults = Vec::new();
@@ -106,7 +110,12 @@ impl UpstreamTable {
     ) -> Option<Arc<RegistryClient>> {
         match self.registries.get(name) {
             Some(inner) => Some(inner.clone()),
-            None => self.wildcard(name)?.registry(name, factory),
+            None => {
+                let unnamed = || Some(self.unnamed.as_ref()?.wildcard(name));
+                self.wildcard(name)
+                    .or_else(unnamed)?
+                    .registry(name, factory)
+            }
         }
     }
 

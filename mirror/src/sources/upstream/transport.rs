@@ -31,7 +31,7 @@ use crate::limits::upstream::MAX_REDIRECTS;
 
 #[derive(Debug)]
 pub(super) struct RegistryTransport {
-    pool: GuardedConnectionPool,
+    pub(super) pool: GuardedConnectionPool,
     setup: UpstreamSetup,
     pub(super) origin: RegistryOrigin,
     /// Set if this upstream is the Hugging Face Hub.
@@ -158,8 +158,16 @@ impl RegistryTransport {
 
     /// Backs off from this class of requests.
     pub(super) fn back_off(&self, repository: &str, class: RateLimitClass, wait: Duration) {
+        let wait = wait.min(self.longest_wait());
         let left = self.limits.back_off(self.limited(repository), class, wait);
         self.counts.rate_limited_for(left);
+    }
+
+    fn longest_wait(&self) -> Duration {
+        match self.hub {
+            Some(_) => super::limit::MAX_HUB_WAIT,
+            None => super::limit::MAX_WAIT,
+        }
     }
 
     /// Records a rate limit that another node reports.
@@ -303,7 +311,7 @@ impl RegistryTransport {
         }
         if response.status() == StatusCode::TOO_MANY_REQUESTS {
             self.counts.rate_limited();
-            let wait = wait(response.headers());
+            let wait = wait(response.headers(), self.longest_wait());
             let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
             let is_one_too_many = is_download && self.slots.refused(account, wait);
             if let Some(class) = class.filter(|_| !is_one_too_many) {

@@ -19,7 +19,7 @@ use super::setup::{Authorities, UpstreamSetup};
 use super::table::RegistryClientFactory;
 
 /// An evicted registry loses its tokens and rate limits.
-const MAX_CACHED_CLIENTS: usize = 100;
+pub(super) const MAX_CACHED_CLIENTS: usize = 100;
 const HTTPS: u16 = 443;
 
 #[derive(Debug)]

@@ -9,7 +9,8 @@ use toml::{Table, Value};
 
 use super::HUB;
 use super::settings::{DockerSettings, host_of};
-use crate::setup::edit::{hosts, json};
+use crate::setup::edit::hosts::{self, HostFields};
+use crate::setup::edit::json;
 use crate::setup::file_kind::FileKind;
 use crate::setup::host::HostRoot;
 use crate::setup::options::SetupOptions;
@@ -47,14 +48,13 @@ impl HostFile {
     }
 }
 
-/// Decides how to treat the host file of the registry `name`. `ca` is the file with the mirror's
-/// certificate authority.
+/// Decides how to treat the host file of the registry `name`.
 pub(super) fn plan(
     view: HostView<'_>,
     options: &SetupOptions,
     settings: &DockerSettings,
     name: &str,
-    ca: Option<&Path>,
+    fields: &HostFields,
 ) -> Result<HostFile, PlanError> {
     let known = KNOWN.iter().find(|(known, _)| *known == name);
     let server = known.map_or(name, |(_, url)| host_of(url));
@@ -66,13 +66,13 @@ pub(super) fn plan(
     let own = Path::new(DIRECTORY).join(name).join(HOSTS_FILE);
     let mut directories = directories(name).into_iter();
     let Some(directory) = directories.find(|directory| is_foreign(view, directory)) else {
-        let edit = Edit::Own(text(settings, name, options, ca, ""));
+        let edit = Edit::Own(text(settings, name, options, fields, ""));
         return Ok(HostFile::Write(TargetFile { path: own, edit }));
     };
     let path = directory.join(HOSTS_FILE);
     let Some(theirs) = view.base_text(&path)? else {
         let certificates = certificates(view.host, &directory);
-        let edit = Edit::Own(text(settings, name, options, ca, &certificates));
+        let edit = Edit::Own(text(settings, name, options, fields, &certificates));
         let path = match directory.ends_with(DEFAULT_DIRECTORY) {
             true => own,
             false => path,
@@ -89,7 +89,7 @@ pub(super) fn plan(
     Ok(if has_mirror {
         HostFile::HasMirror
     } else if options.adopt || was_adopted {
-        let edit = Edit::Hosts(ca.map(Path::to_owned));
+        let edit = Edit::Hosts(fields.clone());
         HostFile::Write(TargetFile { path, edit })
     } else {
         let names_hosts = names_hosts(&theirs);
@@ -135,10 +135,10 @@ fn text(
     settings: &DockerSettings,
     name: &str,
     options: &SetupOptions,
-    ca: Option<&Path>,
+    fields: &HostFields,
     certificates: &str,
 ) -> String {
-    let ours = hosts::table(&options.mirror, ca);
+    let ours = hosts::table(&options.mirror, fields);
     let others = settings.mirrors.iter().filter(|_| name == HUB);
     let others = others.filter(|mirror| !json::is_same_mirror(mirror, &options.mirror));
     let others: String = others
@@ -152,7 +152,7 @@ fn text(
 /// The table for one of `registry-mirrors`, for which Docker uses the certificates of Docker Hub.
 fn other_mirror(settings: &DockerSettings, mirror: &str, certificates: &str) -> Option<String> {
     let url: Url = mirror.parse().ok()?;
-    let mut table = hosts::table(url.as_str().trim_end_matches('/'), None);
+    let mut table = hosts::table(url.as_str().trim_end_matches('/'), &HostFields::default());
     if url.scheme() == "https" {
         table.push_str(certificates);
         if settings.is_insecure(host_of(mirror)) == Some(true) {

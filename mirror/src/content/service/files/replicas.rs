@@ -23,7 +23,7 @@ pub(crate) const MAX_REPLICAS: usize = 64;
 
 /// Why a node does not hold the file.
 #[derive(Debug, thiserror::Error)]
-enum ReplicaError {
+pub(in crate::content::service) enum ReplicaError {
     #[error("it received nothing")]
     Stalled,
     #[error(transparent)]
@@ -54,52 +54,62 @@ pub(super) async fn replicate(
     let (me, owners) = (&parts.swarm.me().id, parts.swarm.owners());
     let others: Vec<_> = owners.iter().filter(|host| host.id != *me).collect();
     let (candidates, wanted) = (others.len(), options.replicas);
-    let mut next = rendezvous::order(&digest, others, |host| &host.id).into_iter();
-    let hold = |host: &Host| replicate_to(&parts.peers, host.clone(), digest, size, options.term);
-    let mut in_progress: FuturesUnordered<_> = next.by_ref().take(wanted).map(hold).collect();
-    let (mut held, mut last_error) = (0, String::new());
-    while held < wanted {
-        match in_progress.next().await {
-            Some(Ok(())) => held += 1,
-            Some(Err(lost)) => {
-                last_error = format!("; {lost}");
-                in_progress.extend(next.next().map(hold));
-            }
-            None => {
-                let holder_kind = if owners.iter().all(|host| host.role == Role::Seed) {
-                    "seeds"
-                } else {
-                    "mirrors that hold files for the cluster"
-                };
-                return Err(TooFewReplicas {
-                    digest,
-                    held,
-                    wanted,
-                    holder_kind,
-                    candidates,
-                    last_error,
-                });
-            }
-        }
+    let hold = |host| async move {
+        let held = replicate_to(&parts.peers, host, &digest, size, options.term).await;
+        held.map_err(|lost| {
+            tracing::warn!(%digest, host = %host.id, %lost, "cannot replicate a file to another node");
+            format!("; {}: {lost}", host.id)
+        })
+    };
+    let in_order = rendezvous::order(&digest, others, |host| &host.id);
+    let (held, last_error) = first_holders(in_order, wanted, hold).await;
+    if held == wanted {
+        return Ok(());
     }
-    Ok(())
-}
-
-async fn replicate_to(
-    peers: &Peers,
-    host: Host,
-    digest: Digest,
-    size: u64,
-    term: Option<Duration>,
-) -> Result<(), String> {
-    let held = wait_until_replicated(peers, &host, &digest, size, term).await;
-    held.map_err(|lost| {
-        tracing::warn!(%digest, host = %host.id, %lost, "cannot replicate a file to another node");
-        format!("{}: {lost}", host.id)
+    let holder_kind = if owners.iter().all(|host| host.role == Role::Seed) {
+        "seeds"
+    } else {
+        "mirrors that hold files for the cluster"
+    };
+    Err(TooFewReplicas {
+        digest,
+        held,
+        wanted,
+        holder_kind,
+        candidates,
+        last_error: last_error.unwrap_or_default(),
     })
 }
 
-async fn wait_until_replicated(
+/// Has the first `wanted` nodes hold a content, and the next one for each that fails. Returns how many hold it, and the last error.
+pub(in crate::content::service) async fn first_holders<'a, E, F: Future<Output = Result<(), E>>>(
+    nodes: Vec<&'a Host>,
+    wanted: usize,
+    hold: impl Fn(&'a Host) -> F,
+) -> (usize, Option<E>) {
+    let (mut next, mut in_progress) = (nodes.into_iter(), FuturesUnordered::new());
+    in_progress.extend(next.by_ref().take(wanted).map(&hold));
+    let (mut held, mut last_error) = (0, None);
+    while let Some(outcome) = in_progress.next().await {
+        match outcome {
+            Ok(()) => held += 1,
+            Err(error) => {
+                last_error = Some(error);
+                in_progress.extend(next.next().map(&hold));
+            }
+        }
+    }
+    (held, last_error)
+}
+
+impl ReplicaError {
+    /// Whether the node has not answered, or has made no progress.
+    pub(in crate::content::service) fn is_silence(&self) -> bool {
+        !matches!(self, Self::Refused(PeerError::Status(_)))
+    }
+}
+
+pub(in crate::content::service) async fn replicate_to(
     peers: &Peers,
     host: &Host,
     digest: &Digest,

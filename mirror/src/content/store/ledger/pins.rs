@@ -22,6 +22,24 @@ impl Ledger {
         self.evicted_last = blobs;
     }
 
+    /// Returns the imported contents that the new set lacks.
+    pub(in crate::content::store) fn set_imported(
+        &mut self,
+        contents: HashSet<Digest>,
+    ) -> Vec<Digest> {
+        let before = std::mem::replace(&mut self.imported, contents);
+        before.difference(&self.imported).copied().collect()
+    }
+
+    pub(in crate::content::store) fn is_imported(&self, digest: &Digest) -> bool {
+        self.imported.contains(digest)
+    }
+
+    pub(in crate::content::store) fn imported_bytes(&self) -> u64 {
+        let held = self.imported.iter().filter_map(|it| self.blobs.get(it));
+        held.map(|blob| blob.room()).sum()
+    }
+
     /// Whether the blob must not be evicted.
     pub(in crate::content::store) fn is_pinned(&self, digest: &Digest) -> bool {
         self.terms.is_pinned(digest)
@@ -46,7 +64,8 @@ impl Ledger {
     pub(super) fn least_recently_used(&mut self) -> Option<(u64, Digest)> {
         for _ in 0..self.by_use.len() {
             let (last_use, digest) = *self.by_use.first()?;
-            if !self.is_pinned(&digest) && !self.evicted_last.contains(&digest) {
+            let is_last = self.evicted_last.contains(&digest) || self.is_imported(&digest);
+            if !self.is_pinned(&digest) && !is_last {
                 return Some((last_use, digest));
             }
             self.touch(&digest, 0);

@@ -9,6 +9,7 @@ fn parse_path(path: &str) -> Result<RegistryRequest, RegistryRefusal> {
     let default: RegistryName = "docker.io".parse().unwrap();
     let known = ["docker.io", "reg.test", "127.0.0.1:5000"];
     let registries = KnownRegistries {
+        takes_unnamed: false,
         known: |name: &RegistryName| known.contains(&name.as_str()),
         default: &default,
     };
@@ -282,7 +283,7 @@ proptest! {
         if let Ok(uri) = path.parse::<Uri>()
             && let Ok(RegistryRequest::Of(request)) = {
                 let default: RegistryName = "docker.io".parse().unwrap();
-                let registries = KnownRegistries { known: |name: &RegistryName| name.as_str() == "docker.io", default: &default };
+                let registries = KnownRegistries { takes_unnamed: false, known: |name: &RegistryName| name.as_str() == "docker.io", default: &default };
                 parse(&uri, registries)
             }
         {
@@ -311,6 +312,7 @@ fn mutated_requests_are_refused_or_have_valid_names() {
             let Ok(uri) = text.parse::<Uri>() else { return };
             let default: RegistryName = "docker.io".parse().unwrap();
             let registries = KnownRegistries {
+                takes_unnamed: false,
                 known: |name: &RegistryName| name.as_str() != "a",
                 default: &default,
             };

@@ -56,7 +56,6 @@ async fn invalid_requests_are_refused_without_contacting_upstream() {
     let fake = MockRegistry::start();
     let front = RegistryFront::start(&fake).await;
     for (path, status, expected) in [
-        ("/v2/a/manifests/v1?ns=evil.test", 404, "NAME_UNKNOWN"),
         ("/v2/A/manifests/v1", 400, "NAME_INVALID"),
         ("/v2/a/manifests/.v1", 404, "MANIFEST_UNKNOWN"),
         ("/v2/a/blobs/sha256:0", 400, "DIGEST_INVALID"),

@@ -33,6 +33,8 @@ pub(crate) struct ModelRequest {
     pub(crate) object: ModelObject,
     /// Whether the hub's answer has more than a manifest does.
     pub(crate) wants_more: bool,
+    /// Whether a description is to have the size and hash of each file.
+    pub(crate) wants_sizes: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,7 +113,9 @@ fn api(kind: HubKind, parts: &[&str], method: &Method, query: &str) -> Option<Mo
     let is_bare = revision.is_empty() && options.is_empty();
     let (object, wants_more) = match (*word, method) {
         // Downloads name a revision. Other clients may want the counters, which manifests lack.
-        ("" | "revision", &Method::GET) if rest.is_empty() && has_only(&["expand", "expand[]"]) => {
+        ("" | "revision", &Method::GET)
+            if rest.is_empty() && has_only(&["expand", "expand[]", "blobs"]) =>
+        {
             (
                 ModelObject::Info,
                 revision.is_empty() || !options.is_empty(),
@@ -136,6 +140,7 @@ fn api(kind: HubKind, parts: &[&str], method: &Method, query: &str) -> Option<Mo
         revision: revision_of(kind, repository, revision),
         object,
         wants_more,
+        wants_sizes: options.iter().any(|(name, _)| name == "blobs"),
     })
 }
 
@@ -145,6 +150,7 @@ fn file(kind: HubKind, repository: &[&str], rest: &[&str]) -> Option<ModelReques
         revision: revision_of(kind, repository, revision),
         object: ModelObject::File(path.join("/")),
         wants_more: false,
+        wants_sizes: false,
     })
 }
 
@@ -209,7 +215,7 @@ mod tests {
 GET /api/models/a/tree => a/tree@main Info+
 GET /api/models/gpt2/revision/v1 => gpt2@v1 Info
 GET /api/models/a/b/revision/v1?expand=sha => a/b@v1 Info+
-GET /api/models/a/b/revision/v1?blobs=true => a/b@v1 OtherRead+
+GET /api/models/a/b/revision/v1?blobs=true => a/b@v1 Info+
 GET /api/datasets/a/b/revision/refs%2Fpr%2F1 => datasets/a/b@refs/pr/1 Info
 GET /api/models/a/b/refs => a/b@main Refs+
 GET /api/models/a/b/refs?include_prs=1 => a/b@main OtherRead+

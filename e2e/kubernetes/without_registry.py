@@ -1,0 +1,79 @@
+"""The steps of docs/how-to/without-a-registry.md."""
+
+import json
+import re
+import socket
+import subprocess
+
+from cluster import PLACE, Cluster, Node, run, start, wait_for
+from release import IMAGE, helm, kubectl
+from starts import PAUSE, apply, uninstall, workload
+
+NAME = "ship.example/team/app:1"
+TIMEOUT = 180
+
+
+def forward(target: str, port: int) -> subprocess.Popen:
+    process = start(f"forward-{port}", "kubectl", "--namespace=darner", "port-forward", target, str(port))
+
+    def is_open() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    wait_for(f"the port {port}", 30, is_open)
+    return process
+
+
+def darner(*command: str, **options) -> str:
+    return run(PLACE / "darner", *command, f"--login-file={PLACE}/login.json", **options)
+
+
+def ctr(node: Node, *command: str) -> None:
+    node.run("ctr", "--namespace=k8s.io", "images", *command)
+
+
+def started_on(cluster: Cluster) -> bool:
+    pods = json.loads(run("kubectl", "get", "pods", "--selector=app=imported", "--output=json"))["items"]
+    running = {it["spec"]["nodeName"] for it in pods if it["status"]["phase"] == "Running"}
+    return running >= {node.name for node in cluster.nodes}
+
+
+def imports(cluster: Cluster) -> None:
+    """With no registry, a DaemonSet of an imported image starts on all nodes, and on a new one after the importer has left."""
+    # Without the volumes of earlier scenes, the manager has no account yet.
+    helm("install", "--create-namespace", "--set=manager.persistence.enabled=false,seed.persistence.enabled=false")
+    importer = cluster.add_node()
+    mirror = ("get", "pods", "--selector=app.kubernetes.io/component=mirror", "--output=name")
+    mirror += (f"--field-selector=spec.nodeName={importer.name}",)
+    pod = wait_for("the importer's mirror", TIMEOUT, lambda: kubectl(*mirror).strip())
+    kubectl("wait", pod, "--for=condition=Ready", f"--timeout={TIMEOUT}s")
+    ctr(importer, "export", "/var/log/own.tar", f"{IMAGE}:0.1.0", PAUSE)
+    own = (importer.disk / "var/log/own.tar").read_bytes()
+    # This leaves the image's layout in PLACE.
+    cluster.push("registry.example.com/scratch:1", 20)
+    cluster.registry.kill()
+    cluster.registry.wait()
+    try:
+        forwards = [forward("deployment/darner-manager", 7424), forward(pod, 7420)]
+        link = re.search(r"http://\S+/setup#\w+", kubectl("logs", "deployment/darner-manager"))[0]
+        darner("login", "--setup", link, input="a long password\n")
+        assert NAME in darner("import", PLACE / "image", "--name", NAME)
+        for process in forwards:
+            process.terminate()
+        daemon_set = workload("DaemonSet", "imported", "default", None)
+        daemon_set["spec"]["template"]["spec"]["containers"][0]["image"] = NAME
+        apply(daemon_set)
+        wait_for("the imported image on all nodes", TIMEOUT, lambda: started_on(cluster))
+
+        cluster.remove_node(importer)
+        new = cluster.add_node()
+        (new.disk / "var/log").mkdir(parents=True, exist_ok=True)
+        (new.disk / "var/log/own.tar").write_bytes(own)
+        wait_for("the new node", TIMEOUT, lambda: new.name in run("kubectl", "get", "nodes"))
+        ctr(new, "import", "/var/log/own.tar")
+        wait_for("the imported image on the new node", TIMEOUT, lambda: started_on(cluster))
+    finally:
+        cluster.start_registry()
+    run("kubectl", "delete", "daemonset/imported")
+    cluster.remove_node(new)
+    uninstall()

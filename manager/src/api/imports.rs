@@ -1,0 +1,89 @@
+//! Imported images. An import decides what a tag means on every node, so only administrators make one.
+
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use darner_proto::imports::{ChangedImports, ImportRow, ImportedImage, MAX_REQUEST, NewImports};
+use serde::Deserialize;
+
+use super::Api;
+use super::body::Query;
+use super::page::{List, Page};
+use super::problem::Problem;
+use crate::imports::ImportError;
+use crate::users::credentials::ApiCaller;
+
+/// Selects imported images.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+pub(crate) struct ImportQuery {
+    /// A name such as `redis:7`, or the digest of an index or a manifest.
+    #[cfg_attr(test, param(min_length = 1))]
+    image: String,
+}
+
+/// The imported images, by name
+#[cfg_attr(test, utoipa::path(get, path = "/api/v1/imports", tag = "images", params(Page),
+    responses((status = 200, body = List<ImportRow>))))]
+pub(crate) async fn list(
+    State(api): State<Api>,
+    Query(page): Query<Page>,
+) -> Result<Json<List<ImportRow>>, Problem> {
+    let limit = page.limit()?;
+    let cursor = |row: &ImportRow| format!("{} {}", row.name, row.digest);
+    let mut rows: Vec<_> = api
+        .imports
+        .list()
+        .images()
+        .map(ImportedImage::row)
+        .collect();
+    rows.retain(|row| Some(cursor(row)) > page.after);
+    rows.sort_by_cached_key(cursor);
+    rows.truncate(limit + 1);
+    Ok(Json(List::of(rows, limit, cursor)))
+}
+
+/// Give names to content that a mirror has received
+///
+/// `darner import` sends the content, and then this request. Every client can pull these images under their names, whatever
+/// the registry has. The response waits up to ten seconds for the nodes to confirm.
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports", tag = "images", request_body = NewImports,
+    responses((status = 200, body = ChangedImports))))]
+pub(crate) async fn add(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    body: Body,
+) -> Result<Json<ChangedImports>, Problem> {
+    let json = to_bytes(body, MAX_REQUEST).await.map_err(|_| {
+        let why = format!("the request is longer than {} MiB", MAX_REQUEST >> 20);
+        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, why)
+    })?;
+    let NewImports { images } =
+        serde_json::from_slice(&json).map_err(|error| Problem::bad_request(error.to_string()))?;
+    Ok(Json(api.imports.add(images, &caller.actor()).await?))
+}
+
+/// Remove imported images
+///
+/// Each node forgets their names, and removes the content that no other image needs.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/v1/imports", tag = "images", params(ImportQuery),
+    responses((status = 200, body = ChangedImports))))]
+pub(crate) async fn remove(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Query(ImportQuery { image }): Query<ImportQuery>,
+) -> Result<Json<ChangedImports>, Problem> {
+    let selector = image.parse().map_err(ImportError::Invalid)?;
+    Ok(Json(api.imports.remove(&selector, &caller.actor()).await?))
+}
+
+impl From<ImportError> for Problem {
+    fn from(error: ImportError) -> Self {
+        match error {
+            ImportError::Database(error) => error.into(),
+            ImportError::Invalid(invalid) => Self::bad_request(invalid.to_string()),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Serves imported images. The registry is not asked, unless the cluster has lost a part: that is then read by its digest.
+
+mod copies;
+
+use bytes::Bytes;
+use darner_proto::digest::Digest;
+use darner_proto::imports::ImportedContent;
+use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::peer::{FailureCause, ResolveTarget};
+use tokio::time::{Instant, timeout_at};
+
+use super::{ContentService, Descriptor, ManifestBytes, ResolveError};
+use crate::content::downloads::ServedFrom;
+
+impl ContentService {
+    pub(crate) fn has_imports_of(&self, registry: &RegistryName) -> bool {
+        self.0.imports.list().has_registry(registry)
+    }
+
+    /// The imported manifests that refer to `subject`; `None` if the subject is not imported.
+    pub(super) fn imported_with_subject(
+        &self,
+        repository: &Repository,
+        subject: &Digest,
+    ) -> Option<Vec<Digest>> {
+        let list = self.0.imports.list();
+        list.find(
+            repository,
+            &ResolveTarget::Manifest(Reference::Digest(*subject)),
+        )?;
+        let contents = list.images_of(repository).flat_map(|it| &it.contents);
+        let referrers = contents.filter(|it| it.subject == Some(*subject));
+        let mut digests: Vec<_> = referrers.map(|it| it.digest).collect();
+        digests.sort_unstable();
+        digests.dedup();
+        Some(digests)
+    }
+
+    /// What the imports say about a name; `None` if it is left to the registry.
+    pub(super) fn find_imported(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Option<Result<ImportedContent, ResolveError>> {
+        let list = self.0.imports.list();
+        if let Some(content) = list.find(repository, target) {
+            return Some(Ok(content.clone()));
+        }
+        // Runtimes look for signatures under such tags, and fail unless they get a clear answer.
+        let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
+            return None;
+        };
+        let subject = target.by_digest(subject_of(tag)?);
+        list.find(repository, &subject)
+            .map(|_| Err(ResolveError::NotFound))
+    }
+
+    /// Fails with [`ResolveError::Unavailable`] for a manifest that no node delivers.
+    pub(super) async fn describe_imported(
+        &self,
+        (repository, target): (&Repository, &ResolveTarget),
+        content: &ImportedContent,
+        deadline: Instant,
+    ) -> Result<Descriptor, ResolveError> {
+        self.refuse_resolved(repository, target, &content.digest)?;
+        let mut found = Descriptor::public(content.digest, content.size, None);
+        if let (ResolveTarget::Manifest(_), Some(media_type)) = (target, &content.media_type) {
+            let lost = "no node has delivered the manifest of this imported image";
+            let read = timeout_at(deadline, self.read_from_cluster(&found)).await;
+            let (bytes, from) = read
+                .ok()
+                .flatten()
+                .ok_or_else(|| ResolveError::Unavailable(FailureCause::Other.with_detail(lost)))?;
+            found.manifest = Some(ManifestBytes {
+                media_type: media_type.clone(),
+                bytes,
+                from,
+            });
+        }
+        found.origin = Some(repository.clone().into());
+        Ok(found)
+    }
+
+    /// Reads a small content from this node or another. That works without room in the store.
+    async fn read_from_cluster(&self, content: &Descriptor) -> Option<(Bytes, ServedFrom)> {
+        let parts = self.0.public.parts();
+        let digest = &content.digest;
+        if let Some(stored) = parts
+            .store
+            .get(digest)
+            .filter(|it| it.size() == content.size)
+            && let Ok(bytes) = stored.read_verified().await
+        {
+            return Some((bytes, ServedFrom::Store));
+        }
+        for host in parts.swarm.find(digest).await {
+            if host.id != parts.swarm.me().id
+                && let Ok(bytes) = parts.peers.imported_manifest(&host, digest).await
+            {
+                // The answer does not depend on it.
+                let _ = parts.store.put(digest, bytes.clone()).await;
+                return Some((bytes, ServedFrom::Peer));
+            }
+        }
+        None
+    }
+}
+
+/// The digest in a tag such as `sha256-….sig`.
+fn subject_of(tag: &Tag) -> Option<Digest> {
+    let hex = tag.as_str().strip_prefix("sha256-")?.split('.').next()?;
+    Digest::from_hex("sha256", hex).ok()
+}
