@@ -63,6 +63,12 @@ def values_reach_their_fields() -> None:
     assert renamed["spec"]["selector"]["matchLabels"]["app.kubernetes.io/name"] == "cache"
 
 
+def ordinary_forms_are_taken() -> None:
+    objects = render("--set=image.tag=20261228,mirror.keepFree=25%")
+    assert ":20261228'" in str(objects["DaemonSet/darner-mirror"])
+    assert tomllib.loads(objects["ConfigMap/darner-settings"]["data"]["mirror.toml"])["store"]["keep_free"] == 25
+
+
 def flow(value: dict) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
 
@@ -71,3 +77,4 @@ common_metadata_is_everywhere()
 immutable_fields_stay()
 capacity_follows_the_volume()
 values_reach_their_fields()
+ordinary_forms_are_taken()

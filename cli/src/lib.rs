@@ -9,7 +9,7 @@
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{FromArgMatches as _, Parser, Subcommand};
 
 mod cluster;
 mod completion;
@@ -21,6 +21,7 @@ mod doctor;
 mod file_lock;
 mod flags;
 mod get;
+mod help;
 mod import;
 mod join;
 mod leave;
@@ -73,6 +74,7 @@ enum DarnerCommand {
     /// Run the manager, which admits nodes and serves the console
     Manager(manager::Manage),
     /// Run the Kubernetes controller, which removes the startup taint of nodes
+    #[command(hide = true)]
     Controller(run::RoleArgs),
     /// Show how a small cluster on this machine pulls an image
     Demo(demo::DemoArgs),
@@ -91,6 +93,7 @@ enum DarnerCommand {
     /// Undo `darner setup`
     Teardown(setup::TeardownArgs),
     /// Have this host's container runtime pull for `darner preheat --unpack`
+    #[command(hide = true)]
     Unpacker(unpacker::UnpackerArgs),
     /// Find out why pulls on this host fail or bypass the mirror
     Doctor(Box<doctor::Doctor>),
@@ -131,7 +134,8 @@ const MAX_FILES: u64 = 1 << 18;
 
 /// Runs the command that the process's arguments name.
 pub fn main() -> ExitCode {
-    let command = Cli::parse().command;
+    let parsed = Cli::from_arg_matches_mut(&mut help::grouped_command().get_matches());
+    let command = parsed.unwrap_or_else(|error| error.exit()).command;
     // With pages of 2 MiB an idle process holds a third more memory, mostly unused. Simulations use all of theirs.
     if !matches!(command, DarnerCommand::Simulate(_)) {
         let _ = rustix::thread::disable_transparent_huge_pages(true);

@@ -24,6 +24,7 @@ mod audit;
 mod clusters;
 mod confirm;
 mod disk;
+mod find;
 mod form;
 mod gate;
 mod images;
@@ -34,6 +35,7 @@ mod oidc;
 mod overview;
 mod people;
 mod picture;
+mod pins;
 mod pulls;
 mod removals;
 mod rollout;
@@ -85,6 +87,8 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/swarm", tasks::swarm),
         get("/jobs", jobs::list),
         get("/jobs/{id}", jobs::show),
+        get("/search", find::show),
+        get("/pins", pins::list),
         get("/schedules", triggers::show),
         get("/clusters", clusters::list),
         get("/clusters/{name}", clusters::show),
@@ -96,6 +100,9 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
     ];
     let operator = vec![
         get("/new/job", jobs::new),
+        get("/new/pin", pins::new),
+        post("/pins", pins::create),
+        post("/pins/{name}/remove", pins::remove),
         get("/new/schedule", triggers::new_schedule),
         post("/images/{digest}/remove", removals::remove),
         post("/nodes/{id}/remove", nodes::remove),

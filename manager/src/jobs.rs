@@ -26,12 +26,14 @@ pub mod board;
 pub mod cron;
 pub mod job;
 pub mod kubelet;
+pub mod name_list;
 pub mod pins;
 pub mod plan;
 mod request;
 mod rows;
 pub mod schedules;
 mod sync;
+pub mod tag_checks;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -42,6 +44,7 @@ use job::{Job, JobPhase, JobSummary};
 use pins::board::PinBoard;
 pub use request::{CreatedJob, IdempotencyKey, JobRequest, Requester};
 use rows::JobAuditEntry;
+use tag_checks::TagChecks;
 use targets::NodeObjectLabels;
 pub use targets::TargetNodes;
 
@@ -62,6 +65,7 @@ pub struct Jobs {
 struct JobsShared {
     board: Mutex<JobBoard>,
     pins: Mutex<PinBoard>,
+    tag_checks: Mutex<TagChecks>,
     /// Locked before the members and the pins.
     node_labels: Mutex<NodeObjectLabels>,
     /// Jobs that have changed since the last write.
@@ -120,6 +124,7 @@ impl Jobs {
             shared: Arc::new(JobsShared {
                 board: Mutex::default(),
                 pins: Mutex::default(),
+                tag_checks: Mutex::default(),
                 node_labels: Mutex::default(),
                 changed: Mutex::default(),
                 unwritten: Mutex::default(),
@@ -137,11 +142,21 @@ impl Jobs {
         let (of_pins, reports): (Vec<_>, Vec<_>) = reports
             .into_iter()
             .partition(|report| report.id.job.starts_with(pins::ID_PREFIX));
+        let (of_tags, reports): (Vec<_>, Vec<_>) = reports
+            .into_iter()
+            .partition(|report| report.id.job.starts_with(tag_checks::ID_PREFIX));
         self.load_reported_jobs(&reports).await;
         let node = key.id.to_string();
         let mut orders = self.apply(BoardEvent::KeepAlive { node, reports });
         // Jobs take precedence: a person may be waiting for them.
         orders.extend(self.pin_orders(key, of_pins));
+        let room = MAX_ORDERS.saturating_sub(orders.len());
+        orders.extend(
+            self.shared
+                .tag_checks
+                .lock()
+                .keep_alive(now_ms(), key, &of_tags, room),
+        );
         orders.truncate(MAX_ORDERS);
         orders
     }
@@ -167,6 +182,7 @@ impl Jobs {
     /// Repeats the orders of all pins for a node that registers: it may have restarted, or lost its store.
     pub fn registered(&self, key: &MemberKey) {
         self.shared.pins.lock().forget(key);
+        self.shared.tag_checks.lock().heard(now_ms(), key.role);
     }
 
     /// Creates a job, or returns the one that the same request has created before.

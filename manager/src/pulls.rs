@@ -9,7 +9,8 @@
 //! answers on a node without a manager.
 
 use darner_proto::id::{HostId, Role};
-use darner_proto::pulls::{PullId, PullOutcome};
+use darner_proto::name::Repository;
+use darner_proto::pulls::{PullId, PullOutcome, SettingsPlace};
 use darner_service::clock::now_ms;
 
 use crate::database::{DatabaseError, ManagerDatabase};
@@ -70,6 +71,21 @@ impl PullHistory {
         self.list(visibility, &filter, MAX_RUNNING).await
     }
 
+    /// The latest pulls from a repository that bypassed the mirrors.
+    pub async fn bypassing(
+        &self,
+        visibility: Visibility,
+        repository: &Repository,
+    ) -> Result<Vec<PullView>, DatabaseError> {
+        let name = repository.to_string().to_lowercase();
+        let filter = PullFilter {
+            names: Some([name.clone(), name]),
+            outcome: Some(PullOutcome::Bypassed),
+            ..PullFilter::default()
+        };
+        self.list(visibility, &filter, MAX_RUNNING).await
+    }
+
     pub async fn get(
         &self,
         visibility: Visibility,
@@ -120,7 +136,12 @@ impl PullHistory {
                 total_rows::by_name(&mut connection, kind, Visibility::All, period, usize::MAX);
             by_name.extend(found.await.map_err(|error| self.database.failed(error))?);
         }
-        Ok(BypassList::new(period, by_name, limit))
+        Ok(BypassList::new(
+            period,
+            by_name,
+            limit,
+            SettingsPlace::Rules,
+        ))
     }
 
     /// Those of `nodes` that have sent no report, as earlier versions do not. The first report has the node's disk.

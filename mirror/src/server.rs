@@ -374,9 +374,7 @@ fn upstreams(
     let upstreams = Upstreams::new(&settings.upstreams, metrics, shutdown);
     let role = settings.mirror.role;
     let mut upstreams = upstreams.and_then(|all| all.with_clouds(role));
-    // A seed needs them for other nodes, whatever its own listener.
-    let registry = &settings.registry;
-    if registry.serves_unnamed(role) {
+    if settings.registry.serves_unnamed(role) {
         upstreams = upstreams.and_then(|all| all.with_unnamed(role));
     }
     let routed = upstreams.and_then(|all| all.routed(&settings.routes));

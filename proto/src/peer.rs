@@ -129,6 +129,8 @@ pub struct ReaderReport {
     pub last_byte: Option<Duration>,
     /// A reader has found the registry unavailable.
     pub found_unavailable: bool,
+    /// The limit in `wait` is the registry's rate limit, not an operator's.
+    pub is_rate_limited: bool,
 }
 
 /// A request to an owner of a repository.
@@ -326,6 +328,7 @@ impl From<&Availability> for wire::Availability {
             reader_wait_age_ms: age_ms,
             last_byte_ms: frame.reader.last_byte.map(millis),
             found_unavailable: frame.reader.found_unavailable,
+            rate_limited: frame.reader.is_rate_limited,
         }
     }
 }
@@ -351,6 +354,7 @@ impl TryFrom<wire::Availability> for Availability {
             },
             last_byte: frame.last_byte_ms.map(age),
             found_unavailable: frame.found_unavailable,
+            is_rate_limited: frame.rate_limited,
         };
         let runs = frame
             .runs

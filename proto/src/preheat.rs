@@ -47,6 +47,8 @@ pub enum OrderTarget {
         tag: Option<Tag>,
     },
     File(FileUrl),
+    /// No content: the host reports what this tag means now, or no manifest if the registry has no such tag.
+    TagCheck(ImageName),
 }
 
 /// An order to download something and hold it.
@@ -123,7 +125,7 @@ impl OrderTarget {
 impl fmt::Display for OrderTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Image { image, .. } => image.fmt(f),
+            Self::Image { image, .. } | Self::TagCheck(image) => image.fmt(f),
             Self::File(url) => url.fmt(f),
         }
     }
@@ -176,6 +178,7 @@ impl From<&Order> for wire::Order {
                 converted.platform = platform.unwrap_or_default();
             }
             OrderTarget::File(url) => url.url().as_str().clone_into(&mut converted.url),
+            OrderTarget::TagCheck(image) => converted.check_tag = image.to_string(),
         }
         converted
     }
@@ -188,6 +191,7 @@ impl TryFrom<wire::Order> for Order {
         let platform = Some(order.platform).filter(|platform| !platform.is_empty());
         let tag = Some(order.tag).filter(|tag| !tag.is_empty());
         let target = match order.url.is_empty() {
+            _ if !order.check_tag.is_empty() => OrderTarget::TagCheck(order.check_tag.parse()?),
             true => OrderTarget::Image {
                 image: order.image.parse()?,
                 platform: platform.map(|platform| platform.parse()).transpose()?,
@@ -317,7 +321,8 @@ mod tests {
             tag: Some("latest".parse().unwrap()),
         };
         let file = OrderTarget::File("https://f.test/a?b=c".parse().unwrap());
-        for target in [image, file] {
+        let check = OrderTarget::TagCheck("r.test/a:b".parse().unwrap());
+        for target in [image, file, check] {
             let order = Order {
                 id: id.clone(),
                 target,

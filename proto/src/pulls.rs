@@ -28,6 +28,7 @@ macro_rules! named_enum {
 mod amounts;
 mod disk;
 mod json;
+mod remedy;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ use crate::hub::Revision;
 use crate::name::{Repository, Tag};
 pub use amounts::{ByteSource, SourceBytes, WaitCause, WaitTimes};
 pub use disk::{DiskItem, DiskItemKind, DiskUsage};
+pub use remedy::{Remedy, SettingsPlace};
 pub use report::{HOUR_MS, ProblemTotal, PullsReport, TrafficTotal};
 
 /// Where `[registry] listen` serves [`NodePulls`].
@@ -239,25 +241,6 @@ impl PullProblem {
             }
             Self::Blocked | Self::Denied | Self::NotFound => PullOutcome::Refused,
             Self::Unavailable => PullOutcome::Failed,
-        }
-    }
-
-    /// The change of settings after which the mirror would serve such pulls from `registry`.
-    pub fn remedy(self, registry: &str) -> Option<String> {
-        match self {
-            Self::NotMirrored => Some(format!(
-                "add [[upstream]] name = \"{registry}\", url = \"https://{registry}\""
-            )),
-            Self::NoCredentials if registry == crate::hub::REGISTRY => {
-                Some("set HF_TOKEN for the client".to_owned())
-            }
-            Self::NoCredentials => Some(format!(
-                "give the client credentials; for Podman and CRI-O, add \"{registry}\" to [registry] logins"
-            )),
-            Self::Busy => Some("raise [registry] max_requests".to_owned()),
-            Self::PassedOn | Self::Blocked | Self::Denied | Self::NotFound | Self::Unavailable => {
-                None
-            }
         }
     }
 }

@@ -135,6 +135,7 @@ fn mutated_peer_messages_round_trip_or_are_refused() {
             )),
             last_byte: Some(std::time::Duration::from_secs(2)),
             found_unavailable: true,
+            is_rate_limited: true,
         },
     };
     let good = [

@@ -1664,6 +1664,10 @@ pub struct Order {
     /// After the download, the host's container runtime pulls the image.
     #[prost(bool, tag = "7")]
     pub unpack: bool,
+    /// In place of image and url: registry/repository:tag. The host only asks the registry what it means, and reports that as
+    /// the manifest. An order that is done without a manifest says that the registry has no such tag.
+    #[prost(string, tag = "8")]
+    pub check_tag: ::prost::alloc::string::String,
 }
 /// The state of an order; bytes and blobs are those held and verified.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2347,6 +2351,9 @@ pub struct Availability {
     /// A reader has found the registry unavailable.
     #[prost(bool, tag = "12")]
     pub found_unavailable: bool,
+    /// The limit in reader_wait is the registry's rate limit, not an operator's.
+    #[prost(bool, tag = "13")]
+    pub rate_limited: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveRequest {

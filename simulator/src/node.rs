@@ -202,6 +202,7 @@ impl SimReaderNews {
             wait: wait.filter(|(_, age)| *age < timeouts::READER_REPORT_LIFETIME),
             last_byte: self.last_byte_at.map(age),
             found_unavailable: false,
+            is_rate_limited: false,
         }
     }
 }

@@ -33,7 +33,7 @@
 {{- end }}
 
 {{- define "darner.image" -}}
-{{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end }}
+{{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ $tag := .Values.image.tag }}{{ if kindIs "float64" $tag }}{{ $tag = int64 $tag }}{{ end }}{{ $tag | default .Chart.AppVersion }}{{ end }}
 {{- end }}
 
 {{/* Call with (list . "role"). */}}

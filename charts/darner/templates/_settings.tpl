@@ -145,7 +145,7 @@ to = {{ join "," $labels | toJson }}
 {{- define "darner.store" -}}
 [store]
 {{- if not (kindIs "invalid" .keepFree) }}
-keep_free = {{ int .keepFree }}
+keep_free = {{ .keepFree | toString | trimSuffix "%" | trim | int }}
 {{- end }}
 capacity = {{ .capacity | default (include "darner.volumeCapacity" .persistence) | quote }}
 {{- end }}

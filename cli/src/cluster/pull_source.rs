@@ -8,7 +8,7 @@ use darner_manager::pulls::query::{PeriodQuery, PullQuery};
 use darner_manager::pulls::totals::{BypassList, Savings};
 use darner_manager::pulls::views::{DiskView, PullView};
 use darner_proto::id::HostId;
-use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId};
+use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId, SettingsPlace};
 use darner_service::clock::now_ms;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
@@ -82,11 +82,21 @@ impl PullSource {
         match self {
             Self::Manager(client) => ask(client, "/api/v1/bypasses", query).await,
             Self::Mirror(mirror) => {
-                let problems = mirror.records().await?.problems;
+                let NodePulls {
+                    problems,
+                    has_manager,
+                    ..
+                } = mirror.records().await?;
+                let place = if has_manager {
+                    SettingsPlace::Rules
+                } else {
+                    SettingsPlace::File
+                };
                 Ok(json!(BypassList::of_node(
                     period,
                     &problems,
-                    query.limit.unwrap_or(usize::MAX)
+                    query.limit.unwrap_or(usize::MAX),
+                    place
                 )))
             }
         }

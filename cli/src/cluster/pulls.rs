@@ -63,9 +63,24 @@ const BYPASSES: CliTable = CliTable {
         }),
         column("PULLS", "/pulls"),
         column("WHY", "/why"),
-        column("TO MIRROR THEM", "/remedy").or(Below),
+        formatted("TO MIRROR THEM", "/remedy", |it| match it.as_str() {
+            Some(remedy) if remedy.contains('\n') => "see below".to_owned(),
+            remedy => remedy.unwrap_or("-").to_owned(),
+        })
+        .or(Below),
     ],
 };
+
+/// Prints the remedy of a bypass after `lead`. What can be pasted keeps its lines.
+pub(super) fn print_remedy(lead: &str, bypass: &Value) {
+    let Some(remedy) = bypass["remedy"].as_str() else {
+        return;
+    };
+    for (number, line) in remedy.lines().enumerate() {
+        let lead = if number == 0 { lead } else { "    " };
+        print_line(&printable(&format!("{lead}{line}")));
+    }
+}
 
 fn name_cell(pull: &Value) -> String {
     let kind = if pull["kind"] == "preheat" {
@@ -150,6 +165,13 @@ impl PullsCommand {
             Some(PullsSubcommand::Bypassed(period)) => {
                 let bypasses = source.bypasses(&period.query()).await?;
                 print_answer(output, &BYPASSES, &bypasses, elements(&bypasses["items"]));
+                let items = elements(&bypasses["items"])
+                    .iter()
+                    .filter(|_| output.is_text());
+                for item in items.filter(|item| text(&item["remedy"]).contains('\n')) {
+                    print_line("");
+                    print_remedy(&format!("To mirror {}, ", text(&item["registry"])), item);
+                }
             }
             None => {
                 let query = PullQuery {

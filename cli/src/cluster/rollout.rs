@@ -45,6 +45,7 @@ impl RolloutArgs {
         let rollout = api.client.json(request.query(&query)).await?;
         let (answer, status) = match rollout["done"] == true {
             true => ("done", ExitCode::SUCCESS),
+            false if rollout["tag"] == "not_found" => ("no such image", ExitCode::FAILURE),
             false if rollout["certain"] == false => ("not known", ExitCode::FAILURE),
             false => ("not done", ExitCode::FAILURE),
         };

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use darner_manager::pulls::views::{count_text, size_text};
 use serde_json::{Value, json};
 
 use super::cells::{self, elements, printable, text};
@@ -9,6 +10,7 @@ use super::client::ClientError;
 use super::collection::ApiSession;
 use super::output::print_line;
 use super::paths::OVERVIEW;
+use super::pulls::print_remedy;
 use super::table::{CliTable, column, formatted};
 use super::terminal;
 
@@ -23,7 +25,12 @@ const STATUS: CliTable = CliTable {
         }),
         column("SEEDS", "/seeds"),
         column("SCHEDULERS", "/schedulers"),
-        formatted("SAVED", "/saved_bytes", cells::bytes),
+        formatted("SAVED", "/savings/saved_bytes", |it| {
+            it.as_i64().map_or_else(
+                || "-".to_owned(),
+                |saved| size_text(saved.max(0).unsigned_abs()),
+            )
+        }),
         column("HIT RATIO", "/hits"),
         formatted("DISK SHARED", "/shared_bytes", cells::bytes),
         column("DOWNLOADS", "/running"),
@@ -35,12 +42,31 @@ pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
     let mut overview = api.client.get(OVERVIEW).await?;
     let is_healthy = overview["health"] == "ok";
     overview["healthy"] = json!(is_healthy);
-    let hit_ratio = overview["hit_ratio"].as_f64();
-    overview["hits"] = json!(hit_ratio.map(|ratio| format!("{:.1} %", ratio * 100.0)));
+    // These need the database, whose failure the overview reports.
+    overview["savings"] = api
+        .client
+        .get("/api/v1/savings?limit=1")
+        .await
+        .map_or(Value::Null, |mut it| it["total"].take());
+    overview["bypasses"] = api
+        .client
+        .get("/api/v1/bypasses?limit=5")
+        .await
+        .unwrap_or_default();
+    overview["hits"] = json!(hit_ratio(&overview["savings"]));
     api.output.item(&STATUS, &overview);
     if api.output.is_text() {
         for problem in elements(&overview["problems"]) {
             print_line(&described(problem));
+        }
+        for bypass in elements(&overview["bypasses"]["items"]) {
+            let pulls = count_text(bypass["pulls"].as_u64().unwrap_or(0), "pull");
+            let registry = bypass["registry"].as_str().unwrap_or("other registries");
+            print_line(&printable(&format!(
+                "note: this week, {pulls} from {registry} bypassed the mirrors: {}",
+                text(&bypass["why"])
+            )));
+            print_remedy("  next: ", bypass);
         }
         for line in open_repositories(&overview) {
             print_line(&line);
@@ -54,6 +80,16 @@ pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
         true => ExitCode::SUCCESS,
         false => ExitCode::from(UNHEALTHY),
     })
+}
+
+fn hit_ratio(savings: &Value) -> Option<String> {
+    let served = savings["served_bytes"]
+        .as_f64()
+        .filter(|served| *served > 0.0)?;
+    Some(format!(
+        "{:.1} %",
+        savings["saved_bytes"].as_f64()?.max(0.0) / served * 100.0
+    ))
 }
 
 /// The private repositories that need no credentials.

@@ -6,7 +6,7 @@ use std::fs;
 use darner_manager as manager;
 use darner_mirror::limits as mirror;
 use darner_proto::id::Role;
-use darner_proto::{geometry, oci, preheat, pulls};
+use darner_proto::{geometry, imports, oci, preheat, pulls};
 use darner_service::config;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/limits.md");
@@ -53,6 +53,10 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("size of a token service's response", size(mirror::upstream::MAX_REPLY), "the same"),
         ("images and files of a job or pin", count(manager::jobs::MAX_IMAGES), "the manager refuses it"),
         ("pins", count(preheat::MAX_PINS), "the same; half are for its settings, half for the API"),
+        ("imported images", count(imports::MAX_IMAGES), "`darner import` refuses further ones"),
+        ("manifests and blobs of an imported image", count(imports::MAX_IMAGE_CONTENTS), "the same"),
+        ("manifests and blobs of all imported images", count(imports::MAX_CONTENTS), "the same"),
+        ("tags that `darner rollout` checks at a time", count(manager::jobs::tag_checks::MAX_TAG_CHECKS), "the answer is never `done`"),
         ("absent nodes", count(manager::membership::MAX_MIRRORS), "the manager forgets those that went first"),
         ("records of pulls in the manager", size(manager::pulls::MAX_RECORD_BYTES), "the oldest are removed, as after 30 days; checks and refusals never displace served pulls"),
         ("repositories in the totals of an hour or day", count(manager::pulls::MAX_REPOSITORIES), "the smallest count as others; so do bypassed registries beyond 25"),

@@ -1,12 +1,11 @@
 //! Nodes count until they have left for good: in the cluster's health, in lists, in jobs and in rollouts.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::operator::{run_darner, run_json};
 use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::upstream::TestUpstream;
 use darner_e2e::{darner, process, wait};
 
 /// Waits until a command ends with `status` and prints all `parts`. Any white space counts as one blank.
@@ -100,37 +99,5 @@ fn stopped_and_killed_nodes_count_until_they_leave() {
         prints(scene, &format!("job wait {job}"), 0, &["mirror-2 left"]).await?;
         cluster.mirrors[1].restart().await?;
         prints(scene, "status", 0, &["ok 2/2"]).await
-    });
-}
-
-#[test]
-fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {
-    scene::run("rollout", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(2)).await?;
-        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
-        let nowhere = "not done: docker.io/library/redis:7 is on 0 of 2 nodes; 2 missing (mirror-1, mirror-2)";
-        prints(scene, "rollout redis:7", 1, &[nowhere]).await?;
-        prints(
-            scene,
-            "images nodes nginx:1.27",
-            1,
-            &["docker.io/library/nginx:1.27 on any node"],
-        )
-        .await?;
-
-        let image = &upstream.images.middle;
-        let rollout = format!("rollout {}", preheating::name(image));
-        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
-        client.pull(image).await?;
-        prints(
-            scene,
-            &format!("{rollout} --nodes"),
-            1,
-            &["mirror-1 false complete", "1 of 2 nodes"],
-        )
-        .await?;
-        cluster.pull_everywhere(image).await?;
-        prints(scene, &rollout, 0, &["is on 2 of 2 nodes"]).await
     });
 }

@@ -44,6 +44,8 @@ const PAGES: &[&str] = &[
     "/tasks",
     "/swarm",
     "/jobs",
+    "/pins",
+    "/search?q=seed",
     "/schedules",
     "/clusters",
     "/clusters/default",
@@ -54,6 +56,7 @@ const PAGES: &[&str] = &[
     "/users",
     "/users/ann",
     "/new/job",
+    "/new/pin",
     "/new/schedule",
     "/new/webhook",
     "/new/cluster",
@@ -207,10 +210,7 @@ async fn watch_a_pull(
         let named = format!("{} !== undefined", cell(&name, "Layer"));
         browser.until("downloads named by image", &named).await?;
         let parts = texts(browser, "main :is(h2, caption)").await?;
-        ensure!(
-            parts[..4] == ["Running now", "Downloads", "Needs attention", "Traffic"],
-            "{parts:?}"
-        );
+        ensure!(parts[..2] == ["Downloads", "Recent pulls"], "{parts:?}");
         take_screenshots(browser, "overview").await?;
         upstream.throttle(None);
         anyhow::Ok(())
@@ -545,7 +545,8 @@ async fn open_the_menu(browser: &mut Browser, site: &str) -> Result<()> {
                 "Pulls",
                 "Savings",
                 "Downloads",
-                "Jobs"
+                "Jobs",
+                "Pins"
             ],
         "{first:?}"
     );

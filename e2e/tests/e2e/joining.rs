@@ -142,6 +142,8 @@ async fn on_the_first_host(scene: &Scene, second: u32) -> Result<()> {
             process::run(shell(second, &pull).ok()?).await.ok()
         })
         .await?;
+        // By digest: the registry runs on this thread, so it cannot answer while a command runs.
+        let image = upstream.images.tiny.digest_reference(NAME);
         prints(scene, &format!("rollout {image}"), 0, &["2 of 2 nodes"]).await?;
         joined.signal(Signal::TERM)?;
         joined.wait().await?;

@@ -66,6 +66,7 @@ mod quirks;
 mod registry_decides;
 mod replicas;
 mod responses;
+mod rollout;
 mod rules;
 mod runtime_content;
 mod scarcity;

@@ -7,7 +7,7 @@ use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::hub::{MODEL, ModelHub};
 use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{file_commands, process, wait};
 use serde_json::{Value, json};
 
@@ -130,7 +130,7 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
             client.head("team/app/manifests/v1").await?;
         }
         until(scene, "pulls bypassed", |it| it["pulls"] == 3).await?;
-        let most = "2 of them to registry.example: add [[upstream]] name = \"registry.example\"";
+        let most = "2 of them to registry.example: the mirror does not serve this registry";
         let shown = check_answer(scene, "pulls bypassed", &["3 pulls", most])?;
         ensure!(
             shown.contains("other.example") && !shown.contains(NAME),
@@ -142,7 +142,78 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
         .await?;
         let metrics = cluster.manager.metrics().await?;
         ensure!(metrics.sum("darner_manager_bypassed_pulls_total", "") == 3.0);
+
+        let status = text(scene, "status")?;
+        let remedy = status
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("darner cluster"));
+        let remedy = remedy.context(status.clone())?.replace('\'', "");
+        text(scene, &format!("cluster{remedy}"))?;
+        ensure!(text(scene, "cluster show default")?.contains("registry.example"));
         Ok(())
+    });
+}
+
+#[test]
+fn a_lone_mirror_s_remedy_is_valid_in_its_settings() {
+    scene::run("answers_remedy", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let settings = in_plain_text(mirror_settings(scene, &upstream, "node-1")?);
+        let node = Darner::start(scene, "node-1", "mirror", &settings).await?;
+        TestClient::new(&node, "registry.example")?
+            .head("team/app/manifests/v1")
+            .await?;
+        let line = format!("pulls bypassed --via {}", node.url("registry")?);
+        until(scene, &line, |it| it["pulls"] == 1).await?;
+        let shown = text(scene, &line)?;
+        let pasted: Vec<_> = shown
+            .lines()
+            .filter(|line| line.starts_with("    "))
+            .collect();
+        ensure!(pasted.len() == 3, "{shown}");
+        let file = scene.path("pasted.toml");
+        std::fs::write(&file, pasted.join("\n"))?;
+        ensure!(
+            process::run_quietly(
+                darner_e2e::darner::command()?
+                    .args(["config", "check", "up", "--config"])
+                    .arg(file)
+            ),
+            "{shown}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_rate_limit_is_named_in_the_record_and_in_the_status() {
+    scene::run("answers_rate_limit", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = start(scene, &upstream, &["seed-1", "node-1"], |_, it| it).await?;
+        let (image, client) = (
+            &upstream.images.middle,
+            TestClient::new(&cluster.mirrors[0], NAME)?,
+        );
+        let layer = image.largest()?;
+        upstream.rule(InjectionRule::new(layer.digest.hex(), InjectedFault::Status(429)).times(2));
+        client.pull(image).await?;
+        let named = |it: &Value| {
+            it[0]["detail"]
+                .as_str()
+                .is_some_and(|it| it.contains("registry's rate limit"))
+        };
+        until(scene, "pulls --outcome complete", named).await?;
+
+        upstream.rule(InjectionRule::new(
+            "/manifests/",
+            InjectedFault::Status(429),
+        ));
+        for repository in ["a", "b", "c"] {
+            client
+                .get(&format!("team/{repository}/manifests/v1"))
+                .await?;
+        }
+        crate::absent_nodes::prints(scene, "status", 3, &["degraded", NAME]).await
     });
 }
 

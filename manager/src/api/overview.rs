@@ -20,7 +20,6 @@ use crate::figures::CounterBoard;
 use crate::figures::history::{ChartSpan, Point};
 use crate::images::Visibility;
 use crate::membership::MemberKey;
-use crate::pulls::totals::TrafficSums;
 use crate::users::credentials::ApiCaller;
 
 /// Maximum number of former nodes in the overview.
@@ -80,9 +79,6 @@ pub(crate) struct Overview {
     pub(crate) upstream_requests: u64,
     /// Bytes received from registries.
     pub(crate) upstream_bytes: u64,
-    /// The traffic behind `saved_bytes`.
-    #[serde(skip)]
-    pub(crate) saving: TrafficSums,
     /// Bytes that clients got since this manager started, less those read from registries; at least 0.
     pub(crate) saved_bytes: u64,
     /// The part that was saved, 0 to 1; null before anything was served.
@@ -430,7 +426,6 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             uploaded_bytes: totals.uploaded_bytes,
             upstream_requests: totals.upstream_requests(),
             upstream_bytes: totals.upstream_bytes(),
-            saving,
             saved_bytes: saving.saved_or_zero(),
             hit_ratio: saving.hit_ratio(),
             served_per_second: store + peer + seed + upstream,

@@ -22,14 +22,14 @@ use crate::users::credentials::ApiCaller;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewPin {
     /// Its name.
-    name: Name,
+    pub(crate) name: Name,
     /// As for a job, without `files` and `at_once`.
-    job: JobPlan,
+    pub(crate) job: JobPlan,
     /// How often a node checks whether a tag has moved; by default 300.
     #[serde(default)]
     #[cfg_attr(test, schema(minimum = 1))]
     #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    check_every_seconds: Option<u64>,
+    pub(crate) check_every_seconds: Option<u64>,
 }
 
 /// Pins, each with its state on the nodes of this manager

@@ -2,7 +2,10 @@
 
 use axum::extract::State;
 use axum::{Extension, Json};
+use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
+use darner_proto::name::Reference;
+use darner_proto::oci::ImageName;
 use serde::Deserialize;
 
 use super::Api;
@@ -10,7 +13,9 @@ use super::body::Query;
 use super::images::visibility_of;
 use super::members::{self, MemberQuery, NodeRole};
 use super::problem::Problem;
-use crate::images::rollout::{ImageRollout, RolloutTarget};
+use crate::images::Visibility;
+use crate::images::rollout::{ImageRollout, RolloutPulls, RolloutTarget, parse_name};
+use crate::jobs::tag_checks::TagMeaning;
 use crate::users::credentials::ApiCaller;
 
 /// An image, and the nodes that should have it.
@@ -28,7 +33,7 @@ pub(crate) struct RolloutQuery {
     pub(crate) label: Option<String>,
 }
 
-/// Which nodes have an image, are pulling it, and lack it
+/// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag means
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/rollout", tag = "images", params(RolloutQuery),
     responses((status = 200, body = ImageRollout))))]
 pub(crate) async fn show(
@@ -36,23 +41,69 @@ pub(crate) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Query(query): Query<RolloutQuery>,
 ) -> Result<Json<ImageRollout>, Problem> {
-    let bad = |error: Invalid| Problem::bad_request(format!("image: {error}"));
-    let name = query.image.trim().parse().map_err(bad)?;
+    let meaning = check_tag(&api, &caller, &query.image).await?;
+    Ok(Json(answer(&api, &caller, query, meaning).await?))
+}
+
+fn parse(api: &Api, visibility: Visibility, image: &str) -> Result<ImageName, Problem> {
+    api.images
+        .with_state(|catalog| parse_name(catalog, visibility, image.trim()))
+        .map_err(bad_image)
+}
+
+fn bad_image(error: Invalid) -> Problem {
+    Problem::bad_request(format!("image: {error}"))
+}
+
+/// `None` unless `image` names a tag.
+pub(crate) async fn check_tag(
+    api: &Api,
+    caller: &ApiCaller,
+    image: &str,
+) -> Result<Option<TagMeaning>, Problem> {
+    let visibility = visibility_of(caller);
+    let name = parse(api, visibility, image)?;
+    if matches!(name.reference, Reference::Digest(_))
+        || Revision::of_repository(&name.repository).is_some()
+    {
+        return Ok(None);
+    }
+    // Nodes ask with their own credentials, which must show a viewer no private name.
+    let may_ask = visibility == Visibility::All
+        || api
+            .images
+            .with_state(|it| it.holds_any_of(visibility, &name.repository));
+    Ok(Some(match may_ask {
+        true => api.jobs.check_tag(name).await,
+        false => TagMeaning::Unknown("that needs an operator's rights".to_owned()),
+    }))
+}
+
+/// Without a `meaning`, a tag means what nodes last heard.
+pub(crate) async fn answer(
+    api: &Api,
+    caller: &ApiCaller,
+    query: RolloutQuery,
+    meaning: Option<TagMeaning>,
+) -> Result<ImageRollout, Problem> {
+    let visibility = visibility_of(caller);
+    let name = parse(api, visibility, &query.image)?;
     let filter = MemberQuery {
         cluster: query.cluster,
         label: query.label,
         ..MemberQuery::default()
     };
-    let (nodes, _) = members::select(&api, NodeRole::or_both(None), &filter)?;
-    let visibility = visibility_of(&caller);
+    let (nodes, _) = members::select(api, NodeRole::or_both(None), &filter)?;
     let running = api.pulls.running(visibility).await?;
+    let bypassed = api.pulls.bypassing(visibility, &name.repository).await?;
     let elsewhere = api.members.with_state(|it| it.nodes_elsewhere());
     api.images.with_state(|catalog| {
-        let target = RolloutTarget::find(catalog, visibility, name).map_err(bad)?;
-        let pulls = running.iter().filter(|it| target.is_pulled_by(&it.record));
-        let pulling = pulls.map(|it| it.node.as_str()).collect();
-        Ok(Json(target.rollout(
-            catalog, visibility, &nodes, &elsewhere, &pulling,
-        )))
+        let target = RolloutTarget::find(catalog, visibility, name, meaning).map_err(bad_image)?;
+        let [running, bypassed] = [&running, &bypassed].map(|pulls| {
+            let of_image = pulls.iter().filter(|it| target.is_pulled_by(&it.record));
+            of_image.map(|it| it.node.as_str()).collect()
+        });
+        let pulls = RolloutPulls { running, bypassed };
+        Ok(target.rollout(catalog, visibility, &nodes, &elsewhere, &pulls))
     })
 }

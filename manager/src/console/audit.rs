@@ -5,6 +5,7 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
+use serde_json::Value;
 
 use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, table};
 use super::search::{Filter, ListQuery};
@@ -57,12 +58,42 @@ fn main(lines: &List<AuditLine>, path: &str) -> Markup {
             html! { (line.action) },
             html! { div.long { (line.object) } },
             html! { (line.actor) },
-            html! { div.long { (line.detail) } },
+            html! { div.long { (detail(&line.detail)) } },
             text::exact_time(line.at_ms.unsigned_abs()),
         ]
     });
     html! {
         (table("Changes, latest first", columns, rows, &html! { "No change matches." }))
         (layout::next_page_link(path, lines.next.as_deref()))
+    }
+}
+
+/// Changes of rules are stored as JSON, perhaps with a remark after it. People get a line for each value.
+fn detail(text: &str) -> Markup {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter::<Value>();
+    let Some(Ok(document @ Value::Object(_))) = values.next() else {
+        return html! { (text) };
+    };
+    let mut lines = Vec::new();
+    add_lines("", &document, &mut lines);
+    html! { @for line in lines { (line) br; } (text[values.byte_offset()..].trim_start_matches([';', ' '])) }
+}
+
+fn add_lines(name: &str, value: &Value, lines: &mut Vec<String>) {
+    match value {
+        Value::Null => {}
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                add_lines(
+                    format!("{name} {}", key.replace('_', " ")).trim_start(),
+                    value,
+                    lines,
+                );
+            }
+        }
+        Value::Array(items) => items.iter().for_each(|item| add_lines(name, item, lines)),
+        Value::String(text) => lines.push(format!("{name}: {text}")),
+        Value::Bool(is) => lines.push(format!("{name}: {}", if *is { "yes" } else { "no" })),
+        Value::Number(number) => lines.push(format!("{name}: {number}")),
     }
 }

@@ -142,13 +142,11 @@ pub(super) async fn show(
             let image = api_images::show(State(api.clone()), visit.extension(), at);
             let image = image.await?.0;
             let name = pulled_name(&image);
-            let wanted = Query(RolloutQuery {
+            let wanted = RolloutQuery {
                 image: name.clone(),
                 ..RolloutQuery::default()
-            });
-            let state = api_rollout::show(State(api.clone()), visit.extension(), wanted)
-                .await?
-                .0;
+            };
+            let state = api_rollout::answer(&api, &visit.caller, wanted, None).await?;
             let holders = api_images::nodes(
                 State(api),
                 visit.extension(),

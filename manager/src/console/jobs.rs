@@ -22,6 +22,7 @@ use crate::api::body::Query;
 use crate::api::jobs::{self as api_jobs, IDEMPOTENCY_KEY, JobQuery, ShownJob};
 use crate::api::problem::Problem;
 use crate::jobs::job::{ItemState, JobItem, JobPhase, JobSummary};
+use crate::jobs::name_list;
 use crate::jobs::plan::JobPlan;
 use crate::jobs::unpack::{PullPodSettings, UnpackStage};
 use crate::random;
@@ -69,7 +70,7 @@ pub(super) async fn list(
             };
             Ok(ConsolePage {
                 title: "Jobs".to_owned(),
-                actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Create a job")) } },
+                actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Preheat images")) } },
                 filters: listing.filters(FILTERS),
                 main: html! {
                     (summaries("Jobs", &jobs.items, &empty, |column| listing.sort_link(SORTS, column)))
@@ -134,7 +135,7 @@ fn create_page(visit: &PageVisit, images: &str, submitted: &SubmittedForm) -> Co
         .with([content().value(images)])
         .with(target_fields());
     ConsolePage {
-        title: "Create a job".to_owned(),
+        title: "Preheat images".to_owned(),
         main: html! {
             p { "Nodes load the images and files now, before any client pulls them. Each leaves its registry once." }
             (form.show(visit, submitted))
@@ -213,9 +214,16 @@ pub(super) async fn create(
 pub(super) fn plan(submitted: &SubmittedForm) -> Result<JobPlan, Problem> {
     let filled = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let secrets = submitted.get("pull_secrets").split([',', ' ']);
-    let named = submitted.get("images").split_whitespace();
+    // The form for webhooks has no such field.
+    let named = submitted
+        .sent("images")
+        .map(|_| name_list::parse(submitted.get("images")));
+    let named = named
+        .transpose()
+        .map_err(|why| Problem::bad_request(format!("images: {why}")))?;
     let (files, images) = named
-        .map(str::to_owned)
+        .into_iter()
+        .flatten()
         .partition(|name| darner_proto::oci::is_file_url(name));
     Ok(JobPlan {
         images,
@@ -449,6 +457,10 @@ fn tone(item: &JobItem) -> BadgeTone {
 fn progress(job: &JobSummary) -> Markup {
     let hundredths = match job.phase {
         JobPhase::Done => 100,
+        // Items that failed early have no size, so the bytes would make a full bar.
+        JobPhase::Failed | JobPhase::Cancelled => {
+            text::hundredths(job.done as u64, job.items as u64)
+        }
         _ => text::hundredths(job.bytes, job.total_bytes),
     };
     html! {

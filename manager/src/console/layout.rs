@@ -31,6 +31,7 @@ const MENU: &[(&str, &[MenuEntry])] = &[
             ("/savings", "Savings", UserRole::Viewer),
             ("/tasks", "Downloads", UserRole::Viewer),
             ("/jobs", "Jobs", UserRole::Viewer),
+            ("/pins", "Pins", UserRole::Viewer),
         ],
     ),
     (
@@ -241,7 +242,7 @@ fn document(
                 header {
                     @if visit.is_some() { button.menu type="button" popovertarget="menu" { "Menu" } }
                     a.brand href="/" { "Darner" }
-                    @if let Some(visit) = visit { (account(visit)) }
+                    @if let Some(visit) = visit { (search_field()) (account(visit)) }
                 }
                 @if let Some(visit) = visit { (menu(visit)) }
                 main #main tabindex="-1" {
@@ -277,6 +278,15 @@ fn menu(visit: &PageVisit) -> Markup {
                     }
                 }
             }
+        }
+    }
+}
+
+fn search_field() -> Markup {
+    html! {
+        form.find role="search" aria-label="The whole cluster" action="/search" {
+            label.unseen for="q" { "Find an image, a node or a pull" }
+            input #q type="search" name="q" maxlength="512" placeholder="Find an image, node or pull";
         }
     }
 }

@@ -1,32 +1,83 @@
-//! The first page: whether the cluster is well, four numbers, what is running, and what needs attention.
+//! The first page: whether the cluster is well, what needs attention, four numbers, and the pulls that an operator looks for.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
+use tokio::sync::Mutex;
 
 use super::layout::{
     self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, table,
 };
 use super::picture::{self, BarPart, Traffic};
-use super::{jobs, tasks, text};
+use super::{jobs, pulls, tasks, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::health::{ClusterHealth, HealthProblem, Severity};
 use crate::api::jobs::{self as api_jobs, JobQuery};
 use crate::api::overview::{self, Overview, PastQuery, PastSpan, ServedBytes};
 use crate::api::problem::Problem;
+use crate::api::pulls as api_pulls;
 use crate::api::tasks::{self as api_tasks, TaskList, TaskQuery};
 use crate::figures::history::{ChartSpan, Point};
 use crate::jobs::job::{JobPhase, JobSummary};
+use crate::pulls::query::{PeriodQuery, PullOrder, PullQuery};
+use crate::pulls::totals::{BypassList, TrafficSums};
+use crate::pulls::views::PullView;
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 /// Downloads and jobs on this page, at most.
 const RUNNING: usize = 8;
+/// Rows in each table of pulls.
+const PULLS: usize = 5;
+/// The page is updated twice a second, which is too often to sum a week of pulls.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(3);
 const SENT: (&str, Traffic) = ("Sent to clients", Traffic::Client);
 pub(super) const READ: (&str, Traffic) = ("Read from registries", Traffic::Registry);
+
+/// What the records of pulls say.
+#[derive(Debug)]
+struct PullDigest {
+    read_at: Instant,
+    saving: TrafficSums,
+    recent: Vec<PullView>,
+    slowest: Vec<PullView>,
+    bypasses: BypassList,
+}
+
+impl PullDigest {
+    async fn read(api: &Api, visit: &PageVisit) -> Result<Self, Problem> {
+        let week = || {
+            Query(PeriodQuery {
+                limit: Some(PULLS),
+                ..PeriodQuery::default()
+            })
+        };
+        let first = |sort, since: Option<&str>| {
+            let query = PullQuery {
+                limit: Some(PULLS),
+                sort: Some(sort),
+                since: since.map(str::to_owned),
+                ..PullQuery::default()
+            };
+            api_pulls::list(State(api.clone()), visit.extension(), Query(query))
+        };
+        Ok(Self {
+            saving: api_pulls::savings(State(api.clone()), visit.extension(), week())
+                .await?
+                .total,
+            recent: first(PullOrder::Started, None).await?.0.items,
+            slowest: first(PullOrder::Duration, Some("24h")).await?.0.items,
+            bypasses: api_pulls::bypasses(State(api.clone()), week()).await?.0,
+            read_at: Instant::now(),
+        })
+    }
+}
 
 pub(super) async fn show(
     State(api): State<Api>,
@@ -39,8 +90,15 @@ pub(super) async fn show(
         Ok(Query(query)) => query.span,
         Err(problem) => return visit.problem(&problem),
     };
+    let last = Arc::new(Mutex::new(None::<PullDigest>));
     visit
-        .live(&api, span, move |api, visit, span| async move {
+        .live(&api, (span, last), move |api, visit, (span, last)| async move {
+            let mut last = last.lock().await;
+            let pulled = match last.take().filter(|it| it.read_at.elapsed() < HISTORY_INTERVAL) {
+                Some(fresh) => fresh,
+                None => PullDigest::read(&api, &visit).await?,
+            };
+            let pulled = &*last.insert(pulled);
             let now = overview::overview(State(api.clone()), visit.extension()).await.0;
             let row_limit = Some(RUNNING);
             let wanted = TaskQuery {
@@ -60,10 +118,11 @@ pub(super) async fn show(
                 actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Preheat images")) } },
                 main: html! {
                     (health(&now))
-                    (headline(&now))
-                    (running(&tasks, &jobs.items))
+                    (headline(&now, pulled.saving))
                     (attention(&now.problems))
-                    (traffic(&now, &history, span))
+                    (running(&tasks, &jobs.items))
+                    (pull_tables(&visit, pulled))
+                    (traffic(&now, pulled.saving, &history, span))
                 },
                 ..ConsolePage::default()
             })
@@ -97,21 +156,18 @@ fn health(now: &Overview) -> Markup {
     layout::banner(tone, word, &rest)
 }
 
-fn headline(now: &Overview) -> Markup {
+fn headline(now: &Overview, saving: TrafficSums) -> Markup {
     let down = now.nodes - now.nodes_up;
     figures([
         (
             "Bytes saved",
-            text::bytes(now.saved_bytes),
-            format!(
-                "of {} since the manager started",
-                text::bytes(now.saving.served_bytes)
-            ),
+            text::bytes(saving.saved_or_zero()),
+            format!("of {} in the last week", text::bytes(saving.served_bytes)),
         ),
         (
             "Cache hit ratio",
-            now.hit_ratio.map_or("–".to_owned(), text::percent),
-            format!("registries sent {}", text::bytes(now.saving.upstream_bytes)),
+            saving.hit_ratio().map_or("–".to_owned(), text::percent),
+            format!("mirrors read {}", text::bytes(saving.upstream_bytes)),
         ),
         (
             "Throughput now",
@@ -131,11 +187,22 @@ fn headline(now: &Overview) -> Markup {
 
 fn running(tasks: &TaskList, jobs: &[JobSummary]) -> Markup {
     html! {
-        h2 { "Running now" }
         @if !jobs.is_empty() { (jobs::summaries("Jobs", jobs, &html! {}, |_| None)) }
-        (tasks::downloads("Downloads", tasks, |_| None))
+        @if !tasks.items.is_empty() || tasks.answering == 0 { (tasks::downloads("Downloads", tasks, |_| None)) }
         @if tasks.tasks > u64::try_from(tasks.items.len()).unwrap_or(u64::MAX) {
             p { a href="/tasks" { "All " (text::number(tasks.tasks)) " downloads" } }
+        }
+    }
+}
+
+fn pull_tables(visit: &PageVisit, pulled: &PullDigest) -> Markup {
+    let none = html! { "No node has reported a pull. Run " code { "sudo darner setup" } " on a node, and pull an image there." };
+    html! {
+        @if pulled.bypasses.pulls > 0 { (pulls::bypass_table("Bypassed the mirrors in the last week", visit, &pulled.bypasses)) }
+        (pulls::pull_table("Recent pulls", &pulled.recent, &none, |_| None))
+        // With few pulls, this would repeat the table above.
+        @if pulled.recent.len() == PULLS && !pulled.slowest.is_empty() {
+            (pulls::pull_table("Slowest pulls of the last day", &pulled.slowest, &none, |_| None))
         }
     }
 }
@@ -157,27 +224,31 @@ fn attention(problems: &[HealthProblem]) -> Markup {
     });
     html! {
         div #attention {
-            (table(
+            @if !problems.is_empty() { (table(
                 "Needs attention",
                 [ConsoleColumn::Text("What"), ConsoleColumn::Text("State"), ConsoleColumn::Text("What to do")],
                 rows,
-                &html! { "Nothing." },
-            ))
+                &html! {},
+            )) }
         }
     }
 }
 
-fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
+fn traffic(now: &Overview, saving: TrafficSums, history: &[Point<6>], span: PastSpan) -> Markup {
     let points = history.iter().map(|(at, totals)| {
         let [store, peer, seed, upstream, read, _] = *totals;
         (*at, [store + peer + seed + upstream, read])
     });
     // The same bytes as in the hit ratio: what a seed reads for a mirror comes from the registry.
     let sources = [
-        part("Saved by stores and peers", now.saved_bytes, Traffic::Saved),
+        part(
+            "Saved by stores and peers",
+            saving.saved_or_zero(),
+            Traffic::Saved,
+        ),
         part(
             "Read from registries",
-            now.saving.upstream_bytes,
+            saving.upstream_bytes,
             Traffic::Registry,
         ),
     ];
@@ -190,7 +261,7 @@ fn traffic(now: &Overview, history: &[Point<6>], span: PastSpan) -> Markup {
             span.into(),
             &points.collect::<Vec<_>>(),
         ))
-        (picture::bar("Saved and read since the manager started", &sources))
+        (picture::bar("Saved and read in the last week", &sources))
         (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
     }
 }

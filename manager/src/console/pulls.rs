@@ -18,6 +18,7 @@ use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::{Api, pulls};
 use crate::pulls::query::{PeriodQuery, PullOrder, PullQuery};
+use crate::pulls::totals::BypassList;
 use crate::pulls::views::{PullView, count_text, duration_text, layer_name, source_label};
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
@@ -67,32 +68,6 @@ async fn list_page(
     let found = pulls::list(State(api), visit.extension(), Query(listing.query.clone()))
         .await?
         .0;
-    let columns = [
-        Text("Image"),
-        Text("Node"),
-        Text("Outcome"),
-        Number("Took"),
-        Text("Waited for"),
-        Number("Size"),
-        Text("Most from"),
-        Number("Started"),
-    ];
-    let rows = found.items.iter().map(|pull| {
-        let record = &pull.record;
-        [
-            html! {
-                a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
-                @if record.kind == PullKind::Preheat { span.note { " preheat" } }
-            },
-            html! { (pull.node) },
-            badge(tone(record.outcome), record.outcome.as_str()),
-            html! { (duration_text(record.duration_ms)) },
-            cause(pull.waited_for),
-            html! { (text::bytes(pull.total_bytes)) },
-            main_source(&record.bytes),
-            text::time(record.started_ms),
-        ]
-    });
     let empty = match listing.is_filtered() {
         true => html! { "No pull matches." },
         false => {
@@ -109,11 +84,46 @@ async fn list_page(
         actions: secondary_action("/bypasses", "Bypassed pulls"),
         filters: listing.filters(FILTERS),
         main: html! {
-            (layout::sortable_table(caption, columns, rows, &empty, |column| sort_link(&listing, column)))
+            (pull_table(caption, &found.items, &empty, |column| sort_link(&listing, column)))
             (layout::next_page_link(&listing.path(), found.next.as_deref()))
         },
         ..ConsolePage::default()
     })
+}
+
+pub(super) fn pull_table(
+    caption: &str,
+    pulls: &[PullView],
+    empty: &Markup,
+    link: impl Fn(ConsoleColumn) -> Option<SortLink>,
+) -> Markup {
+    let columns = [
+        Text("Image"),
+        Text("Node"),
+        Text("Outcome"),
+        Number("Took"),
+        Text("Waited for"),
+        Number("Size"),
+        Text("Most from"),
+        Number("Started"),
+    ];
+    let rows = pulls.iter().map(|pull| {
+        let record = &pull.record;
+        [
+            html! {
+                a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
+                @if record.kind == PullKind::Preheat { span.note { " preheat" } }
+            },
+            html! { (pull.node) },
+            badge(tone(record.outcome), record.outcome.as_str()),
+            html! { (duration_text(record.duration_ms)) },
+            cause(pull.waited_for),
+            html! { (text::bytes(pull.total_bytes)) },
+            main_source(&record.bytes),
+            text::time(record.started_ms),
+        ]
+    });
+    layout::sortable_table(caption, columns, rows, empty, link)
 }
 
 fn sort_link(listing: &ListQuery<PullQuery>, column: ConsoleColumn) -> Option<SortLink> {
@@ -290,6 +300,25 @@ async fn bypasses_page(
     query: PeriodQuery,
 ) -> Result<ConsolePage, Problem> {
     let found = pulls::bypasses(State(api), Query(query.clone())).await?.0;
+    let tone = if found.pulls == 0 {
+        BadgeTone::Good
+    } else {
+        BadgeTone::Warning
+    };
+    Ok(ConsolePage {
+        title: "Bypassed pulls".to_owned(),
+        actions: html! { @if visit.has_role(UserRole::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
+        filters: savings::periods("/bypasses", &query),
+        main: html! {
+            (layout::answer(tone, &found.summary))
+            @if found.pulls > 0 { (bypass_table("By registry", visit, &found)) }
+            p.note { "A runtime that never asks its mirror leaves no record. " code { "darner doctor" } " on the node finds that." }
+        },
+        ..ConsolePage::default()
+    })
+}
+
+pub(super) fn bypass_table(caption: &str, visit: &PageVisit, found: &BypassList) -> Markup {
     let columns = [
         Text("Registry"),
         Number("Pulls"),
@@ -307,23 +336,13 @@ async fn bypasses_page(
             name,
             html! { (text::number(item.pulls)) },
             html! { (item.why) },
-            html! { div.long { (item.remedy.as_deref().unwrap_or("–")) } },
+            remedy(item.remedy.as_deref().unwrap_or("–")),
         ]
     });
-    let tone = if found.pulls == 0 {
-        BadgeTone::Good
-    } else {
-        BadgeTone::Warning
-    };
-    Ok(ConsolePage {
-        title: "Bypassed pulls".to_owned(),
-        actions: html! { @if visit.has_role(UserRole::Admin) { (secondary_action("/clusters/default", "Configure registries")) } },
-        filters: savings::periods("/bypasses", &query),
-        main: html! {
-            (layout::answer(tone, &found.summary))
-            @if found.pulls > 0 { (layout::table("By registry", columns, rows, &html! {})) }
-            p.note { "A runtime that never asks its mirror leaves no record. " code { "darner doctor" } " on the node finds that." }
-        },
-        ..ConsolePage::default()
-    })
+    layout::table(caption, columns, rows, &html! {})
+}
+
+fn remedy(text: &str) -> Markup {
+    let (advice, pasted) = text.split_once('\n').unwrap_or((text, ""));
+    html! { div.long { (advice) @if !pasted.is_empty() { code.pasted { (pasted) } } } }
 }

@@ -1,11 +1,14 @@
 //! Whether the rollout of an image is done, and its state on each node.
 
+use std::sync::Arc;
+
 use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use tokio::sync::OnceCell;
 
 use super::jobs;
 use super::layout::{
@@ -13,10 +16,10 @@ use super::layout::{
 };
 use super::search::{Filter, ListQuery, SortKeys};
 use crate::api::Api;
-use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::rollout::{self, RolloutQuery};
-use crate::images::rollout::{ImageRollout, RolloutNode, RolloutState};
+use crate::images::rollout::{ImageRollout, RolloutNode, RolloutState, RolloutTag};
+use crate::jobs::tag_checks::TagMeaning;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[
@@ -44,13 +47,17 @@ pub(super) async fn show(
     listing: Result<ListQuery<RolloutSearch>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/images", &headers);
-    visit.search(&api, listing, page).await
+    // The page is updated twice a second, and the registry is asked once.
+    let meaning = Arc::new(OnceCell::new());
+    let render = move |api, visit, listing| page(api, visit, listing, meaning.clone());
+    visit.search(&api, listing, render).await
 }
 
 async fn page(
     api: Api,
     visit: PageVisit,
     listing: ListQuery<RolloutSearch>,
+    meaning: Arc<OnceCell<Option<TagMeaning>>>,
 ) -> Result<ConsolePage, Problem> {
     let mut page = ConsolePage {
         title: "Rollout".to_owned(),
@@ -66,12 +73,16 @@ async fn page(
     else {
         return Ok(page);
     };
-    let query = Query(RolloutQuery {
+    let meaning = meaning
+        .get_or_try_init(|| rollout::check_tag(&api, &visit.caller, &image))
+        .await?
+        .clone();
+    let query = RolloutQuery {
         image,
         cluster,
         label,
-    });
-    let rollout = rollout::show(State(api), visit.extension(), query).await?.0;
+    };
+    let rollout = rollout::answer(&api, &visit.caller, query, meaning).await?;
     let line = answer(&rollout, &html! {});
     let nodes = listing.page(SORTS, rollout.items)?;
     let columns = ["Node", "State"].map(ConsoleColumn::Text);
@@ -88,6 +99,7 @@ async fn page(
 pub(super) fn answer(rollout: &ImageRollout, link: &Markup) -> Markup {
     let (tone, word) = match (rollout.done, rollout.pulling) {
         (true, _) => (BadgeTone::Good, "Rolled out"),
+        _ if rollout.tag == Some(RolloutTag::NotFound) => (BadgeTone::Warning, "No such image"),
         _ if !rollout.certain => (BadgeTone::Calm, "Not known"),
         (false, 0) => (BadgeTone::Calm, "Not on all nodes"),
         (false, _) => (BadgeTone::Busy, "Rolling out"),

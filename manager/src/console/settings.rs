@@ -27,9 +27,8 @@ pub(super) async fn show(
         main: html! {
             p { "Settings are in files and the environment of each process; " code { "darner config check" } " tells what is wrong with them." }
             dl.facts {
-                div { dt { "Configuration sent to members" } dd { (published.version) } }
-                div { dt { "Schedulers in it" } dd { (published.schedulers) } }
-                div { dt { "Seeds in it" } dd { (published.seeds) } }
+                div { dt { "Schedulers" } dd { (published.schedulers) } }
+                div { dt { "Seeds" } dd { (published.seeds) } }
                 div { dt { "Transport security" } dd { (between) } }
                 div { dt { "Database" } dd { (database) } }
                 div { dt { "Version" } dd { (env!("CARGO_PKG_VERSION")) } }

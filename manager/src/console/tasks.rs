@@ -235,7 +235,7 @@ fn topology_view(graph: &Topology) -> Markup {
     let (nodes, links): (Vec<_>, Vec<_>) = (nodes.collect(), links.collect());
     let left = graph.links.len().saturating_sub(LINKS);
     html! {
-        (topology("Which nodes send to which", &nodes, &links))
+        @if !links.is_empty() { (topology("Which nodes send to which", &nodes, &links)) }
         details open[links.is_empty()] {
             summary { "Data" }
             (table(
@@ -244,7 +244,7 @@ fn topology_view(graph: &Topology) -> Markup {
                 graph.links.iter().take(LINKS).map(|link| {
                     [html! { (link.from) }, html! { (link.to) }, html! { (link.tasks) }]
                 }),
-                &html! { "No node is downloading from another." },
+                &html! { "No node is downloading from another. Each " a href="/pulls" { "pull" } " shows where its bytes came from." },
             ))
             @if left > 0 { p { (left) " more are in the API's response." } }
         }

@@ -737,7 +737,7 @@ async fn lists_of_tokens_schedules_clusters_and_removals_sort_both_ways() {
         ("/tokens", "Token", ["x-9", "x-10"]),
         ("/join-tokens", "Role", ["mirror", "seed"]),
         ("/schedules", "Name", ["x-9", "x-10"]),
-        ("/schedules", "Name", ["pin-x-9", "pin-x-10"]),
+        ("/pins", "Name", ["pin-x-9", "pin-x-10"]),
         ("/clusters", "Name", ["x-9", "x-10"]),
         ("/removals", "Image", ["x-9", "x-10"]),
     ] {

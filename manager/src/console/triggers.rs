@@ -10,9 +10,7 @@ use super::confirm::confirm_button;
 use super::form::{ConsoleForm, FormField};
 use super::gate::SubmittedForm;
 use super::jobs::{content, plan, rate, target_fields};
-use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other, unconfirmed,
-};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, secondary_action, see_other};
 use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
@@ -23,7 +21,6 @@ use crate::api::problem::Problem;
 use crate::api::schedules::{self as api_schedules, NewSchedule};
 use crate::api::webhooks::{self as api_webhooks, NewHook};
 use crate::hooks::{Hook, WebhookSettings};
-use crate::jobs::pins::ImagePin;
 use crate::jobs::schedules::Schedule;
 use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
@@ -50,13 +47,6 @@ const WEBHOOK_SORTS: SortKeys<Hook> = &[
     ("By", |it| it.by.as_str().into()),
 ];
 
-const PIN_SORTS: SortKeys<ImagePin> = &[
-    ("Name", |it| it.name.as_str().into()),
-    ("Done", |it| it.done.into()),
-    ("To", |it| it.job.to.as_str().into()),
-    ("By", |it| it.by.as_str().into()),
-];
-
 pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -72,7 +62,6 @@ pub(super) async fn show(
         let hooks = api_webhooks::list(State(api.clone()), visit.extension(), all())
             .await?
             .0;
-        let pins = api.shown_to(&visit.caller, api.pins.list("").await?);
         Ok(ConsolePage {
             title: "Schedules and webhooks".to_owned(),
             actions: html! {
@@ -82,7 +71,6 @@ pub(super) async fn show(
             main: html! {
                 (schedule_table(&visit, schedules.items, &listing))
                 (webhook_table(&visit, hooks.items, &listing))
-                (pin_table(pins, &listing))
             },
             ..ConsolePage::default()
         })
@@ -155,23 +143,7 @@ fn webhook_table(
     listing.table("Webhooks", columns, WEBHOOK_SORTS, rows, &empty)
 }
 
-fn pin_table(mut pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Markup {
-    listing.sort(PIN_SORTS, &mut pins);
-    let columns = ["Name", "Done", "To", "Images and models", "By"].map(ConsoleColumn::Text);
-    let rows = pins.iter().map(|pin| {
-        [
-            html! { (pin.name) },
-            html! { (pin.done) " of " (pin.total) (unconfirmed(pin.unconfirmed.as_deref())) @if let Some(why) = &pin.why { p.reason { (why) } } },
-            html! { (pin.job.to) @if pin.job.unpack { ", unpacked on " (pin.unpacked) } },
-            html! { @for name in pin.job.names() { (name) br; } },
-            html! { (pin.by) },
-        ]
-    });
-    let empty = html! { "A pin keeps images on nodes, also on those that join later: " code { "darner pin create" } "." };
-    listing.table("Pins", columns, PIN_SORTS, rows, &empty)
-}
-
-fn remove_button(visit: &PageVisit, needs: UserRole, path: &str, name: &str) -> Markup {
+pub(super) fn remove_button(visit: &PageVisit, needs: UserRole, path: &str, name: &str) -> Markup {
     html! {
         @if visit.has_role(needs) { (confirm_button(visit, &format!("{path}/{name}/remove"), "Remove", name)) }
     }

@@ -1,4 +1,4 @@
-//! Whether an image has reached all nodes: from the catalog, the running pulls and the roster.
+//! Whether an image has reached all nodes: from the catalog, the records of pulls and the roster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use super::catalog::Catalog;
 use super::{ImageFilter, Visibility};
+use crate::jobs::tag_checks::TagMeaning;
 use crate::membership::roster::NodePresence;
 use crate::membership::unheard::{UnheardCause, summarise};
 use crate::membership::{MemberKey, MemberRecord};
@@ -29,6 +30,8 @@ pub(crate) enum RolloutState {
     Partial,
     /// The node lacks it.
     Missing,
+    /// The node's runtime has pulled this name from the registry, so no mirror knows what it got.
+    Bypassed,
     /// The node is down.
     Down,
     /// The node is away.
@@ -39,6 +42,19 @@ pub(crate) enum RolloutState {
     Unknown,
     /// The node holds all of it.
     Complete,
+}
+
+/// What the registry says of a tag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) enum RolloutTag {
+    /// It means `digest` now.
+    Confirmed,
+    /// The registry has no such tag.
+    NotFound,
+    /// No node could ask. The answer is for what nodes last heard, and is never `done`.
+    Unconfirmed,
 }
 
 /// A node in a rollout.
@@ -59,6 +75,10 @@ pub(crate) struct RolloutNode {
 pub(crate) struct ImageRollout {
     /// The full name; for a model, with the commit that nodes hold.
     pub(crate) image: String,
+    /// The digest that the answer is for; null for a model, or if the tag is not confirmed.
+    pub(crate) digest: Option<String>,
+    /// Null unless the image is named by a tag.
+    pub(crate) tag: Option<RolloutTag>,
     /// Every mirror has it, and no node is pulling it. Seeds need it only if there is no mirror.
     pub(crate) done: bool,
     /// False if the rollout may be done, but this manager or this user cannot see that.
@@ -82,6 +102,17 @@ pub(crate) struct RolloutTarget {
     model: Option<Revision>,
     /// One for each platform of an image, or for each part of a model.
     manifests: BTreeSet<Digest>,
+    /// `None` if the registry was not asked.
+    meaning: Option<TagMeaning>,
+    /// Whether any node holds an image of the repository.
+    is_repository_held: bool,
+}
+
+/// The nodes that have pulled an image, by the records of pulls.
+#[derive(Debug, Default)]
+pub(crate) struct RolloutPulls<'a> {
+    pub(crate) running: BTreeSet<&'a str>,
+    pub(crate) bypassed: BTreeSet<&'a str>,
 }
 
 impl fmt::Display for RolloutState {
@@ -90,6 +121,7 @@ impl fmt::Display for RolloutState {
             Self::Pulling => f.write_str("pulling"),
             Self::Partial => f.write_str("partial"),
             Self::Missing => f.write_str("missing"),
+            Self::Bypassed => f.write_str("bypassed"),
             Self::Down => UnheardCause::Down.fmt(f),
             Self::Away => UnheardCause::Away.fmt(f),
             Self::Elsewhere => UnheardCause::Elsewhere.fmt(f),
@@ -104,6 +136,7 @@ impl RolloutTarget {
         catalog: &Catalog,
         visibility: Visibility,
         name: ImageName,
+        meaning: Option<TagMeaning>,
     ) -> Result<Self, Invalid> {
         let list = |filter| catalog.list(visibility, &filter, None, usize::MAX);
         let named = |name| {
@@ -114,8 +147,8 @@ impl RolloutTarget {
         };
         let mut model = Revision::of_repository(&name.repository);
         let mut rows;
-        match (&mut model, &name.reference) {
-            (Some(model), _) => {
+        match (&mut model, &name.reference, &meaning) {
+            (Some(model), ..) => {
                 rows = named(format!("{}/", hub::REGISTRY));
                 let held = rows
                     .iter()
@@ -126,24 +159,27 @@ impl RolloutTarget {
                         && Revision::of_repository(row.repository()).as_ref() == Some(&*model)
                 });
             }
-            (None, Reference::Tag(tag)) => {
-                rows = named(name.to_string());
-                rows.retain(|row| {
-                    *row.repository() == name.repository && row.tags.contains(&tag.to_string())
-                });
-            }
-            (None, Reference::Digest(digest)) => {
+            (None, Reference::Digest(digest), _) | (None, _, Some(TagMeaning::Digest(digest))) => {
                 rows = list(ImageFilter {
                     digests: vec![*digest],
                     ..ImageFilter::default()
                 });
             }
+            (None, _, Some(TagMeaning::NoSuchTag)) => rows = Vec::new(),
+            (None, Reference::Tag(tag), _) => {
+                rows = named(name.to_string());
+                rows.retain(|row| {
+                    *row.repository() == name.repository && row.tags.contains(&tag.to_string())
+                });
+            }
         }
         let manifests = rows.iter().map(|row| row.digest()).collect();
         Ok(Self {
+            is_repository_held: catalog.holds_any_of(visibility, &name.repository),
             name,
             model,
             manifests,
+            meaning,
         })
     }
 
@@ -164,7 +200,7 @@ impl RolloutTarget {
         visibility: Visibility,
         nodes: &[(MemberRecord, NodePresence)],
         elsewhere: &BTreeSet<MemberKey>,
-        pulling: &BTreeSet<&str>,
+        pulls: &RolloutPulls<'_>,
     ) -> ImageRollout {
         // For each node that holds a blob: how many of the manifests it holds whole.
         let mut held = BTreeMap::new();
@@ -187,7 +223,8 @@ impl RolloutTarget {
                 (NodePresence::Down, _) => RolloutState::Down,
                 (NodePresence::Away, _) => RolloutState::Away,
                 (_, Some(whole)) if *whole >= needed => RolloutState::Complete,
-                _ if pulling.contains(host.id.as_str()) => RolloutState::Pulling,
+                _ if pulls.running.contains(host.id.as_str()) => RolloutState::Pulling,
+                _ if pulls.bypassed.contains(host.id.as_str()) => RolloutState::Bypassed,
                 _ if elsewhere.contains(&MemberKey::of(host)) => RolloutState::Elsewhere,
                 (_, Some(_)) => RolloutState::Partial,
                 _ if catalog.has_report_of(&MemberKey::of(host)) => RolloutState::Missing,
@@ -200,11 +237,71 @@ impl RolloutTarget {
             }
         });
         let image = self.model.as_ref().map(ToString::to_string);
-        ImageRollout::new(
+        let mut rollout = ImageRollout::new(
             image.unwrap_or_else(|| self.name.to_string()),
             items.collect(),
             visibility == Visibility::Public && self.manifests.is_empty(),
-        )
+        );
+        self.add_meaning(&mut rollout);
+        rollout
+    }
+
+    fn add_meaning(&self, rollout: &mut ImageRollout) {
+        match (&self.meaning, &self.name.reference) {
+            (None, Reference::Digest(digest)) => rollout.digest = Some(digest.to_string()),
+            (None, Reference::Tag(_)) => {}
+            (Some(TagMeaning::Digest(digest)), _) => {
+                (rollout.tag, rollout.digest) =
+                    (Some(RolloutTag::Confirmed), Some(digest.to_string()));
+                rollout.summary += &format!("; the tag means {digest}");
+            }
+            (Some(TagMeaning::NoSuchTag), _) => {
+                (rollout.tag, rollout.certain) = (Some(RolloutTag::NotFound), true);
+                rollout.summary = format!("the registry has no {}; check the name", rollout.image);
+            }
+            (Some(TagMeaning::Unknown(why)), _) => {
+                rollout.tag = Some(RolloutTag::Unconfirmed);
+                rollout.certain &= !std::mem::take(&mut rollout.done);
+                let advice = match self.is_repository_held {
+                    true => "name its digest instead",
+                    false => "no node holds any image of this repository, so check the name",
+                };
+                rollout.summary += &format!("; the tag cannot be checked ({why}): {advice}");
+            }
+        }
+    }
+}
+
+/// Reads the name of an image, whose digest may be shortened.
+pub(crate) fn parse_name(
+    catalog: &Catalog,
+    visibility: Visibility,
+    text: &str,
+) -> Result<ImageName, Invalid> {
+    let invalid = match text.parse() {
+        Ok(name) => return Ok(name),
+        Err(invalid) => invalid,
+    };
+    let Some((Ok(ImageName { repository, .. }), digits)) = text
+        .split_once('@')
+        .map(|(name, digits)| (name.parse(), digits))
+    else {
+        return Err(invalid);
+    };
+    let held: BTreeSet<_> = catalog.digests_in(visibility, &repository).collect();
+    let has_digits = |digest: &Digest| {
+        digest.to_string().starts_with(digits) || digest.hex().starts_with(digits)
+    };
+    match Vec::from_iter(held.into_iter().filter(has_digits))[..] {
+        [digest] if !digits.is_empty() => Ok(ImageName::new(repository, Reference::Digest(digest))),
+        [] => Err(Invalid::new(
+            "digest",
+            "is shortened, and no node holds an image that it matches; give all its digits",
+        )),
+        _ => Err(Invalid::new(
+            "digest",
+            "matches several images; give more digits",
+        )),
     }
 }
 
@@ -250,7 +347,7 @@ impl ImageRollout {
             .collect();
         let done = complete > 0 && pulling == 0 && needing.is_empty();
         let may_have_it = |state: RolloutState| match state {
-            RolloutState::Elsewhere | RolloutState::Unknown => true,
+            RolloutState::Elsewhere | RolloutState::Unknown | RolloutState::Bypassed => true,
             RolloutState::Missing => may_be_hidden,
             _ => false,
         };
@@ -265,6 +362,8 @@ impl ImageRollout {
         }
         Self {
             image,
+            digest: None,
+            tag: None,
             done,
             certain,
             summary,

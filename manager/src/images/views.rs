@@ -143,6 +143,22 @@ impl Catalog {
         rows.take(limit).collect()
     }
 
+    /// The digests of the images of a repository, and of their indexes.
+    pub(super) fn digests_in<'a>(
+        &'a self,
+        visibility: Visibility,
+        repository: &'a Repository,
+    ) -> impl Iterator<Item = Digest> + 'a {
+        let images = self.images.values().filter(move |image| {
+            visibility.includes(image) && image.names.contains_key(repository)
+        });
+        images.flat_map(|image| image.indexes.iter().copied().chain([image.key.digest]))
+    }
+
+    pub fn holds_any_of(&self, visibility: Visibility, repository: &Repository) -> bool {
+        self.digests_in(visibility, repository).next().is_some()
+    }
+
     /// Finds an image by the digest of its manifest.
     pub fn image(&self, visibility: Visibility, digest: &Digest) -> Option<CatalogImageView> {
         let images = self.visible_entries(visibility, digest);

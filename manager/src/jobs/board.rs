@@ -7,6 +7,10 @@
 //! on an order as long as it receives it, so if a manager dies the next one learns everything from
 //! the node. Before the next manager starts anything new on the node, it reads what the others had
 //! stored when the node came to it.
+//!
+//! A keep-alive reads only its node's items. Events that concern a whole job come once a second, and index it again.
+
+mod index;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -17,6 +21,7 @@ use super::TargetNodes;
 use super::job::{ItemState, Job, JobItem};
 use super::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
 use super::unpack::WithoutUnpacker;
+use index::ItemIndex;
 
 /// Default number of mirrors that load a job at the same time: enough to fill every seed's upload
 /// slots, few enough that the pulls of a cluster's pods get through.
@@ -71,6 +76,7 @@ pub struct JobBoard {
 #[derive(Debug)]
 struct BoardJob {
     job: Job,
+    index: ItemIndex,
     /// When each node was last in the cluster, Unix time in ms.
     seen_ms: BTreeMap<String, u64>,
     /// When this manager last got a keep-alive of each node.
@@ -109,16 +115,19 @@ impl JobBoard {
                 actions.push(BoardAction::Order(orders));
             }
             BoardEvent::KubeletEnded(KubeletPull { id, node, .. }, outcome) => {
-                let known = self.jobs.get_mut(&id.job).into_iter();
-                let mut items = known.flat_map(|known| &mut known.job.items);
-                let item = items.find(|item| item.node == node && item.image == id.image);
-                if item.is_some_and(|item| item.kubelet_ended(now, id.attempt, &outcome)) {
+                if let Some(BoardJob { job, index, .. }) = self.jobs.get_mut(&id.job)
+                    && let Some(at) = index.find(&job.items, &node, id.image)
+                    && index.change(&mut job.items[at], |item| {
+                        item.kubelet_ended(now, id.attempt, &outcome)
+                    })
+                {
                     changed.insert(id.job);
                 }
             }
             BoardEvent::Left(nodes) => {
                 for (id, known) in &mut self.jobs {
                     if known.job.release(|node| nodes.contains(node)) {
+                        known.index = ItemIndex::of(&known.job.items);
                         changed.insert(id.clone());
                     }
                 }
@@ -179,10 +188,14 @@ impl JobBoard {
 
     fn take(&mut self, now: u64, job: Job) {
         if let Some(known) = self.jobs.get_mut(&job.id) {
-            known.job.merge(&job);
+            if known.job.merge(&job) {
+                known.index = ItemIndex::of(&known.job.items);
+            }
             known.unstored_ends.retain(|(node, image), ended_order| {
-                let mut items = job.items.iter();
-                let item = items.find(|item| item.node == *node && item.image == *image);
+                let item = known
+                    .index
+                    .find(&known.job.items, node, *image)
+                    .and_then(|at| job.items.get(at));
                 !item.is_some_and(|item| item.knows_end(ended_order.attempt))
             });
         } else if !job.is_ended() {
@@ -191,6 +204,7 @@ impl JobBoard {
                 seen_ms: nodes.collect(),
                 heard_ms: BTreeMap::new(),
                 unstored_ends: BTreeMap::new(),
+                index: ItemIndex::of(&job.items),
                 job,
             };
             self.jobs.insert(known.job.id.clone(), known);
@@ -207,14 +221,14 @@ impl JobBoard {
         let Some(known) = self.jobs.get_mut(&report.id.job) else {
             return;
         };
-        let items = &mut known.job.items;
-        let Some(at) = items.iter().position(|item| {
-            item.node == node && item.image == report.id.image && item.attempt == report.id.attempt
-        }) else {
+        let Some(at) = known.index.find(&known.job.items, node, report.id.image) else {
             return;
         };
         let before = known.job.items[at].clone();
-        if before.state.is_ended() || before.is_with_kubelet() {
+        if before.attempt != report.id.attempt
+            || before.state.is_ended()
+            || before.is_with_kubelet()
+        {
             return;
         }
         let manifest = report.progress.manifest.as_ref();
@@ -223,10 +237,10 @@ impl JobBoard {
         let without = WithoutUnpacker::of(before.seed, known.is_for_mirrors(), self.has_kubelets);
         let item = &mut known.job.items[at];
         let id = report.id.job.clone();
-        match digest_matches {
+        known.index.change(item, |item| match digest_matches {
             true => item.node_reported(now, report, without),
             false => item.fail(now, TAG_MOVED.to_owned(), false),
-        }
+        });
         if *item != before {
             changed.insert(id);
         }
@@ -239,7 +253,12 @@ impl JobBoard {
                 .unstored_ends
                 .insert((before.node, before.image), ended_order);
         }
-        known.fail_if_seeds_failed();
+        // This holds for one report on each image: that of the last seed to fail.
+        if before.seed && known.index.failure_of_seeds(before.image).is_some() {
+            known.fail_where_seeds_failed(0..known.job.items.len());
+        } else {
+            known.fail_where_seeds_failed([at]);
+        }
     }
 
     /// The orders of `node`: those that run, those whose end is not stored, and new ones.
@@ -291,17 +310,22 @@ impl JobBoard {
         changed: &mut BTreeSet<String>,
     ) {
         for (id, known) in &mut self.jobs {
-            let BoardJob { job, seen_ms, .. } = known;
+            let BoardJob {
+                job,
+                index,
+                seen_ms,
+                ..
+            } = known;
             for item in job.items.iter_mut().filter(|item| !item.state.is_ended()) {
                 let seen = seen_ms.entry(item.node.clone()).or_insert(now);
                 if present.contains(&item.node) {
                     *seen = now;
                 } else if now.saturating_sub(*seen) >= ABSENT_MS {
-                    item.fail_absent();
+                    index.change(item, JobItem::fail_absent);
                     changed.insert(id.clone());
                 }
             }
-            known.fail_if_seeds_failed();
+            known.fail_where_seeds_failed(0..known.job.items.len());
         }
     }
 }
@@ -309,8 +333,7 @@ impl JobBoard {
 impl BoardJob {
     /// A selector is for mirrors even while none matches.
     fn is_for_mirrors(&self) -> bool {
-        self.job.items.iter().any(|item| !item.seed)
-            || matches!(self.job.to.parse(), Ok(TargetNodes::Labels(_)))
+        self.index.has_mirrors() || matches!(self.job.to.parse(), Ok(TargetNodes::Labels(_)))
     }
 
     /// The pulls on this manager's nodes.
@@ -329,69 +352,54 @@ impl BoardJob {
 
     /// The orders that `node` has to continue or to report on.
     fn active_orders(&self, node: &str) -> impl Iterator<Item = Order> {
-        let items = self.job.items.iter();
-        let running = items.filter(move |item| item.node == node && item.is_with_node());
-        let running = running.filter_map(|item| order(&self.job, item));
-        let ended_order = self
-            .unstored_ends
+        let items = self
+            .index
+            .positions_of(node)
             .iter()
-            .filter(move |((of, _), _)| of == node);
-        running.chain(ended_order.map(|(_, ended_order)| ended_order.order.clone()))
+            .map(|at| &self.job.items[*at]);
+        let running = items
+            .filter(|item| item.is_with_node())
+            .filter_map(|item| order(&self.job, item));
+        let ended = self
+            .unstored_ends
+            .range((node.to_owned(), 0)..=(node.to_owned(), u32::MAX));
+        running.chain(ended.map(|(_, ended_order)| ended_order.order.clone()))
     }
 
-    /// Starts at most `room` items of `node`; returns how many.
+    /// Starts at most `capacity` items of `node`; returns how many.
     fn begin(&mut self, now: u64, node: &str, capacity: usize) -> usize {
-        let running = |item: &&JobItem| item.state == ItemState::Running;
-        let busy = self.job.items.iter().filter(running);
-        let busy = busy.filter(|item| !item.seed).count();
-        let mut free_slots = at_once(&self.job).saturating_sub(busy);
-        let seeding: BTreeSet<u32> = {
-            let items = self.job.items.iter();
-            let open = items
-                .filter(|item| item.seed && !item.state.is_ended() && !item.is_past_download());
-            open.map(|item| item.image).collect()
-        };
-        let mut started = 0;
-        for item in self.job.items.iter_mut().filter(|item| item.node == node) {
-            let due = item.is_due(now);
-            let may_start = item.seed || (free_slots > 0 && !seeding.contains(&item.image));
-            let end_unstored = self
-                .unstored_ends
-                .contains_key(&(item.node.clone(), item.image));
-            if due && may_start && !end_unstored && started < capacity {
-                item.state = ItemState::Running;
-                free_slots = free_slots.saturating_sub(usize::from(!item.seed));
+        let (at_once, mut started) = (at_once(&self.job), 0);
+        for at in self.index.positions_of(node).to_vec() {
+            let item = &mut self.job.items[at];
+            let may_start = item.seed
+                || (self.index.running_on_mirrors() < at_once
+                    && !self.index.is_seeding(item.image));
+            if started < capacity
+                && may_start
+                && item.is_due(now)
+                && !self
+                    .unstored_ends
+                    .contains_key(&(item.node.clone(), item.image))
+            {
+                self.index
+                    .change(item, |item| item.state = ItemState::Running);
                 started += 1;
             }
         }
         started
     }
 
-    /// Fails an image on the waiting nodes if it has failed permanently on all seeds.
-    fn fail_if_seeds_failed(&mut self) {
-        let mut seed_failures: BTreeMap<u32, Option<String>> = BTreeMap::new();
-        for item in self.job.items.iter().filter(|item| item.seed) {
-            let why = match &item.state {
-                ItemState::Failed {
-                    why,
-                    for_good: true,
-                } => Some(why.clone()),
-                _ => None,
-            };
-            let known = seed_failures
-                .entry(item.image)
-                .or_insert_with(|| why.clone());
-            if why.is_none() {
-                *known = None;
-            }
-        }
-        for item in self.job.items.iter_mut().filter(|item| !item.seed) {
-            let why = seed_failures.get(&item.image).cloned().flatten();
-            if let (ItemState::Waiting { .. }, Some(why)) = (&item.state, why) {
-                item.state = ItemState::Failed {
-                    why,
-                    for_good: true,
-                };
+    /// Fails those of these items that wait on a mirror for an image that has failed for good on all seeds.
+    fn fail_where_seeds_failed(&mut self, positions: impl IntoIterator<Item = usize>) {
+        let items = &mut self.job.items;
+        for at in positions {
+            if !items[at].seed
+                && matches!(items[at].state, ItemState::Waiting { .. })
+                && let Some(on_seed) = self.index.failure_of_seeds(items[at].image)
+            {
+                let failure = items[on_seed].state.clone();
+                self.index
+                    .change(&mut items[at], |item| item.state = failure);
             }
         }
     }

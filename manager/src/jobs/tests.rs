@@ -17,6 +17,7 @@ use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::{Name, audit};
 
+mod cost;
 mod digests;
 mod earlier;
 mod managers;

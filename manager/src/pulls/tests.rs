@@ -290,8 +290,8 @@ async fn savings_deduct_every_upstream_read_and_belong_to_their_period() {
         let week = of(json!({})).await;
         assert_eq!(
             week.summary,
-            "Saved 26.0 MiB (65.0 %) since 2026-07-24 12:00 UTC: clients got 40.0 MiB, registries sent 14.0 MiB; \
-             10.0 MiB crossed zones, 16.0 MiB did not have to."
+            "Saved 26.0 MiB (65.0 %) since 2026-07-24 12:00 UTC: clients got 40.0 MiB, mirrors read 14.0 MiB from registries; \
+             10.0 MiB crossed zones, 16.0 MiB less than without mirrors."
         );
         let items: Vec<_> = week
             .items

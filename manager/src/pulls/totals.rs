@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use darner_proto::pulls::{
-    HOUR_MS, ProblemTotal, PullOutcome, PullProblem, TrafficTotal, display_name,
+    HOUR_MS, ProblemTotal, PullOutcome, PullProblem, SettingsPlace, TrafficTotal, display_name,
 };
 use serde::Serialize;
 
@@ -121,7 +121,7 @@ pub struct RegistryBypass {
     pub why: String,
     /// The number of pulls.
     pub pulls: u64,
-    /// The change after which mirrors would serve them; null if there is none.
+    /// The change after which mirrors would serve them; null if there is none. Lines after the first can be pasted.
     pub remedy: Option<String>,
 }
 
@@ -338,37 +338,54 @@ fn savings_text(total: TrafficSums, period: &str) -> String {
     ) {
         (0, _) => String::new(),
         (_, Ok(kept @ 1..)) => format!(
-            "; {crossed} crossed zones, {} did not have to",
+            "; {crossed} crossed zones, {} less than without mirrors",
             size_text(kept)
         ),
         _ => format!("; {crossed} crossed zones"),
     };
-    format!("Saved {saved} {period}: clients got {served}, registries sent {upstream}{zones}.")
+    format!(
+        "Saved {saved} {period}: clients got {served}, mirrors read {upstream} from registries{zones}."
+    )
 }
 
 impl BypassList {
     /// The bypasses by the totals of a single node.
-    pub fn of_node(period: TotalsPeriod, problems: &[ProblemTotal], limit: usize) -> Self {
+    pub fn of_node(
+        period: TotalsPeriod,
+        problems: &[ProblemTotal],
+        limit: usize,
+        place: SettingsPlace,
+    ) -> Self {
         let totals = problems.iter().filter_map(NamedTotal::of_problem);
         let totals: Vec<_> = totals.filter(|total| period.includes(total)).collect();
-        Self::new(period, summed(&totals, |_| 0), limit)
+        Self::new(period, summed(&totals, |_| 0), limit, place)
     }
 
-    pub(super) fn new(period: TotalsPeriod, mut by_name: Vec<NamedTotal>, limit: usize) -> Self {
+    pub(super) fn new(
+        period: TotalsPeriod,
+        mut by_name: Vec<NamedTotal>,
+        limit: usize,
+        place: SettingsPlace,
+    ) -> Self {
         let pulls = sum(&by_name).pulls;
         by_name.sort_by_cached_key(|total| {
             (Reverse(total.sums.pulls), total.name.clone(), total.kind)
         });
-        let items = by_name.into_iter().filter_map(RegistryBypass::of);
+        let items = by_name
+            .into_iter()
+            .filter_map(|total| RegistryBypass::of(total, place));
         let items: Vec<_> = items.take(limit).collect();
         let most = items.iter().find_map(|item| {
-            let advice = item.remedy.as_ref().unwrap_or(&item.why);
             let part = if item.pulls < pulls {
                 format!(" {} of them", item.pulls)
             } else {
                 String::new()
             };
-            Some(format!(",{part} to {}: {advice}", item.registry.as_ref()?))
+            Some(format!(
+                ",{part} to {}: {}",
+                item.registry.as_ref()?,
+                item.why
+            ))
         });
         let summary = match pulls {
             0 => format!(
@@ -391,13 +408,16 @@ impl BypassList {
 }
 
 impl RegistryBypass {
-    fn of(total: NamedTotal) -> Option<Self> {
+    fn of(total: NamedTotal, place: SettingsPlace) -> Option<Self> {
         let TotalKind::Bypass(problem) = total.kind else {
             return None;
         };
         let registry = Some(total.name).filter(|name| !name.is_empty());
         Some(Self {
-            remedy: registry.as_ref().and_then(|name| problem.remedy(name)),
+            remedy: registry
+                .as_ref()
+                .and_then(|name| problem.remedy(name, place))
+                .map(|remedy| remedy.to_string()),
             registry,
             problem,
             why: problem_text(problem).to_owned(),

@@ -92,9 +92,13 @@ fn explanation(record: &PullRecord) -> String {
         PullOutcome::Bypassed => "Bypassed the mirror".to_owned(),
     };
     if let Some(problem) = record.problem {
-        let remedy = problem.remedy(record.repository.registry.as_str());
-        let end = remedy.map_or(detail, |remedy| format!("; {remedy}"));
-        return format!("{start}: {}{end}.", problem_text(problem));
+        let remedy = match record.outcome {
+            PullOutcome::Bypassed if problem != PullProblem::PassedOn => {
+                "; darner pulls bypassed has the remedy"
+            }
+            _ => "",
+        };
+        return format!("{start}: {}{detail}{remedy}.", problem_text(problem));
     }
     let wait = record.waits_ms.largest().map(|cause| {
         let waited = duration_text(record.waits_ms[cause]);
@@ -178,7 +182,7 @@ pub fn layer_name(layer: &PulledLayer) -> String {
 
 pub(super) fn problem_text(problem: PullProblem) -> &'static str {
     match problem {
-        PullProblem::NotMirrored => "the registry is not configured",
+        PullProblem::NotMirrored => "the mirror does not serve this registry",
         PullProblem::NoCredentials => "the client sent no credentials",
         PullProblem::Busy => "the mirror was busy",
         PullProblem::PassedOn => "the response was passed on and not stored",

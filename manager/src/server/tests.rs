@@ -379,6 +379,7 @@ async fn a_silent_host_is_dropped_and_has_to_register_again() {
     mirror.wait_for_members(&[], &["silent"]).await;
     mirror.wait_for_members(&[], &[]).await;
     let alive = KeepAliveRequest {
+        imports: None,
         removed: 0,
         id: "silent".into(),
         role: wire::Role::Seed.into(),
@@ -430,6 +431,7 @@ async fn invalid_requests_are_refused() {
         assert_eq!(refused.code(), code, "{refused:?}");
     }
     let invalid_role = KeepAliveRequest {
+        imports: None,
         removed: 0,
         id: "m".into(),
         role: 77,

@@ -211,7 +211,7 @@ const fn micros(time: Duration) -> u64 {
 
 fn log(record: &PullRecord) {
     let any = |bytes: u64| (bytes > 0).then_some(bytes);
-    let (bytes, registry) = (record.bytes, record.repository.registry.as_str());
+    let bytes = record.bytes;
     tracing::info!(
         target: LOG_TARGET,
         image = record.name(),
@@ -225,7 +225,7 @@ fn log(record: &PullRecord) {
         from_registry = any(bytes.registry),
         problem = record.problem.map(|problem| problem.as_str()),
         detail = Some(record.detail.as_str()).filter(|detail| !detail.is_empty()),
-        remedy = record.problem.and_then(|problem| problem.remedy(registry)),
+        remedy = (record.outcome == PullOutcome::Bypassed).then_some("see darner pulls bypassed"),
         id = %record.id,
         "{} {}",
         record.kind.as_str(),

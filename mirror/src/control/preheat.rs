@@ -32,6 +32,7 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use pins::PinnedContent;
 use record::PreheatRecord;
+use resolve::PreheatContent;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -112,8 +113,6 @@ impl Preheater {
         orders: Orders,
         shutdown: &ProcessShutdown,
     ) -> AbortHandle {
-        let (job, attempt) = (&order.id.job, order.id.attempt);
-        tracing::info!(job, what = %order.target, attempt, "preheating");
         let preheat = self.clone();
         let carried_out = async move {
             let record = |progress, outcome| {
@@ -121,7 +120,19 @@ impl Preheater {
                 board.record(&order.id, progress, outcome);
                 orders.set_reports(board.reports.values().cloned().collect());
             };
-            preheat.run_order(&order, limit, record).await;
+            match &order.target {
+                OrderTarget::TagCheck(image) => match preheat.check_tag(image).await {
+                    Ok(manifest) => record(
+                        OrderProgress {
+                            manifest,
+                            ..OrderProgress::default()
+                        },
+                        OrderOutcome::Done,
+                    ),
+                    Err(failure) => record(OrderProgress::default(), failure.outcome()),
+                },
+                _ => preheat.run_order(&order, limit, record).await,
+            }
         };
         shutdown.spawn(carried_out).abort_handle()
     }
@@ -132,6 +143,8 @@ impl Preheater {
         limit: Option<BandwidthLimit>,
         record: impl Fn(OrderProgress, OrderOutcome),
     ) {
+        let (job, attempt) = (&order.id.job, order.id.attempt);
+        tracing::info!(job, what = %order.target, attempt, "preheating");
         let running = |progress| record(progress, OrderOutcome::Running);
         let pull = PreheatRecord::new(self.content.pulls(), order);
         let downloaded = self.download_all(order, limit, &pull, &running).await;
@@ -161,9 +174,8 @@ impl Preheater {
                 record(progress, OrderOutcome::Done);
             }
             Err(failure) => {
-                let (why, permanent) = (with_causes(&failure), failure.is_permanent());
-                tracing::warn!(what = %order.target, why, "preheating failed");
-                record(progress, OrderOutcome::Failed { why, permanent });
+                tracing::warn!(what = %order.target, why = with_causes(&failure), "preheating failed");
+                record(progress, failure.outcome());
             }
         }
     }
@@ -193,6 +205,7 @@ impl Preheater {
                 pull.resolving(resolving).await?
             }
             OrderTarget::File(url) => self.file(url).await?,
+            OrderTarget::TagCheck(_) => PreheatContent::default(),
         };
         let all = wanted.manifests.iter().chain(wanted.blobs.values());
         let digests = all.map(|content| content.digest).collect();

@@ -64,6 +64,18 @@ pub(super) fn count(item: &SettingItem, range: RangeInclusive<u32>) -> Result<u3
         .ok_or_else(|| bad(&number))
 }
 
+/// A whole number, also as the kubelet writes it: `"25%"`.
+pub(super) fn percent(item: &SettingItem, range: RangeInclusive<u32>) -> Result<u32, String> {
+    let (SettingValue::Raw(text) | SettingValue::Text(text)) = &item.value else {
+        return count(item, range);
+    };
+    let number = text.strip_suffix('%').unwrap_or(text).trim().parse().ok();
+    let (low, high) = (range.start(), range.end());
+    number
+        .filter(|number| range.contains(number))
+        .ok_or_else(|| format!("{text:?} is not a whole percentage from {low} to {high}"))
+}
+
 /// Bytes per second, above zero.
 pub(super) fn rate(item: &SettingItem) -> Result<Reading<u64>, String> {
     nonzero(values::rate(&quantity(

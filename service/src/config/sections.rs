@@ -310,7 +310,7 @@ fn runtimes(mut section: Section<'_>) -> RuntimesSettings {
 fn store(mut section: Section<'_>) -> StoreSettings {
     let capacity = section.read_typed("capacity", parse::size);
     let private_capacity = section.read_typed("private_capacity", parse::size_or_zero);
-    let keep_free = section.read("keep_free", |item| parse::count(item, 0..=90));
+    let keep_free = section.read("keep_free", |item| parse::percent(item, 0..=90));
     let scrub_every = section.read_typed("scrub_every", parse::long_duration);
     let scrub_share = section.read("scrub_share", |item| parse::count(item, 1..=100));
     let runtime_content = section.read("runtime_content", parse::path);

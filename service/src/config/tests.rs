@@ -302,6 +302,17 @@ fn paths_are_expanded_as_in_shells() {
 }
 
 #[test]
+fn a_percentage_may_have_its_sign() {
+    for value in ["25", "\"25%\"", "\"25 %\""] {
+        let settings = given(&format!("[store]\nkeep_free = {value}")).load(ProcessCommand::Up);
+        assert_eq!(settings.store.keep_free, Some(25));
+    }
+    assert!(
+        given("[store]\nkeep_free = \"95%\"").faults(ProcessCommand::Up)[0].contains("0 to 90")
+    );
+}
+
+#[test]
 fn settings_in_utf_16_are_read() {
     let given = given("");
     let text = "\u{feff}[store]\r\ncapacity = 5\r\n".encode_utf16();

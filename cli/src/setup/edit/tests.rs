@@ -191,7 +191,7 @@ proptest! {
     #[test]
     fn registries_yaml(text in registries()) {
         // Files that cannot be edited safely are refused.
-        if let Ok(added) = yaml::add(&text, &["*".to_owned()], MIRROR, &hosts::HostFields::default()) {
+        if let Ok(added) = yaml::add(&text, &["*".to_owned()], MIRROR, None) {
             prop_assert_eq!(yaml::endpoints(&added, "*").unwrap(), [MIRROR]);
             prop_assert!(keeps_lines(&text, &added), "{}", added);
             let left = yaml::strip(&added).unwrap().unwrap_or_default();
@@ -223,12 +223,7 @@ fn mutated_files_are_refused_or_can_be_restored() {
         if let Ok(added) = json::add(Some(text), MIRROR) {
             assert!(json::strip(&added, MIRROR).is_ok(), "{added}");
         }
-        if let Ok(added) = yaml::add(
-            text,
-            &["*".to_owned()],
-            MIRROR,
-            &hosts::HostFields::default(),
-        ) {
+        if let Ok(added) = yaml::add(text, &["*".to_owned()], MIRROR, None) {
             assert!(yaml::strip(&added).is_ok(), "{added}");
         }
     });

@@ -94,8 +94,8 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
         open_until(
             browser,
             &format!("{site}/bypasses"),
-            ".answer",
-            "name = \"registry.example\"",
+            ".pasted",
+            "darner cluster registry default 'registry.example'",
         )
         .await?;
         check_looks(browser, "bypasses").await?;
@@ -113,6 +113,46 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
         check_looks(browser, "savings").await?;
         follow_link(browser, "24 hours").await?;
         ensure!(texts(browser, ".chart tbody tr").await?.len() == 25);
+
+        let saved = texts(browser, ".figures dd").await?;
+        open_until(browser, &site, ".figures dd", &saved[4]).await?;
+        let tables = texts(browser, "caption").await?.join(", ");
+        ensure!(
+            ["Bypassed", "Recent pulls", "Slowest"]
+                .iter()
+                .all(|it| tables.contains(it)),
+            "{tables}"
+        );
+        check_looks(browser, "overview-pulls").await?;
+        for (wanted, found) in [("mirror-2", "Nodes"), (large.repository.as_str(), "Images")] {
+            browser.fill(".find input", wanted).await?;
+            browser
+                .evaluate("document.querySelector('.find').requestSubmit()")
+                .await?;
+            browser.until(found, &format!("location.pathname === '/search' && document.readyState === 'complete' && document.querySelector('caption')?.textContent === '{found}'")).await?;
+        }
+        check_looks(browser, "search").await?;
+
+        browser.open(&format!("{site}/new/pin")).await?;
+        browser.fill("#name", "base").await?;
+        browser
+            .fill(
+                "#images",
+                &format!("images: [{}] # a comment", small.reference(NAME)),
+            )
+            .await?;
+        browser.press("Create the pin").await?;
+        open_until(browser, &format!("{site}/pins"), "tbody", "3 of 3").await?;
+        check_looks(browser, "pins").await?;
+        browser
+            .evaluate("document.querySelector('form[action=\"/pins/base/remove\"]').submit()")
+            .await?;
+        browser
+            .until(
+                "the pin to be removed",
+                "document.querySelector('.nothing') !== null",
+            )
+            .await?;
 
         open_until(
             browser,

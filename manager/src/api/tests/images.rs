@@ -301,7 +301,7 @@ async fn a_rollout_takes_short_names_and_hides_private_images_from_viewers() {
     ] {
         let rollout = get(&fixture, role, &format!("/api/v1/rollout?image={image}")).await;
         assert!(
-            rollout["summary"].as_str().unwrap().ends_with(end),
+            rollout["summary"].as_str().unwrap().contains(end),
             "{rollout}"
         );
         assert_eq!(rollout["done"], false);

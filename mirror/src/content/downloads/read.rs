@@ -46,6 +46,8 @@ const EXPOSE_THRESHOLD: u64 = MIN_PIECE_LENGTH;
 const YIELDS: u32 = 2;
 /// Connections in a row that the source closes without a new byte, before it is given up.
 const MAX_EMPTY_RESUMES: u32 = 5;
+/// How often a read that has no response yet looks what it waits for.
+const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads `pieces`, trying each origin in turn. An additional read (`is_additional`) does not wait for a connection slot.
 pub(super) async fn read(
@@ -317,6 +319,9 @@ impl UpstreamRangeReader {
                     if retry_outages && self.may_wait_out(&error, &outage) =>
                 {
                     outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
+                    let _limited = error
+                        .short_limit()
+                        .map(|_| self.context.meter.block(self.rate_limit()));
                     tokio::time::sleep(Duration::from_secs(outage.pauses.into())).await;
                     continue;
                 }
@@ -429,19 +434,30 @@ impl UpstreamRangeReader {
 
     /// Opens the rest of the range upstream.
     async fn open(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
-        let is_queued = || !self.context.upstreams.has_room(origin);
-        let mut queued =
-            is_queued().then(|| self.context.meter.block(Bottleneck::CONNECTION_LIMIT));
-        let mut opening = std::pin::pin!(self.opened(origin));
-        // A read that has got its slot waits for the registry.
-        while queued.is_some() {
-            if let Ok(opened) = tokio::time::timeout(timeouts::PROGRESS_REPORT, &mut opening).await
-            {
+        let upstreams = &self.context.upstreams;
+        let upstream = origin
+            .repository()
+            .and_then(|it| upstreams.get(&it.registry));
+        let (mut opening, mut is_queued) = (std::pin::pin!(self.opened(origin)), true);
+        loop {
+            // A read that has got its slot waits for the registry.
+            is_queued &= !upstreams.has_room(origin);
+            let limit = match upstream.as_ref().is_some_and(|it| it.limits_downloads()) {
+                true => Some(self.rate_limit()),
+                false => is_queued.then_some(Bottleneck::CONNECTION_LIMIT),
+            };
+            let _limited = limit.map(|limit| self.context.meter.block(limit));
+            if let Ok(opened) = tokio::time::timeout(LIMIT_CHECK_INTERVAL, &mut opening).await {
                 return opened;
             }
-            queued.take_if(|_| !is_queued());
         }
-        opening.await
+    }
+
+    fn rate_limit(&self) -> Bottleneck {
+        match self.context.credentials {
+            Some(_) => Bottleneck::CLIENT_RATE_LIMIT,
+            None => Bottleneck::NODE_RATE_LIMIT,
+        }
     }
 
     /// Sends the request with the operator's credential or, for private content, with a client's credential that

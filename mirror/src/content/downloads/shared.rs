@@ -152,11 +152,13 @@ impl SharedDownload {
 
     /// What children are told of the readers.
     pub fn reader_report(&self) -> ReaderReport {
-        let (wait, view) = (self.meter.reader_wait(), self.view());
+        let (wait, is_rate_limited) = (self.meter.reader_wait(), self.meter.is_rate_limited());
+        let view = self.view();
         ReaderReport {
             wait,
             last_byte: view.last_byte_at.map(|at| at.elapsed()),
             found_unavailable: view.found_unavailable,
+            is_rate_limited,
         }
     }
 

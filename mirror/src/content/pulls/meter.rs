@@ -211,8 +211,16 @@ impl DownloadMeter {
     pub(crate) fn parent_announced(&self, frame: &Availability) {
         if let Some((cause, age)) = frame.reader.wait {
             let clock = &mut self.state.lock().clock;
+            if cause == WaitCause::Limit {
+                clock.is_rate_limited = frame.reader.is_rate_limited;
+            }
             clock.reader_waited(self.now(), cause, micros(age));
         }
+    }
+
+    /// See [`darner_proto::peer::ReaderReport::is_rate_limited`].
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        self.state.lock().clock.is_rate_limited
     }
 
     pub(crate) fn own_wait(&self) -> Option<WaitCause> {

@@ -28,8 +28,14 @@ impl Bottleneck {
     pub(crate) const JOB_LIMIT: Self = Self::Limit("the preheat's bandwidth limit");
     pub(crate) const CONNECTION_LIMIT: Self = Self::Limit("[[upstream]] max_connections");
     pub(crate) const REQUEST_LIMIT: Self = Self::Limit("[registry] max_requests");
+    pub(crate) const NODE_RATE_LIMIT: Self = Self::Limit("the registry's rate limit for this node");
+    pub(crate) const CLIENT_RATE_LIMIT: Self =
+        Self::Limit("the registry's rate limit for the client's account");
+    const READER_RATE_LIMIT: Self =
+        Self::Limit("the registry's rate limit for the node that reads it");
     const UPLOAD_LIMIT: Self = Self::Limit("[limits] upload of a parent");
-    const READER_LIMIT: Self = Self::Limit("a limit of the node that reads the registry");
+    const READER_LIMIT: Self =
+        Self::Limit("a limit in the settings or rules of the node that reads the registry");
     const PRIORITY: Self = Self::Limit("the priority of clients over background work");
 
     /// With the name of the limit, if it is one.
@@ -103,6 +109,8 @@ pub(super) struct DownloadClock {
     /// What single transfers wait for on this node. That outranks the activity.
     blockers: Vec<Bottleneck>,
     pub(super) is_parent_throttled: bool,
+    /// Whether the last limit that a reader met was the registry's.
+    pub(super) is_rate_limited: bool,
     /// The newest report of a node that reads upstream, which may be this one, and its time.
     reader: Option<(WaitCause, u64)>,
     booked: NamedWaits,
@@ -134,6 +142,10 @@ impl DownloadClock {
     pub(super) fn block(&mut self, now: u64, blocker: Bottleneck) {
         self.book(now);
         self.blockers.push(blocker);
+        if matches!(blocker, Bottleneck::Limit(_)) {
+            self.is_rate_limited =
+                [Bottleneck::NODE_RATE_LIMIT, Bottleneck::CLIENT_RATE_LIMIT].contains(&blocker);
+        }
     }
 
     pub(super) fn unblock(&mut self, now: u64, blocker: Bottleneck) {
@@ -189,6 +201,9 @@ impl DownloadClock {
         let of_activity = match self.activity {
             DownloadActivity::Starved => match self.fresh_report(now) {
                 Some((WaitCause::Registry, _)) => Bottleneck::Registry,
+                Some((WaitCause::Limit, _)) if self.is_rate_limited => {
+                    Bottleneck::READER_RATE_LIMIT
+                }
                 Some((WaitCause::Limit, _)) => Bottleneck::READER_LIMIT,
                 _ => Bottleneck::Peer,
             },

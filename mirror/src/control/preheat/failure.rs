@@ -4,6 +4,8 @@ use std::time::SystemTime;
 
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::Platform;
+use darner_proto::preheat::OrderOutcome;
+use darner_service::telemetry::with_causes;
 use http::StatusCode;
 use httpdate::fmt_http_date;
 
@@ -69,8 +71,15 @@ impl PreheatError {
         )
     }
 
+    pub(super) fn outcome(&self) -> OrderOutcome {
+        OrderOutcome::Failed {
+            why: with_causes(self),
+            permanent: self.is_permanent(),
+        }
+    }
+
     /// Whether the cause does not go away by itself.
-    pub(super) fn is_permanent(&self) -> bool {
+    fn is_permanent(&self) -> bool {
         matches!(
             self,
             Self::Unknown(_)

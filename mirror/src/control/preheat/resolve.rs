@@ -17,7 +17,7 @@ use http::{HeaderMap, Method, StatusCode};
 use super::Preheater;
 use super::failure::PreheatError;
 use crate::content::service::files::FileVersion;
-use crate::content::service::{Caller, ContentService, Descriptor};
+use crate::content::service::{Caller, ContentService, Descriptor, Freshness};
 use crate::sources::bandwidth::BandwidthLimit;
 use crate::sources::upstream::hub::listing::{HubEntry, HubListing};
 
@@ -30,6 +30,35 @@ pub(super) struct PreheatContent {
 }
 
 impl Preheater {
+    fn require_registry(&self, image: &ImageName) -> Result<(), PreheatError> {
+        let registry = &image.repository.registry;
+        match self.upstreams.has(registry) || self.content.has_imports_of(registry) {
+            true => Ok(()),
+            false => Err(PreheatError::Unknown(registry.to_string())),
+        }
+    }
+
+    /// What a tag means now; `None` if the registry has no such tag.
+    pub(super) async fn check_tag(
+        &self,
+        image: &ImageName,
+    ) -> Result<Option<Digest>, PreheatError> {
+        self.require_registry(image)?;
+        let target = ResolveTarget::Manifest(image.reference.clone());
+        let found = self
+            .content
+            .resolve(&image.repository, &target, Caller::operator())
+            .await;
+        match found.map_err(PreheatError::from) {
+            Ok(found) if found.freshness == Freshness::Stale => Err(PreheatError::Unavailable(
+                "the registry is unavailable".to_owned(),
+            )),
+            Ok(found) => Ok(Some(found.digest)),
+            Err(PreheatError::NotFound(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Resolves an image and stores its manifests. `tag` is its tag in the job, if it has one.
     pub(super) async fn image(
         &self,
@@ -37,10 +66,7 @@ impl Preheater {
         platform: Option<&Platform>,
         tag: Option<&Tag>,
     ) -> Result<PreheatContent, PreheatError> {
-        let registry = &image.repository.registry;
-        if !self.upstreams.has(registry) && !self.content.has_imports_of(registry) {
-            return Err(PreheatError::Unknown(registry.to_string()));
-        }
+        self.require_registry(image)?;
         let repository = &image.repository;
         if let (Some(tag), Reference::Digest(digest)) = (tag, &image.reference) {
             self.content.expect_tag(repository, tag, digest)?;

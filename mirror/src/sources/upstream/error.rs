@@ -96,6 +96,10 @@ pub(super) enum UpstreamFault {
         "is not contacted: its name resolves to no allowed address. If it is in a private network, give it an [[upstream]] of its own, or set private = true in that of the pattern"
     )]
     ForbiddenAddress,
+    #[error(
+        "is not contacted: it has no public address. If it is in your own network, give every mirror and seed a [[route]] for it with private = true"
+    )]
+    PrivateHost,
     #[error("asks for credentials, and there are none for it")]
     NoCredentials,
     #[error("refuses the credentials that are configured for it: they are wrong, or have expired")]
@@ -177,6 +181,7 @@ impl UpstreamFault {
             Self::Redirects(_)
             | Self::Redirect(_)
             | Self::ForbiddenAddress
+            | Self::PrivateHost
             | Self::Realm(_)
             | Self::NoCredentials
             | Self::NoToken(_)
@@ -338,6 +343,7 @@ impl UpstreamFault {
             | Self::Client(_)
             | Self::Full
             | Self::Stopping
+            | Self::PrivateHost
             | Self::ForbiddenAddress
             | Self::NoCredentials
             | Self::Refused

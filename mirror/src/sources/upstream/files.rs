@@ -325,7 +325,10 @@ impl RoutedFileClients {
         self.routes
             .may_ask(url)
             .map_err(UpstreamFault::NotAllowed)?;
-        self.client(url).guard.check(url)
+        self.client(url)
+            .guard
+            .check(url)
+            .map_err(|_| UpstreamFault::PrivateHost)
     }
 
     async fn addresses(&self, url: &Url) -> Result<Vec<std::net::SocketAddr>, UpstreamFault> {
@@ -442,8 +445,15 @@ impl RoutedFileClients {
         follows: bool,
     ) -> Result<Response, UpstreamFault> {
         let mut url = url.clone();
-        for _ in 0..=MAX_REDIRECTS {
-            let response = self.ask(method, &url, headers).await?;
+        for redirects in 0..=MAX_REDIRECTS {
+            let response = match self.ask(method, &url, headers).await {
+                Err(UpstreamFault::PrivateHost) if redirects > 0 => {
+                    return Err(UpstreamFault::Redirect(
+                        "to a host that has no allowed address",
+                    ));
+                }
+                response => response?,
+            };
             let redirects =
                 follows && matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
             let location = response.headers().get(LOCATION).filter(|_| redirects);
@@ -490,7 +500,10 @@ impl RoutedFileClients {
         let status = answer.as_ref().ok().map(Response::status);
         self.counts
             .request(&method, UpstreamRequestKind::File, status);
-        answer.map_err(UpstreamFault::network)
+        answer.map_err(|error| match UpstreamFault::network(error) {
+            UpstreamFault::Redirect(_) => UpstreamFault::PrivateHost,
+            fault => fault,
+        })
     }
 }
 

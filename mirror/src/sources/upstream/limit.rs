@@ -32,6 +32,11 @@ const MIN_WAIT: Duration = Duration::from_secs(1);
 const MAX_LIMITS: usize = 1000;
 
 impl Upstream {
+    /// Whether downloads queue because the registry has refused one too many.
+    pub fn limits_downloads(&self) -> bool {
+        self.inner.registry.requester.transport.slots.are_lowered()
+    }
+
     /// The remaining time of a rate limit that the registry sent to this node for a repository. Excludes reports from other
     /// nodes, so that they are not passed on.
     pub fn rate_limit_left(&self, repository: &RepositoryName) -> Duration {
@@ -106,6 +111,11 @@ impl UpstreamSlots {
     /// Records a 429 for a download. Returns whether fewer slots are the remedy, and not a backoff.
     pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
         self.bulk.refused(account, wait)
+    }
+
+    /// Whether a 429 allows fewer downloads at the moment.
+    pub(super) fn are_lowered(&self) -> bool {
+        self.bulk.are_lowered()
     }
 
     pub(super) fn were_lowered_since(&self, when: Instant) -> bool {

@@ -202,7 +202,9 @@ impl PerRegistryMetrics {
         if kind != UpstreamRequestKind::File && status.is_some_and(|status| status.is_success()) {
             self.is_known.store(true, Ordering::Relaxed);
         }
-        let failed = status.is_none_or(|status| status.is_server_error());
+        let failed = status.is_none_or(|status| {
+            status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
+        });
         self.report(|report| {
             report.figures.requests += 1;
             report.figures.failed_requests += u64::from(failed);

@@ -103,6 +103,7 @@ fn reader_waits(parent: &str, last_byte: Option<u64>) -> DownloadEvent {
             wait: Some((WaitCause::Registry, Duration::ZERO)),
             last_byte: last_byte.map(at),
             found_unavailable: false,
+            is_rate_limited: false,
         },
     }
 }

@@ -18,6 +18,7 @@ fn report(cause: WaitCause, last_byte: Option<u64>) -> ReaderReport {
         wait: Some((cause, Duration::ZERO)),
         last_byte: last_byte.map(at),
         found_unavailable: false,
+        is_rate_limited: false,
     }
 }
 

@@ -165,6 +165,14 @@ impl DownloadSlots {
         true
     }
 
+    pub(super) fn are_lowered(&self) -> bool {
+        self.0
+            .0
+            .lock()
+            .shown
+            .is_some_and(|shown| Instant::now() < shown.until)
+    }
+
     pub(super) fn was_lowered_since(&self, when: Instant) -> bool {
         self.0.0.lock().shown.is_some_and(|shown| shown.at >= when)
     }

@@ -1,0 +1,131 @@
+//! Pins: list, create and remove them.
+
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use maud::{Markup, html};
+
+use super::form::{ConsoleForm, FormField};
+use super::gate::SubmittedForm;
+use super::jobs::{plan, target_fields};
+use super::layout::{ConsoleColumn, ConsolePage, PageVisit, action, see_other, unconfirmed};
+use super::search::{ListQuery, SortKeys};
+use super::triggers::remove_button;
+use crate::api::Api;
+use crate::api::body::Json;
+use crate::api::named::ResourceChange;
+use crate::api::page::Page as PageQuery;
+use crate::api::pins::{self as api_pins, NewPin};
+use crate::api::problem::Problem;
+use crate::jobs::pins::ImagePin;
+use crate::users::UserRole;
+use crate::users::credentials::ApiCaller;
+
+const PIN_SORTS: SortKeys<ImagePin> = &[
+    ("Name", |it| it.name.as_str().into()),
+    ("Done", |it| it.done.into()),
+    ("To", |it| it.job.to.as_str().into()),
+    ("By", |it| it.by.as_str().into()),
+];
+
+pub(super) async fn list(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    listing: Result<ListQuery<PageQuery>, Problem>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
+    let listed = async {
+        let pins = api.shown_to(&visit.caller, api.pins.list("").await?);
+        Ok(ConsolePage {
+            title: "Pins".to_owned(),
+            actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/pin", "Create a pin")) } },
+            main: table(&visit, pins, &listing?),
+            ..ConsolePage::default()
+        })
+    };
+    visit.result(listed.await)
+}
+
+fn table(visit: &PageVisit, mut pins: Vec<ImagePin>, listing: &ListQuery<PageQuery>) -> Markup {
+    listing.sort(PIN_SORTS, &mut pins);
+    let columns =
+        ["Name", "Done", "To", "Images and models", "By", "Remove"].map(ConsoleColumn::Text);
+    let rows = pins.iter().map(|pin| {
+        [
+            html! { (pin.name) },
+            html! { (pin.done) " of " (pin.total) (unconfirmed(pin.unconfirmed.as_deref())) @if let Some(why) = &pin.why { p.reason { (why) } } },
+            html! { (pin.job.to) @if pin.job.unpack { ", unpacked on " (pin.unpacked) } },
+            html! { @for name in pin.job.names() { (name) br; } },
+            html! { (pin.by) },
+            remove_button(visit, UserRole::Operator, "/pins", &pin.name),
+        ]
+    });
+    let empty = html! { "A pin keeps images on nodes, also on those that join later. " a href="/new/pin" { "Create one" } "." };
+    listing.table("Pins", columns, PIN_SORTS, rows, &empty)
+}
+
+fn new_page(visit: &PageVisit, submitted: &SubmittedForm) -> ConsolePage {
+    let [to, platform, _at_once, rest @ ..] = target_fields();
+    let form = ConsoleForm::new("/pins", "Create the pin")
+        .with([
+            FormField::text("name", "Name").required().max_length(64),
+            FormField::lines("images", "Images and models, one per line")
+                .required()
+                .hint(
+                    "an image such as debian:12 or name@digest, or a model such as hf://team/model",
+                ),
+            to,
+            platform,
+        ])
+        .with(rest);
+    ConsolePage {
+        title: "Create a pin".to_owned(),
+        main: html! {
+            p { "Nodes keep these images, and follow their tags. Nodes that join later load them too." }
+            (form.show(visit, submitted))
+        },
+        ..ConsolePage::default()
+    }
+}
+
+pub(super) async fn new(Extension(caller): Extension<ApiCaller>) -> Response {
+    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
+    visit.page(&new_page(&visit, &SubmittedForm::default()))
+}
+
+pub(super) async fn create(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Extension(submitted): Extension<SubmittedForm>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
+    let created = async {
+        let new = NewPin {
+            name: submitted.parse("name")?,
+            job: plan(&submitted)?,
+            check_every_seconds: None,
+        };
+        api_pins::create(State(api), visit.extension(), Json(new)).await
+    };
+    match created.await {
+        Ok(_) => see_other("/pins"),
+        Err(problem) => visit.rejected(&problem, new_page(&visit, &submitted)),
+    }
+}
+
+pub(super) async fn remove(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Path(name): Path<String>,
+) -> Response {
+    let visit = PageVisit::new(caller, "/pins", &HeaderMap::new());
+    let removed = async {
+        api_pins::remove(
+            State(api),
+            ResourceChange::in_path(&visit.caller, &name, None)?,
+        )
+        .await
+    };
+    visit.redirect(removed.await, "/pins")
+}
