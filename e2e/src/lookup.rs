@@ -108,7 +108,7 @@ impl MemberQueries {
             .send(NodeMessage::Find {
                 request,
                 key,
-                with_downloads: false,
+                wanted: darner_proto::scheduler::WantedNodes::Holders,
             })
             .await?;
         loop {

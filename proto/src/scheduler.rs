@@ -12,6 +12,16 @@ use crate::piece_set::{PieceSet, ranges_from_wire, ranges_to_wire};
 use crate::pulls::WaitCause;
 use crate::wire;
 
+/// Which nodes a [`NodeMessage::Find`] asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WantedNodes {
+    Holders,
+    /// The nodes that are still downloading the content follow the holders.
+    HoldersAndDownloads,
+    /// Holders that can spare a transfer to a node that passes nothing on. Schedulers of earlier versions name all.
+    SpareHolders,
+}
+
 /// Longer lists are sent in several messages.
 pub const MAX_KEYS_PER_MESSAGE: usize = 4096;
 /// Sources of one task.
@@ -63,8 +73,7 @@ pub enum NodeMessage {
         /// Chosen by the node and repeated in the answer.
         request: u64,
         key: Digest,
-        /// Nodes that are still downloading the content are named too, after the holders.
-        with_downloads: bool,
+        wanted: WantedNodes,
     },
     /// Asks to be pinged by other nodes. Schedulers of earlier versions take it for a heartbeat.
     PingMe {

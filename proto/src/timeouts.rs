@@ -53,6 +53,8 @@ pub const HOLDER_SEARCH: Duration = millis(800);
 pub const SCHEDULER_PING: Duration = millis(3000);
 /// For the holders of a content.
 pub const FIND_HOLDERS: Duration = millis(2000);
+/// A node waits this long for holders that spare it a copy of a layer, and as long again for their first piece. Then it downloads.
+pub const FIND_SPARE_HOLDERS: Duration = millis(500);
 /// For any scheduler, before a download asks the owners.
 pub const NO_SCHEDULER: Duration = millis(1000);
 

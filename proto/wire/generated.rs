@@ -296,6 +296,9 @@ pub struct Find {
     /// Nodes that are still downloading the content are named too, after the holders.
     #[prost(bool, tag = "3")]
     pub with_downloads: bool,
+    /// The node would keep no copy. It gets holders only if they can spare a transfer to a node that passes nothing on.
+    #[prost(bool, tag = "4")]
+    pub only_spare: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SchedulerMessage {

@@ -35,6 +35,7 @@ mod parents;
 mod pings;
 mod reputation;
 mod search;
+mod spare;
 mod tasks;
 mod trials;
 mod view;
@@ -311,8 +312,8 @@ impl SchedulerState {
             NodeMessage::Find {
                 request,
                 key,
-                with_downloads,
-            } => self.find(session, request, key, with_downloads),
+                wanted,
+            } => self.find(session, request, key, wanted),
             NodeMessage::PingMe { round } => self.order_pings(session, round),
             NodeMessage::Pinged { host, failure } => self.pinged(session, &host, failure),
         }

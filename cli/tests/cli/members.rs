@@ -522,7 +522,7 @@ impl MembershipSimulation {
             SessionInput::Find {
                 request,
                 key,
-                with_downloads: false,
+                wanted: darner_proto::scheduler::WantedNodes::Holders,
             },
         );
     }

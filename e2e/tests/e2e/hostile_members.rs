@@ -109,7 +109,7 @@ async fn flood(guest: &TestMember, members: &[Darner], seed: usize) -> Result<()
                     .send(NodeMessage::Find {
                         request,
                         key,
-                        with_downloads: false,
+                        wanted: darner_proto::scheduler::WantedNodes::Holders,
                     })
                     .await
                     .is_err()

@@ -219,7 +219,7 @@ fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
                 .send(NodeMessage::Find {
                     request: 1,
                     key,
-                    with_downloads: false,
+                    wanted: darner_proto::scheduler::WantedNodes::Holders,
                 })
                 .await
                 .ok()?;

@@ -215,6 +215,65 @@ fn containerds_content_is_shared_and_stored_once() {
     });
 }
 
+fn held_layers_are_written_once(seeds: usize, is_private: bool) {
+    scene::run(&format!("rt_once_{seeds}_{is_private}"), async |scene| {
+        let rig = RuntimeContentCluster::with_seeds(scene, seeds).await?;
+        let (before, image) = (&rig.upstream.images.tiny, &rig.upstream.images.middle);
+        let containerd = rig.containerd(Release::Forky, &[before]).await?;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        until_offered(&warm, size(before)).await?;
+        if is_private {
+            rig.upstream.guard(TestUpstreamAuth::Basic(format!(
+                "Basic {}",
+                STANDARD.encode("ann:secret")
+            )));
+        }
+        let pull = async |mirror: &Darner| {
+            let client = TestClient::new(mirror, NAME)?;
+            let client = if is_private {
+                client.with_credentials("ann", "secret")
+            } else {
+                client
+            };
+            client.pull(image).await
+        };
+        let mut holders = Vec::new();
+        for name in ["first", "second", "third"] {
+            let holder = rig.empty_mirror(name).await?;
+            pull(&holder).await?;
+            holders.push(holder);
+        }
+        containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
+        let login = is_private.then_some(("ann", "secret"));
+        containerd.pull_as(&image.reference(NAME), login).await?;
+        // Tiny private blobs are not shared, so the store has those.
+        let own = metric(&warm, "darner_store_bytes").await;
+        ensure!(own < Some(1e5), "the store has {own:?} bytes");
+        until_offered(&warm, size(image) - 1e5).await?;
+
+        for holder in &mut holders {
+            holder.kill()?;
+        }
+        pull(&rig.empty_mirror("last").await?).await?;
+        rig.upstream.check_read_once(image)
+    });
+}
+
+#[test]
+fn a_layer_that_other_nodes_hold_is_written_only_by_containerd() {
+    held_layers_are_written_once(1, false);
+}
+
+#[test]
+fn a_layer_is_written_once_and_offered_without_seeds() {
+    held_layers_are_written_once(0, false);
+}
+
+#[test]
+fn a_private_layer_is_written_once_and_offered() {
+    held_layers_are_written_once(0, true);
+}
+
 fn earlier_images_are_served_in_an_outage(seeds: usize) {
     scene::run(&format!("runtime_outage_{seeds}"), async |scene| {
         let mut rig = RuntimeContentCluster::with_seeds(scene, seeds).await?;

@@ -66,7 +66,7 @@ impl SchedulerObserver {
             .send(NodeMessage::Find {
                 request,
                 key,
-                with_downloads: false,
+                wanted: darner_proto::scheduler::WantedNodes::Holders,
             })
             .await?;
         loop {

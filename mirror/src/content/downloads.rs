@@ -133,6 +133,8 @@ impl EncodeLabelValue for ServedFrom {
 pub enum ClientKind {
     /// It checks digests, as clients of registries do.
     Verifying,
+    /// It checks digests too, and may keep what it gets in a folder that the mirror reads.
+    Containerd,
     /// It may take what it gets, as clients of models and files do.
     Trusting,
 }

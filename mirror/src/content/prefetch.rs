@@ -21,7 +21,7 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::HeaderMap;
 use parking_lot::Mutex;
 
-use crate::content::downloads::SMALL_CONTENT;
+use crate::content::downloads::{ClientKind, SMALL_CONTENT};
 use crate::content::names::links;
 use crate::content::service::{Caller, CallerKind, ContentService, Descriptor};
 
@@ -165,7 +165,12 @@ impl Prefetcher {
     }
 
     /// Called when `caller` requests all of a blob.
-    pub(crate) async fn blob_requested(&self, blob: &Descriptor, caller: Caller<'_>) {
+    pub(crate) async fn blob_requested(
+        &self,
+        blob: &Descriptor,
+        caller: Caller<'_>,
+        client: ClientKind,
+    ) {
         let is_missing = !self.content.is_stored(blob);
         let Some(repository) = blob.repository().filter(|_| is_missing).cloned() else {
             return;
@@ -186,6 +191,7 @@ impl Prefetcher {
             kind,
             headers,
             may_send_passwords: caller.may_send_passwords,
+            client,
         };
         let shutdown = self.shutdown.clone();
         self.shutdown.spawn(async move {
@@ -204,6 +210,7 @@ struct ImagePrefetch {
     kind: CallerKind,
     headers: HeaderMap,
     may_send_passwords: bool,
+    client: ClientKind,
 }
 
 impl ImagePrefetch {
@@ -214,7 +221,9 @@ impl ImagePrefetch {
         // After one refusal, more requests would only be refused too, or add to a rate limit.
         let allowed = resolved.take_while(|layer| ready(layer.is_some()));
         let fetch = |layer| async move {
-            let _ = self.content.fetch(&layer, None).await;
+            if self.client != ClientKind::Containerd || !self.content.needs_no_copy(&layer).await {
+                let _ = self.content.fetch(&layer, None).await;
+            }
         };
         let allowed = allowed.filter_map(ready);
         allowed.for_each_concurrent(CONCURRENCY, fetch).await;

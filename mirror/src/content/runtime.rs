@@ -2,7 +2,7 @@
 //! second copy of it.
 //!
 //! containerd hashes a blob before it moves it to a name that is its digest, and changes it no more. So names are
-//! trusted: receivers verify everything. A file is hashed only before it replaces a store's verified copy. Content that
+//! trusted: receivers verify everything. Only an old file is hashed, and only before it replaces a store's verified copy. Content that
 //! the stores do not hold is offered to all only if it is known to be public: see [`origins`]. The layers of
 //! other images go to the private store, and so to the nodes that prove their keys.
 //!
@@ -13,12 +13,13 @@
 pub(crate) mod folder;
 pub(crate) mod images;
 mod origins;
+mod retention;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use crate::limits::runtime::SHARE_OF_FILES;
 use crate::sources::upstream::Upstreams;
 use folder::{RuntimeFolder, RuntimeFolderError};
 use origins::RuntimeBlobOrigins;
+use retention::LayerRetention;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// By this time, a runtime with `discard_unpacked_layers` has usually removed the layers that it unpacked.
@@ -56,6 +58,8 @@ pub(crate) struct RuntimeContent {
     upstreams: Upstreams,
     files: HashMap<Digest, RuntimeFile>,
     origins: RuntimeBlobOrigins,
+    retention: LayerRetention,
+    has_scanned: bool,
     /// The repositories of the runtime's images that their registries refuse to anonymous clients.
     not_public: Arc<Mutex<HashSet<Repository>>>,
     /// Starts a scan early, because a registry has said whether an image is public.
@@ -68,6 +72,9 @@ struct RuntimeFile {
     /// Changes if the runtime removes the blob and pulls it again between two scans.
     inode: u64,
     first_seen: Instant,
+    /// The runtime has written it while this process ran.
+    is_new: bool,
+    is_layer: bool,
     state: RuntimeFileState,
 }
 
@@ -96,6 +103,8 @@ impl RuntimeContent {
             upstreams,
             files: HashMap::new(),
             origins: RuntimeBlobOrigins::load(data_dir),
+            retention: LayerRetention::default(),
+            has_scanned: false,
             not_public: Arc::default(),
             confirmed: Arc::default(),
             max_open: usize::try_from(max_open).unwrap_or(usize::MAX),
@@ -139,7 +148,10 @@ impl RuntimeContent {
     fn scan(&mut self, now: Instant) -> Result<(), RuntimeFolderError> {
         let listed = match self.folder.list() {
             Ok(listed) => listed,
-            Err(error @ RuntimeFolderError::Unreadable(..)) => return Err(error),
+            Err(error @ RuntimeFolderError::Unreadable(..)) => {
+                self.public.runtime_evidence().set_keeps_layers(false);
+                return Err(error);
+            }
             Err(error) => {
                 self.update_files(&HashMap::new(), now);
                 return Err(error);
@@ -154,6 +166,11 @@ impl RuntimeContent {
         let is_origin = |repository: &_, digest: &_| self.origins.accepts(repository, digest);
         let public = self.public.public_contents(since, is_origin);
 
+        let passed = self.public.clone();
+        let is_public = |digest: &Digest| {
+            public.contains(digest) || passed.runtime_evidence().expected_from(digest).is_some()
+        };
+
         let (mut new, mut duplicates, mut open) = (Vec::new(), Vec::new(), 0);
         for (digest, file) in &self.files {
             let is_settled = now.duration_since(file.first_seen) >= SETTLED_AFTER;
@@ -162,7 +179,7 @@ impl RuntimeContent {
                 (Some(store), _) if store.is_runtime_backed(digest) => open += 1,
                 (Some(_), _) if is_settled => duplicates.push(*digest),
                 (None, RuntimeFileState::Unused)
-                    if public.contains(digest) || !self.private_senders(digest).is_empty() =>
+                    if is_public(digest) || !self.private_senders(digest).is_empty() =>
                 {
                     new.push(*digest)
                 }
@@ -175,7 +192,7 @@ impl RuntimeContent {
         let room = self.max_open.saturating_sub(open);
         let mut outcome = Ok(());
         for digest in new.iter().chain(duplicates).take(room) {
-            outcome = outcome.and(self.take(digest, public.contains(digest)));
+            outcome = outcome.and(self.take(digest, is_public(digest)));
         }
         outcome.and(
             fits.then_some(())
@@ -187,18 +204,34 @@ impl RuntimeContent {
         let is_removed =
             |digest: &Digest, file: &mut RuntimeFile| listed.get(digest) != Some(&file.inode);
         let removed: Vec<_> = self.files.extract_if(is_removed).collect();
-        for (digest, _) in removed {
+        for (digest, file) in removed {
+            self.retention.removed(&file, now);
             for store in self.stores() {
                 store.runtime_removed(&digest);
             }
         }
         for (digest, inode) in listed {
-            self.files.entry(*digest).or_insert(RuntimeFile {
+            self.files.entry(*digest).or_insert_with(|| RuntimeFile {
                 inode: *inode,
                 first_seen: now,
+                is_new: self.has_scanned,
+                is_layer: is_layer(&self.folder.blobs().join(digest.hex())),
                 state: RuntimeFileState::Unused,
             });
         }
+        self.has_scanned = true;
+        let is_overdue = |passed_at| now.saturating_duration_since(passed_at) >= SETTLED_AFTER;
+        let overdue: Vec<_> = self
+            .stores()
+            .flat_map(|store| store.runtime_evidence().expire(is_overdue))
+            .collect();
+        if overdue.iter().any(|digest| !listed.contains_key(digest)) {
+            self.retention.dropped(now);
+        }
+        let keeps_layers = self.retention.keeps_layers(self.files.values(), now);
+        self.public
+            .runtime_evidence()
+            .set_keeps_layers(keeps_layers);
     }
 
     fn stores(&self) -> impl Iterator<Item = &ContentStore> {
@@ -212,18 +245,26 @@ impl RuntimeContent {
 
     /// The registries from whose private repositories the runtime has pulled the blob.
     fn private_senders(&self, digest: &Digest) -> Vec<RegistryName> {
-        match self.private {
-            Some(_) => self
-                .origins
-                .registries_among(&self.not_public.lock(), digest),
-            None => Vec::new(),
-        }
+        let Some(private) = &self.private else {
+            return Vec::new();
+        };
+        let mut senders = self
+            .origins
+            .registries_among(&self.not_public.lock(), digest);
+        senders.extend(private.store().runtime_evidence().expected_from(digest));
+        senders
     }
 
     fn take(&mut self, digest: &Digest, is_public: bool) -> Result<(), RuntimeFolderError> {
         let path = self.folder.blobs().join(digest.hex());
         let senders = self.private_senders(digest);
+        // A file that was in use before may be the one that a peer has found corrupt.
+        let is_new = self
+            .files
+            .get(digest)
+            .is_some_and(|file| file.is_new && file.state == RuntimeFileState::Unused);
         let taken = match (self.holder(digest), &self.private) {
+            (Some(store), _) if is_new => store.take_new_from_runtime(digest, &path),
             (Some(store), _) => store.take_from_runtime(digest, &path),
             (None, _) if is_public => self.public.take_from_runtime(digest, &path),
             (None, Some(private)) if !senders.is_empty() => {
@@ -245,6 +286,15 @@ impl RuntimeContent {
         }
         Ok(())
     }
+}
+
+/// Manifests and configurations are JSON, and the runtime keeps them even if it discards layers.
+fn is_layer(path: &Path) -> bool {
+    let mut first = [0];
+    open(path)
+        .and_then(|mut file| file.read_exact(&mut first))
+        .is_ok()
+        && first != *b"{"
 }
 
 fn open(path: &Path) -> io::Result<File> {

@@ -20,6 +20,7 @@ mod blocks;
 pub(crate) mod files;
 mod imports;
 mod listed;
+mod no_copy;
 mod no_room;
 mod open;
 pub(crate) mod pass_through;

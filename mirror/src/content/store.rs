@@ -40,6 +40,7 @@ mod removal;
 mod reserve;
 mod retention;
 mod runtime;
+mod runtime_evidence;
 mod scrub;
 mod shared_disk;
 mod span;
@@ -75,6 +76,7 @@ pub(crate) use reserve::BESIDE_WORKLOADS;
 pub(crate) use retention::MAX_TERM_SECONDS;
 pub use retention::RetentionTerm;
 pub(crate) use runtime::RuntimeFileOutcome;
+pub(crate) use runtime_evidence::PassedBlob;
 pub use scrub::ScrubSchedule;
 pub use span::{FileSpan, MAX_SPAN};
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::gossip::Member;
 use darner_proto::id::{Host, HostId, TaskId};
-use darner_proto::scheduler::{Join, Lease, NodeMessage, SchedulerMessage};
+use darner_proto::scheduler::{Join, Lease, NodeMessage, SchedulerMessage, WantedNodes};
 use darner_proto::timeouts;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
@@ -171,21 +171,25 @@ impl SwarmHandle {
 
     /// Asks the schedulers for the holders of `key`; empty if none answers within two seconds.
     pub async fn find(&self, key: &Digest) -> Vec<Host> {
-        self.find_nodes(key, false).await
+        self.find_nodes(key, WantedNodes::Holders).await
     }
 
-    /// Like [`SwarmHandle::find`]. With `with_downloads`, nodes that are downloading the content follow the holders.
-    pub async fn find_nodes(&self, key: &Digest, with_downloads: bool) -> Vec<Host> {
+    /// Like [`SwarmHandle::find`], for other nodes than just the holders.
+    pub async fn find_nodes(&self, key: &Digest, wanted: WantedNodes) -> Vec<Host> {
         let request = self.next_find.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
         self.finds.lock().insert(request, answer);
         self.send_input(SessionInput::Find {
             request,
             key: *key,
-            with_downloads,
+            wanted,
         })
         .await;
-        let found = tokio::time::timeout(timeouts::FIND_HOLDERS, answered).await;
+        let patience = match wanted {
+            WantedNodes::SpareHolders => timeouts::FIND_SPARE_HOLDERS,
+            WantedNodes::Holders | WantedNodes::HoldersAndDownloads => timeouts::FIND_HOLDERS,
+        };
+        let found = tokio::time::timeout(patience, answered).await;
         self.finds.lock().remove(&request);
         found.ok().and_then(Result::ok).unwrap_or_default()
     }

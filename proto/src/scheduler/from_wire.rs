@@ -51,7 +51,11 @@ impl TryFrom<wire::NodeMessage> for NodeMessage {
             },
             NodeBody::Find(find) => Self::Find {
                 request: find.request,
-                with_downloads: find.with_downloads,
+                wanted: match (find.only_spare, find.with_downloads) {
+                    (true, _) => super::WantedNodes::SpareHolders,
+                    (false, true) => super::WantedNodes::HoldersAndDownloads,
+                    (false, false) => super::WantedNodes::Holders,
+                },
                 key: Digest::from_wire(&find.key)?,
             },
         })

@@ -76,7 +76,7 @@ fn node_messages() -> Vec<NodeMessage> {
         NodeMessage::Find {
             request: 3,
             key: task,
-            with_downloads: false,
+            wanted: WantedNodes::SpareHolders,
         },
     ]
 }

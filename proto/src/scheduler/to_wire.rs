@@ -53,9 +53,10 @@ impl From<&NodeMessage> for wire::NodeMessage {
             NodeMessage::Find {
                 request,
                 key,
-                with_downloads,
+                wanted,
             } => NodeBody::Find(wire::Find {
-                with_downloads: *with_downloads,
+                with_downloads: *wanted == super::WantedNodes::HoldersAndDownloads,
+                only_spare: *wanted == super::WantedNodes::SpareHolders,
                 request: *request,
                 key: wire_digest(key),
             }),

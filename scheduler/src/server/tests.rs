@@ -201,7 +201,7 @@ async fn the_newer_of_two_sessions_stays() {
     let find = NodeMessage::Find {
         request: 7,
         key: Digest::sha256(b"nothing"),
-        with_downloads: false,
+        wanted: darner_proto::scheduler::WantedNodes::Holders,
     };
     new.send(find).await;
     let found =

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
-use darner_proto::scheduler::SchedulerMessage;
+use darner_proto::scheduler::{SchedulerMessage, WantedNodes};
 use darner_proto::timeouts;
 
 use super::{SchedulerState, SessionId, mix};
@@ -36,6 +36,7 @@ const MAX_CONSIDERED: usize = 256;
 pub(super) struct HolderSearches {
     open: BTreeMap<Digest, HolderSearch>,
     finds: Vec<PendingHolderLookup>,
+    pub(super) spared: super::spare::SparedTransfers,
 }
 
 #[derive(Debug)]
@@ -49,7 +50,7 @@ struct PendingHolderLookup {
     session: SessionId,
     request: u64,
     key: Digest,
-    with_downloads: bool,
+    wanted: WantedNodes,
     deadline: Duration,
 }
 
@@ -151,9 +152,15 @@ impl SchedulerState {
         session: SessionId,
         request: u64,
         key: Digest,
-        with_downloads: bool,
+        wanted: WantedNodes,
     ) {
-        let holders = self.found(&key, session, with_downloads);
+        let mut holders = self.found(&key, session, wanted);
+        if wanted == WantedNodes::SpareHolders {
+            if !self.can_spare(session, key) {
+                holders.clear();
+            }
+            return self.send(session, SchedulerMessage::Found { request, holders });
+        }
         let is_full = self.searches.is_full(session);
         if !holders.is_empty() || is_full || self.all_holders_known(&key) {
             return self.send(session, SchedulerMessage::Found { request, holders });
@@ -162,7 +169,7 @@ impl SchedulerState {
             session,
             request,
             key,
-            with_downloads,
+            wanted,
             deadline: self.now + timeouts::HOLDER_SEARCH,
         });
     }
@@ -170,7 +177,7 @@ impl SchedulerState {
     /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
     /// all holders. The nodes that download it follow, if they are asked for. No seed fetches private content on demand, so
     /// there they always do.
-    fn found(&self, key: &Digest, session: SessionId, with_downloads: bool) -> Vec<Host> {
+    fn found(&self, key: &Digest, session: SessionId, wanted: WantedNodes) -> Vec<Host> {
         let Some(asker) = self.hosts.get(session).map(|node| node.overlay_node) else {
             return Vec::new();
         };
@@ -178,7 +185,7 @@ impl SchedulerState {
         let task = self
             .tasks
             .get(key)
-            .filter(|_| with_downloads || key.is_private_task());
+            .filter(|_| wanted == WantedNodes::HoldersAndDownloads || key.is_private_task());
         let downloading = task.iter().flat_map(|task| &task.order).copied();
         let downloading = downloading.filter(|one| !holders.contains(*one));
         let mut found: Vec<_> = holders
@@ -208,7 +215,7 @@ impl SchedulerState {
         let finds = std::mem::take(&mut self.searches.finds);
         for find in finds {
             let holders = if find.key == *key {
-                self.found(key, find.session, find.with_downloads)
+                self.found(key, find.session, find.wanted)
             } else {
                 Vec::new()
             };

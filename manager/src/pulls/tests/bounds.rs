@@ -132,7 +132,9 @@ async fn a_flood_of_bypasses_pushes_out_no_pull_and_old_rows_expire() {
         let bypasses = history.bypasses(period(json!({}), now), 100).await.unwrap();
         assert_eq!((bypasses.pulls, bypasses.items.len()), (1830, 26));
         assert!(
-            bypasses.summary.contains("60 of them to r60.test: the mirror does not"),
+            bypasses
+                .summary
+                .contains("60 of them to r60.test: the mirror does not"),
             "{bypasses:?}"
         );
 

@@ -79,7 +79,9 @@ impl StoredReader {
         let new = (pieces.clone()).filter(|index| !self.previous.contains(index));
         let due: Vec<_> = match self.client {
             ClientKind::Trusting => new.collect(),
-            ClientKind::Verifying => state.unchecked.lock().sending(&digest, new),
+            ClientKind::Verifying | ClientKind::Containerd => {
+                state.unchecked.lock().sending(&digest, new)
+            }
         };
         if !due.is_empty() {
             self.check(due).await?;

@@ -1,7 +1,7 @@
-//! Passes content through from other nodes when this node has no room to store it. Pieces are fetched one at a time and
-//! verified before any byte is sent.
+//! Passes content through from other nodes when this node has no room to store it, or its runtime will keep it. A few pieces are
+//! requested ahead, and each is verified before any of its bytes is sent.
 //!
-//! Complete holders are asked first, seeds before mirrors, and then the nodes that are downloading the content. If there are none,
+//! Without room, complete holders are asked first, seeds before mirrors, and then the nodes that are downloading the content. If there are none,
 //! the content's owners among the seeds download it, so that upstream sends it once however many nodes have no room. A seed
 //! downloads a private blob only with credentials of its own.
 
@@ -21,11 +21,12 @@ use darner_proto::peer::Priority;
 use darner_proto::piece_map::{self, PieceHash, PieceRun, TrustedSigners};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::rendezvous;
-use darner_proto::scheduler::FailureKind;
+use darner_proto::scheduler::{FailureKind, WantedNodes};
 use darner_proto::timeouts;
 use futures_util::StreamExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentClient};
 use super::{DownloadScope, Downloads, ServedFrom, source_of};
@@ -34,11 +35,13 @@ use crate::sources::swarm::peers::PieceBody;
 use crate::sources::swarm::{ClusterWait, PeerError, Peers, SwarmHandle};
 pub(crate) use watch::ClusterWatch;
 
-/// Concurrent pass-through transfers; more are queued. Each holds one or two pieces in memory while its client reads
+/// Concurrent pass-through transfers; more are queued. Each holds a few pieces in memory while its client reads
 /// them.
 pub(super) const MAX_PASS_THROUGHS: usize = 64;
 /// A transfer with longer pieces than this counts as several.
 const PIECE_BYTES_PER_TRANSFER: u64 = 2 << 20;
+/// The fewest and the most pieces that a transfer has requested and not yet sent.
+const WINDOW: (u64, u64) = (2, 4);
 /// How many owners that lack the content are asked to download it.
 const MAX_OWNERS_ASKED: usize = 2;
 /// Fail over to the next node when one stays busy for this long.
@@ -48,6 +51,17 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 /// How often, and at what interval, the schedulers are asked for a private blob: a node with room may be about to start.
 const PRIVATE_FINDS: (u32, Duration) = (5, Duration::from_millis(200));
+
+/// The nodes that a transfer reads from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PassThroughSources {
+    /// No node starts a download.
+    Holders,
+    /// Also nodes that download the content, or start to.
+    Any,
+    /// Holders that the scheduler can spare.
+    Spare,
+}
 
 /// One pass-through transfer.
 pub(crate) struct PeerPassThrough {
@@ -69,6 +83,10 @@ pub(crate) struct PeerPassThrough {
     /// Candidate nodes. The first is used until it fails.
     hosts: VecDeque<Arc<Host>>,
     offer: Option<PassThroughOffer>,
+    /// The requests to the first host, by the index of the piece.
+    requested: VecDeque<(u32, AbortOnDropHandle<Result<Bytes, FetchError>>)>,
+    /// The signed runs that `trusted_hashes` are from.
+    pub(crate) runs: Vec<PieceRun>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -80,31 +98,46 @@ struct PassThroughOffer {
 }
 
 impl Downloads {
-    /// Finds other nodes that can serve the range `bytes` of content of `size` bytes. Without an `origin`, only holders are
-    /// asked, and no node starts a download.
+    /// Finds other nodes that can serve the range `bytes` of content of `size` bytes.
     pub(crate) async fn passing(
         &self,
         scope: DownloadScope,
         (digest, size): (&Digest, u64),
-        origin: Option<&ContentOrigin>,
+        (origin, sources): (&ContentOrigin, PassThroughSources),
         bytes: Range<u64>,
         watch: ClusterWatch,
     ) -> PeerPassThrough {
         let swarm = &self.parts().swarm;
         let task = scope.task(digest);
-        let (holders, owners) = match scope {
-            DownloadScope::Private(_) if origin.is_some() => {
-                (find_private(swarm, &task).await, swarm.owners())
+        let holders = match (&scope, sources) {
+            (DownloadScope::Node, _) => Vec::new(),
+            (DownloadScope::Private(_), PassThroughSources::Any) => {
+                find_private(swarm, &task).await
             }
-            DownloadScope::Public | DownloadScope::Private(_) => (
-                swarm.find_nodes(&task, origin.is_some()).await,
-                swarm.owners(),
-            ),
-            DownloadScope::Node => (Vec::new(), Vec::new()),
+            (_, PassThroughSources::Any) => {
+                swarm
+                    .find_nodes(&task, WantedNodes::HoldersAndDownloads)
+                    .await
+            }
+            (_, PassThroughSources::Holders) => swarm.find(&task).await,
+            (_, PassThroughSources::Spare) => {
+                swarm.find_nodes(&task, WantedNodes::SpareHolders).await
+            }
+        };
+        let owners = if matches!(scope, DownloadScope::Node) {
+            Vec::new()
+        } else {
+            swarm.owners().to_vec()
         };
         let signers = signers(&owners, &holders);
-        let downloaders = if origin.is_some() { &owners[..] } else { &[] };
-        let mut hosts = candidates(&task, downloaders, holders);
+        let meter = self.measure(*digest, Some(origin));
+        let origin = Some(origin).filter(|_| sources == PassThroughSources::Any);
+        let mut hosts = match sources {
+            PassThroughSources::Any => candidates(&task, &owners, holders),
+            PassThroughSources::Holders => candidates(&task, &[], holders),
+            // The scheduler's order spreads the nodes over all holders.
+            PassThroughSources::Spare => holders,
+        };
         hosts.retain(|host| host.id != swarm.me().id);
         let geometry = Geometry::of(size);
         let weight = geometry
@@ -123,7 +156,7 @@ impl Downloads {
         }
         PeerPassThrough {
             downloads: self.clone(),
-            meter: self.measure(*digest, origin),
+            meter,
             watch,
             peers,
             scope,
@@ -136,6 +169,8 @@ impl Downloads {
             trusted_hashes: vec![None; geometry.pieces() as usize],
             hosts: hosts.into_iter().map(Arc::new).collect(),
             offer: None,
+            requested: VecDeque::new(),
+            runs: Vec::new(),
             _permit: permit,
         }
     }
@@ -177,7 +212,10 @@ impl PeerPassThrough {
         let index = self.geometry.piece_at(range.start);
         let bytes = self.geometry.bytes_of(index);
         while let Some(host) = self.hosts.front().cloned() {
-            let error = match self.piece(&host, index).await {
+            let error = match self
+                .piece(&host, index..self.geometry.piece_at(range.end - 1) + 1)
+                .await
+            {
                 Ok(piece) => {
                     let end = bytes.end.min(range.end);
                     let part = (range.start - bytes.start) as usize..(end - bytes.start) as usize;
@@ -200,6 +238,7 @@ impl PeerPassThrough {
             }
             self.hosts.pop_front();
             self.offer = None;
+            self.requested.clear();
             self.watch.note(ClusterWait::source_added);
         }
         None
@@ -214,34 +253,77 @@ impl PeerPassThrough {
         }
     }
 
-    async fn piece(&mut self, host: &Host, index: u32) -> Result<Bytes, FetchError> {
-        self.meter.set_activity(DownloadActivity::Starved);
-        let hash = self.offered(host, index).await?;
+    /// The first of `pieces`. Later ones are requested too, as far as the host has them.
+    async fn piece(&mut self, host: &Arc<Host>, pieces: Range<u32>) -> Result<Bytes, FetchError> {
+        if self
+            .requested
+            .front()
+            .is_none_or(|(index, _)| *index != pieces.start)
+        {
+            self.requested.clear();
+            self.meter.set_activity(DownloadActivity::Starved);
+            let hash = self.offered(host, pieces.start).await?;
+            self.request(host, pieces.start, hash);
+        }
+        let window =
+            (PIECE_BYTES_PER_TRANSFER / self.geometry.piece_length()).clamp(WINDOW.0, WINDOW.1);
+        for index in pieces.take(window as usize).skip(self.requested.len()) {
+            let is_offered = self
+                .offer
+                .as_ref()
+                .is_some_and(|offer| offer.has.contains(index));
+            match self.trusted_hashes[index as usize].filter(|_| is_offered) {
+                Some(hash) => self.request(host, index, hash),
+                None => break,
+            }
+        }
         self.meter.set_activity(DownloadActivity::Fetching);
-        let mut body = request_piece(self.client(host), index, &self.watch).await?;
-        let (meter, watch) = (&self.meter, &self.watch);
-        meter.set_parent_throttled(body.is_throttled);
-        let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
-        let bandwidth = &self.downloads.parts().bandwidth;
-        // Not a pooled buffer: a slow client would withhold it from downloads.
-        let mut piece = BytesMut::with_capacity(length);
-        let mut throughput = MinThroughputGuard::begin();
-        while piece.len() < length {
-            let left = length - piece.len();
-            let limit = |read| {
-                watch.note(ClusterWait::received);
-                watch.excused(
-                    meter.during(Bottleneck::DOWNLOAD_LIMIT, bandwidth.download.take(read)),
-                )
+        let (_, first) = self.requested.pop_front().ok_or(FetchError::Slow)?;
+        first.await.unwrap_or(Err(FetchError::Slow))
+    }
+
+    /// A task of its own reads the piece, so that the host's upload slot is not held up by this node's client.
+    fn request(&mut self, host: &Arc<Host>, index: u32, hash: PieceHash) {
+        let (downloads, meter, watch) = (
+            self.downloads.clone(),
+            self.meter.meter(),
+            self.watch.clone(),
+        );
+        let (peers, parent, task, geometry) =
+            (self.peers.clone(), host.clone(), self.task, self.geometry);
+        let reading = self.downloads.parts().shutdown.spawn(async move {
+            let client = ParentClient {
+                peers: &peers,
+                parent: &parent,
+                task: &task,
+                geometry,
             };
-            throughput
-                .read(&mut body, (&mut piece).limit(left), limit)
-                .await?;
-        }
-        match piece_map::hash(&piece) == hash {
-            true => Ok(piece.freeze()),
-            false => Err(FetchError::WrongBytes),
-        }
+            let mut body = request_piece(client, index, &watch).await?;
+            meter.set_parent_throttled(body.is_throttled);
+            let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
+            let bandwidth = &downloads.parts().bandwidth;
+            // Not a pooled buffer: a slow client would withhold it from downloads.
+            let mut piece = BytesMut::with_capacity(length);
+            let mut throughput = MinThroughputGuard::begin();
+            while piece.len() < length {
+                let left = length - piece.len();
+                let limit = |read| {
+                    watch.note(ClusterWait::received);
+                    watch.excused(
+                        meter.during(Bottleneck::DOWNLOAD_LIMIT, bandwidth.download.take(read)),
+                    )
+                };
+                throughput
+                    .read(&mut body, (&mut piece).limit(left), limit)
+                    .await?;
+            }
+            match piece_map::hash(&piece) == hash {
+                true => Ok(piece.freeze()),
+                false => Err(FetchError::WrongBytes),
+            }
+        });
+        self.requested
+            .push_back((index, AbortOnDropHandle::new(reading)));
     }
 
     /// Waits until the host has the piece, and returns its trusted hash.
@@ -309,10 +391,11 @@ impl PeerPassThrough {
                 let skipped = covered.start - run.first as usize;
                 for (slot, hash) in trusted_hashes
                     .iter_mut()
-                    .zip(run.hashes.into_iter().skip(skipped))
+                    .zip(run.hashes.iter().skip(skipped))
                 {
-                    slot.get_or_insert(hash);
+                    slot.get_or_insert(*hash);
                 }
+                self.runs.push(run);
             }
         }
     }

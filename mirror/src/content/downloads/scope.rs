@@ -17,7 +17,7 @@ pub enum DownloadScope {
 
 impl DownloadScope {
     /// The id under which schedulers and peers know the content.
-    pub(super) fn task(&self, digest: &Digest) -> TaskId {
+    pub(in crate::content) fn task(&self, digest: &Digest) -> TaskId {
         match self {
             Self::Private(key) => key.task(),
             Self::Public | Self::Node => *digest,

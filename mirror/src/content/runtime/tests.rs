@@ -6,7 +6,7 @@ use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 
 use super::*;
-use crate::content::store::{LinkRecord, StoreOptions};
+use crate::content::store::{LinkRecord, PassedBlob, StoreOptions};
 
 const REPOSITORY: &str = "r.example/team/app";
 
@@ -256,4 +256,64 @@ async fn a_folder_that_is_unreadable_or_away_is_reported_and_forgets_nothing() {
     std::fs::rename(&away, &blobs).unwrap();
     fixture.scan(Duration::ZERO);
     assert_eq!(read(&fixture.content.public, &digest).await, "one");
+}
+
+fn passed() -> PassedBlob {
+    PassedBlob {
+        registry: "r.example".parse().unwrap(),
+        runs: Vec::new(),
+    }
+}
+
+#[test]
+fn the_runtime_keeps_layers_until_it_is_seen_to_drop_one() {
+    let mut fixture = fixture(&[]);
+    let store = fixture.content.public.clone();
+    let mut keeps_after = |change: &dyn Fn(&RuntimeContentFixture), seconds| {
+        change(&fixture);
+        fixture.scan(Duration::from_secs(seconds));
+        store.runtime_evidence().keeps_layers()
+    };
+    assert!(!keeps_after(&|it| _ = it.put(b"{}"), 0));
+    assert!(!keeps_after(&|it| _ = it.put(b"one"), 1));
+    assert!(keeps_after(&|it| _ = it.put(b"two"), 40));
+    assert!(!keeps_after(&|it| it.remove(&Digest::sha256(b"two")), 50));
+    assert!(!keeps_after(&|it| _ = it.put(b"sea"), 1000));
+    assert!(keeps_after(&|_| (), 2000));
+    let never_seen = Digest::sha256(b"gone");
+    assert!(!keeps_after(
+        &|_| store.runtime_evidence().expect(never_seen, passed()),
+        2001
+    ));
+}
+
+#[tokio::test]
+async fn a_passed_blob_is_offered_by_the_store_that_passed_it() {
+    let mut fixture = fixture(&[]);
+    let (public, private) = (
+        fixture.content.public.clone(),
+        fixture.content.private.as_ref().unwrap().store().clone(),
+    );
+    let (open, secret) = (fixture.put(b"one"), fixture.put(b"two"));
+    public.runtime_evidence().expect(open, passed());
+    private.runtime_evidence().expect(secret, passed());
+    fixture.scan(Duration::ZERO);
+    assert_eq!((public.keys(), private.keys()), (vec![open], vec![secret]));
+    // A runtime that discards it at once costs no copy.
+    fixture.remove(&open);
+    fixture.scan(Duration::ZERO);
+    assert_eq!(read(&public, &open).await, "one");
+}
+
+#[tokio::test]
+async fn a_file_that_the_runtime_has_just_written_replaces_the_copy_without_hashing() {
+    let mut fixture = fixture(&[]);
+    let (digest, store) = (Digest::sha256(b"one"), fixture.content.public.clone());
+    fixture.scan(Duration::ZERO);
+    download(&store, b"one").await;
+    // Hashing would refuse it.
+    std::fs::write(fixture.path(&digest), b"any").unwrap();
+    fixture.scan(Duration::ZERO);
+    fixture.scan(SETTLED_AFTER);
+    assert!(store.is_runtime_backed(&digest));
 }

@@ -151,7 +151,7 @@ impl ContentService {
     }
 }
 
-fn into_chunks(body: ContentBody) -> BoxStream<'static, io::Result<Bytes>> {
+pub(super) fn into_chunks(body: ContentBody) -> BoxStream<'static, io::Result<Bytes>> {
     match body {
         ContentBody::Chunks(chunks) => chunks,
         ContentBody::Spans(spans) => spans

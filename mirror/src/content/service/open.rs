@@ -1,5 +1,5 @@
 //! Reads ranges of a content for a client: from the store, from a download in progress, or past the store if that has no
-//! room or the client only [peeks](super::peek).
+//! room, the runtime [keeps the content](super::no_copy), or the client only [peeks](super::peek).
 //!
 //! A client ends with the right bytes or with an error, however many requests it makes:
 //!
@@ -131,20 +131,14 @@ impl ContentService {
                 }
                 Box::pin(self.verify_peeks(content)).await?;
             }
-            match self
-                .open_spans(content, ranges.clone(), client, headers_at)
-                .await
+            if client == ClientKind::Containerd
+                && is_whole
+                && let Some(passed) = Box::pin(self.open_without_copy(content)).await
             {
-                // Only complete content can be checked while it is passed through. A file's digest is its client's claim.
-                Err(OpenError::Mismatch) if !is_whole || content.repository().is_none() => {
-                    Err(OpenError::Mismatch)
-                }
-                Err(error @ (OpenError::NotStorable(_) | OpenError::Mismatch)) => {
-                    Box::pin(self.open_without_room(content, error, ranges, client, headers_at))
-                        .await
-                }
-                opened => opened.map(|(spans, from)| (ContentBody::Spans(spans), from)),
+                return Ok(passed);
             }
+            self.open_with_store(content, ranges, client, headers_at)
+                .await
         });
         let opened = opened.await.unwrap_or_else(|_| {
             tracing::warn!(digest = %content.digest, "no source delivered content in time");
@@ -163,6 +157,30 @@ impl ContentService {
         match since.filter(|_| client == ClientKind::Trusting && !is_whole) {
             Some(since) if since < refuse_for => Err(OpenError::CannotResume),
             _ => opened,
+        }
+    }
+
+    /// Reads from the store or a download, and past the store only if that cannot take the content.
+    pub(super) async fn open_with_store(
+        &self,
+        content: &Descriptor,
+        ranges: Vec<Range<u64>>,
+        client: ClientKind,
+        headers_at: Instant,
+    ) -> Result<(ContentBody, ServedFrom), OpenError> {
+        let is_whole = ranges == [0..content.size];
+        match self
+            .open_spans(content, ranges.clone(), client, headers_at)
+            .await
+        {
+            // Only complete content can be checked while it is passed through. A file's digest is its client's claim.
+            Err(OpenError::Mismatch) if !is_whole || content.repository().is_none() => {
+                Err(OpenError::Mismatch)
+            }
+            Err(error @ (OpenError::NotStorable(_) | OpenError::Mismatch)) => {
+                Box::pin(self.open_without_room(content, error, ranges, client, headers_at)).await
+            }
+            opened => opened.map(|(spans, from)| (ContentBody::Spans(spans), from)),
         }
     }
 

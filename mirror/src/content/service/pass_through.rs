@@ -5,17 +5,19 @@
 //! download: a client may see a broken connection, but never a complete corrupt blob. A range from
 //! upstream cannot be checked here; only a client that joins the ranges can check them.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use darner_proto::digest::{Digest, Hasher};
 use darner_proto::file::ContentOrigin;
+use darner_proto::piece_map::PieceRun;
 use darner_proto::pulls::ByteSource;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 
 use crate::content::downloads::follower::HELD_BACK;
-use crate::content::downloads::pass_through::{ClusterWatch, PeerPassThrough};
+use crate::content::downloads::pass_through::{ClusterWatch, PassThroughSources, PeerPassThrough};
 use crate::content::downloads::{DownloadScope, Downloads, ServedFrom, read};
 use crate::content::pulls::{DownloadActivity, MeteredDownload};
 use crate::sources::swarm::ClusterWait;
@@ -25,8 +27,7 @@ pub(super) struct PassThroughStream {
     downloads: Downloads,
     meter: MeteredDownload,
     origin: ContentOrigin,
-    /// Whether no node may read more than the ranges from upstream.
-    is_peek: bool,
+    sources: PassThroughSources,
     digest: Digest,
     size: u64,
     ranges: std::vec::IntoIter<Range<u64>>,
@@ -58,7 +59,7 @@ impl PassThroughStream {
             downloads: downloads.clone(),
             meter: downloads.measure(digest, Some(origin)),
             origin: origin.clone(),
-            is_peek: false,
+            sources: PassThroughSources::Any,
             digest,
             size,
             ranges: ranges.into_iter(),
@@ -72,9 +73,37 @@ impl PassThroughStream {
     /// Asks only nodes that hold the content, and fails if upstream ignores ranges.
     pub(super) fn for_peek(self) -> Self {
         Self {
-            is_peek: true,
+            sources: PassThroughSources::Holders,
             ..self
         }
+    }
+
+    /// Asks only holders that the scheduler can spare.
+    pub(super) fn of_spare_holders(self) -> Self {
+        Self {
+            sources: PassThroughSources::Spare,
+            ..self
+        }
+    }
+
+    /// The signed hashes that other nodes have sent.
+    pub(super) fn take_runs(&mut self) -> Vec<PieceRun> {
+        self.peers
+            .as_mut()
+            .map(|peers| std::mem::take(&mut peers.runs))
+            .unwrap_or_default()
+    }
+
+    /// The next bytes of the current range from other nodes. If they send none, what is left of the range.
+    pub(super) async fn next_or_rest(&mut self) -> Result<Bytes, Range<u64>> {
+        let next = if self.left.is_empty() {
+            None
+        } else {
+            self.next_from_peers().await
+        };
+        let bytes = next.ok_or_else(|| self.left.clone())?;
+        self.left.start += bytes.len() as u64;
+        Ok(bytes)
     }
 
     /// The first bytes and their source: other nodes if any serves them, otherwise upstream.
@@ -90,12 +119,11 @@ impl PassThroughStream {
         let starts = self.ranges.as_slice().iter().map(|range| range.start);
         let all = starts.min().unwrap_or(0)..ends.max().unwrap_or(0);
         self.left = self.ranges.next().unwrap_or_default();
-        let for_seeds = Some(&self.origin).filter(|_| !self.is_peek);
         let (content, watch) = ((&self.digest, self.size), self.watch.clone());
         let peers = async {
             let mut peers = self
                 .downloads
-                .passing(scope, content, for_seeds, all, watch)
+                .passing(scope, content, (&self.origin, self.sources), all, watch)
                 .await;
             let first = peers.next(&self.left).await?;
             Some((first, peers))
@@ -152,7 +180,7 @@ impl PassThroughStream {
             () = self.watch.until_last_step() => None,
         };
         if next.is_none() {
-            tracing::warn!(source = %self.origin, digest = %self.digest, "other nodes stopped sending passed-through content: reading the rest from upstream");
+            tracing::warn!(source = %self.origin, digest = %self.digest, "other nodes stopped sending passed-through content");
             self.peers = None;
         }
         next.map(|(bytes, _)| bytes)
@@ -174,7 +202,7 @@ impl PassThroughStream {
                     part,
                 );
                 let body = body.await.map_err(io::Error::other)?;
-                if self.is_peek && !body.ranged {
+                if self.sources == PassThroughSources::Holders && !body.ranged {
                     return Err(io::Error::other("upstream ignores ranges"));
                 }
                 let chunks = body.stream.map(|chunk| chunk.map_err(io::Error::other));
@@ -243,13 +271,11 @@ where
     futures_util::stream::unfold(state, |state| async move {
         let (mut chunks, mut tail, sent_wrong_bytes) = state?;
         loop {
+            if let Some(bytes) = tail.next_free() {
+                return Some((Ok(bytes), Some((chunks, tail, sent_wrong_bytes))));
+            }
             match chunks.next().await {
-                Some(Ok(chunk)) => {
-                    let bytes = tail.push(&chunk);
-                    if !bytes.is_empty() {
-                        return Some((Ok(bytes), Some((chunks, tail, sent_wrong_bytes))));
-                    }
-                }
+                Some(Ok(chunk)) => tail.push(chunk),
                 Some(Err(error)) => return Some((Err(error), None)),
                 None => {
                     let has_sent = tail.has_sent;
@@ -267,7 +293,8 @@ where
 struct HeldBackTail {
     digest: Digest,
     hasher: Hasher,
-    held: BytesMut,
+    held: VecDeque<Bytes>,
+    held_bytes: usize,
     has_sent: bool,
 }
 
@@ -276,23 +303,34 @@ impl HeldBackTail {
         Self {
             hasher: digest.hasher(),
             digest,
-            held: BytesMut::new(),
+            held: VecDeque::new(),
+            held_bytes: 0,
             has_sent: false,
         }
     }
 
-    /// Returns the bytes that need not be held back any more.
-    fn push(&mut self, chunk: &[u8]) -> Bytes {
-        self.hasher.update(chunk);
-        self.held.extend_from_slice(chunk);
-        let free = self.held.len().saturating_sub(HELD_BACK as usize);
-        self.has_sent |= free > 0;
-        self.held.split_to(free).freeze()
+    fn push(&mut self, chunk: Bytes) {
+        self.hasher.update(&chunk);
+        self.held_bytes += chunk.len();
+        self.held
+            .extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+    }
+
+    /// The next bytes that need not be held back any more. They are not copied.
+    fn next_free(&mut self) -> Option<Bytes> {
+        let free = self.held_bytes.saturating_sub(HELD_BACK as usize);
+        let first = self.held.front_mut().filter(|_| free > 0)?;
+        let bytes = first.split_to(free.min(first.len()));
+        if first.is_empty() {
+            self.held.pop_front();
+        }
+        (self.held_bytes, self.has_sent) = (self.held_bytes - bytes.len(), true);
+        Some(bytes)
     }
 
     fn finish(self) -> io::Result<Bytes> {
         if self.hasher.finish() == self.digest {
-            Ok(self.held.freeze())
+            Ok(Vec::from(self.held).concat().into())
         } else {
             Err(io::Error::new(
                 io::ErrorKind::InvalidData,

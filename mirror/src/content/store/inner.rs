@@ -27,6 +27,7 @@ use super::ledger::{BlobFile, LastUse, Ledger, Victim};
 use super::metrics::StoreMetrics;
 use super::records::StoreRecords;
 use super::reserve::{DiskReserve, EvictionScope};
+use super::runtime_evidence::RuntimeEvidence;
 use super::scrub::ScrubTurn;
 use super::shared_disk::SharedDisk;
 use super::wrong_bytes::WrongBytesRecords;
@@ -51,6 +52,7 @@ pub(super) struct StoreInner {
     pub(super) records: Mutex<StoreRecords>,
     pub(super) events: broadcast::Sender<StoreEvent>,
     pub(super) checks: CorruptionChecks,
+    pub(super) runtime_evidence: RuntimeEvidence,
     pub(super) wrong_bytes: WrongBytesRecords,
     pub(super) metrics: Arc<StoreMetrics>,
     pub(super) hot: HotPieceBudget,
@@ -134,6 +136,7 @@ impl StoreInner {
             records: Mutex::new(StoreRecords::load(&loaded)),
             events: broadcast::Sender::new(EVENTS),
             checks: CorruptionChecks::default(),
+            runtime_evidence: RuntimeEvidence::default(),
             metrics,
             hot: HotPieceBudget::default(),
             disk,

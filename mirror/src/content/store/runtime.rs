@@ -17,6 +17,7 @@ use darner_proto::name::Repository;
 use super::index::{IndexChange, IndexTable};
 use super::inner::StoreInner;
 use super::ledger::Ledger;
+use super::runtime_evidence::RuntimeEvidence;
 use super::{ContentStore, StoreError, StoreEvent, disk, layout, recover};
 
 /// What became of a file of the runtime that a store was to read from.
@@ -30,12 +31,40 @@ pub(crate) enum RuntimeFileOutcome {
 }
 
 impl ContentStore {
+    pub(crate) fn runtime_evidence(&self) -> &RuntimeEvidence {
+        &self.inner.runtime_evidence
+    }
+
     /// Reads the content from the runtime's file at `path` from now on. If the store has a copy, it hashes the file first, and
     /// then removes the copy. Blocks.
     pub(crate) fn take_from_runtime(
         &self,
         digest: &Digest,
         path: &Path,
+    ) -> io::Result<RuntimeFileOutcome> {
+        self.take_file(digest, path, |file, size| {
+            Ok(disk::has_digest(file, size, digest, || false)? == Some(true))
+        })
+    }
+
+    /// The same without hashing, for a file that the runtime has just written and verified.
+    pub(crate) fn take_new_from_runtime(
+        &self,
+        digest: &Digest,
+        path: &Path,
+    ) -> io::Result<RuntimeFileOutcome> {
+        self.take_file(
+            digest,
+            path,
+            |file, size| Ok(file.metadata()?.len() == size),
+        )
+    }
+
+    fn take_file(
+        &self,
+        digest: &Digest,
+        path: &Path,
+        is_intact: impl FnOnce(&File, u64) -> io::Result<bool>,
     ) -> io::Result<RuntimeFileOutcome> {
         let file = disk::open(path)?;
         let (inner, size) = (&self.inner, file.metadata()?.len());
@@ -44,7 +73,7 @@ impl ContentStore {
             return Ok(RuntimeFileOutcome::Busy);
         }
         if let Some(held) = held
-            && disk::has_digest(&file, held, digest, || false)? != Some(true)
+            && !is_intact(&file, held)?
         {
             inner.report_corrupt_runtime_file(digest);
             return Ok(RuntimeFileOutcome::Corrupt);
@@ -54,7 +83,8 @@ impl ContentStore {
             return Ok(RuntimeFileOutcome::Busy);
         }
         ledger.take_from_runtime(*digest, size, path.into());
-        if held.is_some() {
+        let passed = inner.runtime_evidence.arrived(digest);
+        if held.is_some() || passed.is_some() {
             ledger.share(digest, &Arc::new(file));
         }
         inner.disk.set_runtime_folder(path.parent().unwrap_or(path));
@@ -68,6 +98,9 @@ impl ContentStore {
             }
         };
         drop(ledger);
+        if let Some(Err(error)) = passed.map(|passed| self.set_piece_map(digest, &passed.runs)) {
+            tracing::debug!(%digest, %error, "cannot store a piece map; it is computed again when needed");
+        }
         if let Some(own) = own {
             let unknown = IndexChange::remove(IndexTable::Blobs, digest.to_wire());
             inner.remove_files(vec![unknown], vec![own]);

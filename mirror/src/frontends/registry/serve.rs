@@ -244,16 +244,21 @@ impl RegistryFront {
                 format!("./{}", blob.digest),
             );
         }
+        // Docker names containerd too, if it uses its image store.
+        let client = match agent.and_then(|agent| agent.to_str().ok()) {
+            Some(agent) if agent.contains("containerd") => ClientKind::Containerd,
+            _ => ClientKind::Verifying,
+        };
         let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
         if wants_all && !conditions::is_known(call.headers, &described) {
             self.prefetcher
-                .blob_requested(blob, self.caller(call))
+                .blob_requested(blob, self.caller(call), client)
                 .await;
         }
         let content_call = ContentCall {
             method: call.method,
             headers: call.headers,
-            client: ClientKind::Verifying,
+            client,
             multipart: true,
             can_restart: false,
             deadline: call.deadline,

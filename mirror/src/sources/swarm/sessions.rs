@@ -30,7 +30,7 @@ use darner_proto::id::{Host, HostId, SigningKey, TaskId};
 use darner_proto::rendezvous;
 use darner_proto::scheduler::{
     FailureKind, Join, Lease, LeaseClaim, NodeMessage, Outcome, Parent, Progress, ReturnReason,
-    SchedulerMessage,
+    SchedulerMessage, WantedNodes,
 };
 
 use finds::Finds;
@@ -90,7 +90,7 @@ pub enum SessionInput {
         /// Chosen by the caller.
         request: u64,
         key: Digest,
-        with_downloads: bool,
+        wanted: WantedNodes,
     },
     /// Asks one of the schedulers to have this node pinged.
     PingMe {
@@ -250,10 +250,10 @@ impl Sessions {
             SessionInput::Find {
                 request,
                 key,
-                with_downloads,
+                wanted,
             } => {
                 self.finds
-                    .begin(&self.connected, request, key, with_downloads, &mut out);
+                    .begin(&self.connected, request, key, wanted, &mut out);
             }
             SessionInput::PingMe { round } => {
                 let index = (round as usize).checked_rem(self.connected.len());

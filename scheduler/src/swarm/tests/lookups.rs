@@ -19,7 +19,7 @@ fn find(request: u64) -> NodeMessage {
     NodeMessage::Find {
         request,
         key: task(),
-        with_downloads: false,
+        wanted: darner_proto::scheduler::WantedNodes::Holders,
     }
 }
 
@@ -103,7 +103,7 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
     let lookup = |request| NodeMessage::Find {
         request,
         key: key(request),
-        with_downloads: false,
+        wanted: darner_proto::scheduler::WantedNodes::Holders,
     };
     (0..500).for_each(|number| cluster.send("liar", lookup(number)));
     let answered = cluster.received("liar").len();
@@ -127,4 +127,31 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
         }
     });
     assert_eq!(cluster.closed, [(liar, CloseReason::Flooding)]);
+}
+
+#[test]
+fn holders_spare_one_transfer_for_two_mirrors_and_none_beside_a_swarm() {
+    let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3", "m-4", "m-5"]);
+    let is_spared = |cluster: &mut Cluster, node| {
+        let wanted = darner_proto::scheduler::WantedNodes::SpareHolders;
+        cluster.send(
+            node,
+            NodeMessage::Find {
+                request: 1,
+                key: task(),
+                wanted,
+            },
+        );
+        !found(cluster, node).unwrap().1.is_empty()
+    };
+    cluster.list("s-1", &[task()]);
+    cluster.list("m-1", &[task()]);
+    assert!(!is_spared(&mut cluster, "m-3"));
+    cluster.list("m-2", &[task()]);
+    assert!(is_spared(&mut cluster, "m-3") && is_spared(&mut cluster, "m-3"));
+    assert!(!is_spared(&mut cluster, "m-4"));
+    cluster.list("m-3", &[task()]);
+    assert!(is_spared(&mut cluster, "m-4"));
+    cluster.join("m-5", join(4, &[]));
+    assert!(!is_spared(&mut cluster, "m-4"));
 }

@@ -76,7 +76,7 @@ fn a_node_without_room_finds_those_that_download() {
         NodeMessage::Find {
             request,
             key,
-            with_downloads: false,
+            wanted: darner_proto::scheduler::WantedNodes::Holders,
         },
     );
     let holders = vec![host("m-1", Role::Mirror)];

@@ -172,7 +172,7 @@ impl World {
                 None => NodeMessage::Find {
                     request: 1,
                     key: task,
-                    with_downloads: false,
+                    wanted: darner_proto::scheduler::WantedNodes::Holders,
                 },
             },
             _ if self.draw(2) == 0 => NodeMessage::Inventory {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId};
 use darner_proto::rendezvous;
-use darner_proto::scheduler::NodeMessage;
+use darner_proto::scheduler::{NodeMessage, WantedNodes};
 
 use super::{KEEPERS, SessionOutput};
 
@@ -27,7 +27,7 @@ pub(super) struct Finds {
 #[derive(Debug)]
 struct PendingFind {
     key: Digest,
-    with_downloads: bool,
+    wanted: WantedNodes,
     asked: BTreeSet<HostId>,
     /// The asked schedulers that have not answered yet.
     waiting: BTreeSet<HostId>,
@@ -40,12 +40,12 @@ impl Finds {
         connected: &BTreeSet<HostId>,
         request: u64,
         key: Digest,
-        with_downloads: bool,
+        wanted: WantedNodes,
         out: &mut Vec<SessionOutput>,
     ) {
         let mut find = PendingFind {
             key,
-            with_downloads,
+            wanted,
             asked: BTreeSet::new(),
             waiting: BTreeSet::new(),
             ticks: 0,
@@ -69,7 +69,8 @@ impl Finds {
         let Some(find) = self.open.get_mut(&request).filter(waits_for_scheduler) else {
             return;
         };
-        if !holders.is_empty() {
+        // A refusal by the scheduler that runs the swarm is final.
+        if !holders.is_empty() || find.wanted == WantedNodes::SpareHolders {
             self.open.remove(&request);
             out.push(SessionOutput::Found(request, holders));
         } else if !find.continues_without(connected, scheduler, request, out) {
@@ -128,13 +129,13 @@ impl PendingFind {
         };
         self.asked.insert(next.clone());
         self.waiting.insert(next.clone());
-        let (key, with_downloads) = (self.key, self.with_downloads);
+        let (key, wanted) = (self.key, self.wanted);
         out.push(SessionOutput::Send(
             next.clone(),
             NodeMessage::Find {
                 request,
                 key,
-                with_downloads,
+                wanted,
             },
         ));
         true

@@ -253,7 +253,7 @@ fn a_search_ends_when_its_scheduler_does() {
     sessions.apply(SessionInput::Find {
         request: 5,
         key: Digest::sha256(b"x"),
-        with_downloads: false,
+        wanted: darner_proto::scheduler::WantedNodes::Holders,
     });
     assert!(
         sessions
@@ -263,7 +263,7 @@ fn a_search_ends_when_its_scheduler_does() {
     let out = sessions.apply(SessionInput::Find {
         request: 6,
         key: Digest::sha256(b"x"),
-        with_downloads: false,
+        wanted: darner_proto::scheduler::WantedNodes::Holders,
     });
     assert_eq!(out, [SessionOutput::Found(6, Vec::new())]);
 }
@@ -308,7 +308,7 @@ fn a_search_falls_back_to_the_second_scheduler() {
         let out = sessions.apply(SessionInput::Find {
             request: 5,
             key,
-            with_downloads: false,
+            wanted: darner_proto::scheduler::WantedNodes::Holders,
         });
         assert_eq!(asked(&out), [id("s-2")]);
         let out = match case {
@@ -335,7 +335,7 @@ fn a_search_without_holders_ends_empty_and_ignores_unasked_schedulers() {
     sessions.apply(SessionInput::Find {
         request: 5,
         key,
-        with_downloads: false,
+        wanted: darner_proto::scheduler::WantedNodes::Holders,
     });
     // It was not asked.
     assert!(found(&mut sessions, &id("s-1"), &[holder()]).is_empty());

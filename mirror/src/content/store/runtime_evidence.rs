@@ -1,0 +1,61 @@
+//! What the content service and the scan of the runtime's folder tell each other.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use darner_proto::digest::Digest;
+use darner_proto::name::RegistryName;
+use darner_proto::piece_map::PieceRun;
+use parking_lot::Mutex;
+
+/// Each scan takes or drops them, so there are few. Further ones are offered only after a restart.
+const MAX_EXPECTED: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(crate) struct RuntimeEvidence {
+    keeps_layers: AtomicBool,
+    expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
+}
+
+/// A blob that has reached the runtime with a verified digest, and of which the store has no copy.
+#[derive(Debug, Clone)]
+pub(crate) struct PassedBlob {
+    pub(crate) registry: RegistryName,
+    pub(crate) runs: Vec<PieceRun>,
+}
+
+impl RuntimeEvidence {
+    pub(crate) fn keeps_layers(&self) -> bool {
+        self.keeps_layers.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_keeps_layers(&self, keeps: bool) {
+        self.keeps_layers.store(keeps, Ordering::Relaxed);
+    }
+
+    pub(crate) fn expect(&self, digest: Digest, blob: PassedBlob) {
+        let mut expected = self.expected.lock();
+        if expected.len() < MAX_EXPECTED {
+            expected.insert(digest, (Instant::now(), blob));
+        }
+    }
+
+    /// The registry of a blob that is expected in the runtime's folder.
+    pub(crate) fn expected_from(&self, digest: &Digest) -> Option<RegistryName> {
+        Some(self.expected.lock().get(digest)?.1.registry.clone())
+    }
+
+    pub(super) fn arrived(&self, digest: &Digest) -> Option<PassedBlob> {
+        Some(self.expected.lock().remove(digest)?.1)
+    }
+
+    /// Stops expecting blobs that `is_overdue` by the time of their passing, and returns them.
+    pub(crate) fn expire(&self, is_overdue: impl Fn(Instant) -> bool) -> Vec<Digest> {
+        let mut expected = self.expected.lock();
+        expected
+            .extract_if(|_, (at, _)| is_overdue(*at))
+            .map(|(digest, _)| digest)
+            .collect()
+    }
+}
