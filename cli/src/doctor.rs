@@ -30,6 +30,7 @@ mod runtimes;
 mod snapshotters;
 mod state;
 mod tls;
+mod unpacking;
 mod upstreams;
 
 use crate::run::{self, OutputFormat, RoleArgs};
@@ -156,6 +157,7 @@ impl Doctor {
                     .listen
                     .filter(|_| settings.proxy.authority.is_some());
                 findings.extend(snapshotters::run_checks(&host, &mirror, proxy));
+                findings.extend(unpacking::run_checks(&host));
                 findings.extend(tls::run_checks(&host, settings, &mirror, is_up).await);
             }
         }
