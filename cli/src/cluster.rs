@@ -97,20 +97,20 @@ pub(crate) enum ClusterCommand {
     Savings(ApiCommand<savings::SavingsArgs>),
     /// List the images, models and files that fill a node's disk
     Disk(ApiCommand<disk::DiskArgs>),
-    /// List the running downloads
+    /// List the running tasks: the layers and files that nodes are downloading
     Tasks(ApiCommand<tasks::TasksCommand>),
-    /// Show the running downloads, and keep updating
+    /// Show the running tasks, and keep updating
     Top(ApiCommand<tasks::TopArgs>),
-    /// Load images and files onto nodes before clients pull them
+    /// Start a job that loads images and files onto nodes ahead of their pulls
     Preheat(ApiCommand<jobs::PreheatArgs>),
-    /// Show, cancel and retry preheat jobs
+    /// Show, cancel and retry jobs
     #[command(visible_alias = "jobs")]
     Job(ApiCommandGroup<jobs::JobSubcommand>),
     /// Keep images and models on nodes, also on those that join later
     Pin(ApiCommandGroup<pins::PinSubcommand>),
-    /// Start preheat jobs on a cron schedule
+    /// Start jobs on a cron schedule
     Schedule(ApiCommandGroup<triggers::ScheduleSubcommand>),
-    /// Start preheat jobs when a registry reports a push
+    /// Start jobs when a registry reports a push
     Webhook(ApiCommandGroup<triggers::WebhookSubcommand>),
     /// Divide nodes into clusters, and set rules for them
     Cluster(ApiCommandGroup<clusters::ClusterSubcommand>),

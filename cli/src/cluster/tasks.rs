@@ -76,7 +76,7 @@ enum TaskKindArg {
 
 #[derive(Debug, Subcommand)]
 enum TasksSubcommand {
-    /// Show the nodes of a download, with their progress and where they download from
+    /// Show the nodes of a task, with their progress and where they download from
     Show {
         /// Digest of a layer or key of a file; the first digits are enough
         #[arg(add = live_names::tasks())]
@@ -200,7 +200,7 @@ fn summary(overview: &Value, is_terminal: bool) -> String {
     let sources = overview["served_bytes"].as_object().into_iter().flatten();
     let served: u64 = sources.filter_map(|(_, bytes)| bytes.as_u64()).sum();
     format!(
-        "{} mirrors, {} seeds, {} schedulers; {} downloads running{}{} sent to clients, {} read from registries\n",
+        "{} mirrors, {} seeds, {} schedulers; {} tasks running{}{} sent to clients, {} read from registries\n",
         overview["mirrors"],
         overview["seeds"],
         overview["schedulers"],

@@ -210,7 +210,7 @@ async fn watch_a_pull(
         let named = format!("{} !== undefined", cell(&name, "Layer"));
         browser.until("downloads named by image", &named).await?;
         let parts = texts(browser, "main :is(h2, caption)").await?;
-        ensure!(parts[..2] == ["Downloads", "Recent pulls"], "{parts:?}");
+        ensure!(parts[..2] == ["Running tasks", "Recent pulls"], "{parts:?}");
         take_screenshots(browser, "overview").await?;
         upstream.throttle(None);
         anyhow::Ok(())
@@ -539,14 +539,7 @@ async fn open_the_menu(browser: &mut Browser, site: &str) -> Result<()> {
     ensure!(
         first
             == [
-                "Overview",
-                "Nodes",
-                "Images",
-                "Pulls",
-                "Savings",
-                "Downloads",
-                "Jobs",
-                "Pins"
+                "Overview", "Nodes", "Images", "Pulls", "Savings", "Tasks", "Jobs", "Pins"
             ],
         "{first:?}"
     );

@@ -97,3 +97,19 @@ fn add_lines(name: &str, value: &Value, lines: &mut Vec<String>) {
         Value::Number(number) => lines.push(format!("{name}: {number}")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_document_is_shown_as_lines_of_text() {
+        let document =
+            r#"{"blocked":["<a>"],"limits":{"upload_rate":5,"download":null}}; by a rule"#;
+        assert_eq!(
+            detail(document).into_string(),
+            "blocked: &lt;a&gt;<br>limits upload rate: 5<br>by a rule"
+        );
+        assert_eq!(detail("{ no document").into_string(), "{ no document");
+    }
+}

@@ -50,8 +50,11 @@ impl SubmittedForm {
     /// Parses a field, such as one with a name of an enumeration.
     pub(super) fn parse<T: serde::de::DeserializeOwned>(&self, name: &str) -> Result<T, Problem> {
         let value = serde_json::Value::String(self.get(name).to_owned());
-        serde_json::from_value(value)
-            .map_err(|error| Problem::bad_request(format!("{name}: {error}")))
+        serde_json::from_value(value).map_err(|error| {
+            // The error of a name begins with that word.
+            let (error, field) = (error.to_string(), format!("{name}: "));
+            Problem::bad_request(format!("{field}{}", error.trim_start_matches(&field)))
+        })
     }
 
     /// Parses a field that is a number or empty.

@@ -29,7 +29,7 @@ const MENU: &[(&str, &[MenuEntry])] = &[
             ("/images", "Images", UserRole::Viewer),
             ("/pulls", "Pulls", UserRole::Viewer),
             ("/savings", "Savings", UserRole::Viewer),
-            ("/tasks", "Downloads", UserRole::Viewer),
+            ("/tasks", "Tasks", UserRole::Viewer),
             ("/jobs", "Jobs", UserRole::Viewer),
             ("/pins", "Pins", UserRole::Viewer),
         ],

@@ -263,7 +263,7 @@ fn counters(id: &str, counted: &NodeCounters, span: PastSpan, history: &[Point<3
             ("Sent to clients", text::bytes(counted.served_bytes.total()), format!("{} requests, {} failed", text::number(counted.requests), text::number(counted.errors))),
             ("Sent to other nodes", text::bytes(counted.uploaded_bytes), String::new()),
             ("Read from registries", text::bytes(counted.upstream_bytes), format!("{} requests", text::number(counted.upstream_requests))),
-            ("Downloads running", text::number(counted.running), String::new()),
+            ("Tasks running", text::number(counted.running), String::new()),
         ]))
         (overview::spans(&format!("/nodes/{id}"), span))
         (overview::of_node(history, span.into()))

@@ -188,9 +188,9 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
 fn running(tasks: &TaskList, jobs: &[JobSummary]) -> Markup {
     html! {
         @if !jobs.is_empty() { (jobs::summaries("Jobs", jobs, &html! {}, |_| None)) }
-        @if !tasks.items.is_empty() || tasks.answering == 0 { (tasks::downloads("Downloads", tasks, |_| None)) }
+        @if !tasks.items.is_empty() || tasks.answering == 0 { (tasks::downloads("Running tasks", tasks, |_| None)) }
         @if tasks.tasks > u64::try_from(tasks.items.len()).unwrap_or(u64::MAX) {
-            p { a href="/tasks" { "All " (text::number(tasks.tasks)) " downloads" } }
+            p { a href="/tasks" { "All " (text::number(tasks.tasks)) " tasks" } }
         }
     }
 }

@@ -51,16 +51,20 @@ pub(super) async fn list(
     visit
         .search(&api, listing, move |api, _, listing| async move {
             // One page of the API has the thousand downloads with the most nodes.
-            let all = TaskQuery { limit: None, after: None, ..listing.query.clone() };
+            let all = TaskQuery {
+                limit: None,
+                after: None,
+                ..listing.query.clone()
+            };
             let mut tasks = api_tasks::list(State(api), Query(all)).await?.0;
             let page = listing.page(SORTS, tasks.items)?;
             (tasks.items, tasks.next) = (page.items, page.next);
             Ok(ConsolePage {
-                title: "Downloads".to_owned(),
+                title: "Tasks".to_owned(),
                 actions: secondary_action("/swarm", "Links between nodes"),
                 filters: listing.filters(FILTERS),
                 main: html! {
-                    (downloads("Running downloads", &tasks, |column| listing.sort_link(SORTS, column)))
+                    (downloads("Running tasks", &tasks, |column| listing.sort_link(SORTS, column)))
                     (next_page_link(&listing.path(), tasks.next.as_deref()))
                 },
                 ..ConsolePage::default()
@@ -143,7 +147,7 @@ pub(super) async fn show(
         .live(&api, id, move |api, _, id| async move {
             let task = api_tasks::show(State(api), Path(id)).await?.0;
             Ok(ConsolePage {
-                title: format!("Download of {}", name(&task.task)),
+                title: format!("Task for {}", name(&task.task)),
                 main: task_details(&task),
                 ..ConsolePage::default()
             })
@@ -168,7 +172,7 @@ fn task_details(details: &ShownTask) -> Markup {
             "Nodes that take part",
             [ConsoleColumn::Text("Node"), ConsoleColumn::Number("Has"), ConsoleColumn::Number("Speed"), ConsoleColumn::Text("Fetches from")],
             details.participants.iter().map(participant),
-            &html! { "The download has ended." },
+            &html! { "The task has ended." },
         ))
     }
 }
@@ -240,7 +244,7 @@ fn topology_view(graph: &Topology) -> Markup {
             summary { "Data" }
             (table(
                 "Links",
-                [ConsoleColumn::Text("From"), ConsoleColumn::Text("To"), ConsoleColumn::Number("Downloads")],
+                [ConsoleColumn::Text("From"), ConsoleColumn::Text("To"), ConsoleColumn::Number("Tasks")],
                 graph.links.iter().take(LINKS).map(|link| {
                     [html! { (link.from) }, html! { (link.to) }, html! { (link.tasks) }]
                 }),
