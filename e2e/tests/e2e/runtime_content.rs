@@ -274,6 +274,44 @@ fn a_private_layer_is_written_once_and_offered() {
     held_layers_are_written_once(0, true);
 }
 
+#[test]
+fn a_download_continues_a_passed_layer_whose_holders_die() {
+    scene::run("rt_once_holders_die", async |scene| {
+        let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
+        let (before, image) = (&rig.upstream.images.tiny, &rig.upstream.images.big);
+        let containerd = rig.containerd(Release::Forky, &[before]).await?;
+        let warm = rig.warm_mirror(containerd.root()).await?;
+        until_offered(&warm, size(before)).await?;
+        let mut holders = Vec::new();
+        for name in ["first", "second", "third"] {
+            holders.push(rig.empty_mirror(name).await?);
+            TestClient::new(&holders[holders.len() - 1], NAME)?
+                .pull(image)
+                .await?;
+        }
+        // More than the sockets' buffers hold.
+        let layer = image.largest()?;
+        let request = TestClient::new(&warm, NAME)?.request(Method::GET, &image.blob_path(layer));
+        let reading = request
+            .header("user-agent", "containerd/v2.1.9")
+            .send()
+            .await?;
+        let own = metric(&warm, "darner_store_bytes").await;
+        ensure!(
+            reading.headers()[SOURCE] == "peer" && own < Some(1e5),
+            "the store has {own:?} bytes"
+        );
+        for holder in &mut holders {
+            holder.kill()?;
+        }
+        ensure!(layer.digest.matches(&reading.bytes().await?));
+        until_held(&warm, "the download is stored", |own, _| {
+            own >= layer.size as f64
+        })
+        .await
+    });
+}
+
 fn earlier_images_are_served_in_an_outage(seeds: usize) {
     scene::run(&format!("runtime_outage_{seeds}"), async |scene| {
         let mut rig = RuntimeContentCluster::with_seeds(scene, seeds).await?;
