@@ -182,6 +182,10 @@ impl Endpoint {
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<FetchedManifest, UpstreamFault> {
         if let Some(subject) = subject_of(reference) {
+            // A cache lists only the referrers that it has fetched.
+            if self.is_cache {
+                return Err(UpstreamFault::Status(StatusCode::NOT_FOUND));
+            }
             return Box::pin(self.read_referrers(repository, &subject, retry_policy)).await;
         }
         if let Reference::Digest(digest) = reference {

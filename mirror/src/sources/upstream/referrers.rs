@@ -71,6 +71,9 @@ impl Endpoint {
                 Err(UpstreamFault::NoCredentials | UpstreamFault::Realm(_)) => return Err(missing),
                 Err(fault) => return Err(fault),
             };
+            let media_type = response.headers.get(header::CONTENT_TYPE);
+            let is_index =
+                media_type.is_some_and(|it| it.as_bytes().starts_with(OCI_INDEX.as_bytes()));
             let any_tag = Reference::Tag("referrers".parse()?);
             match validate::manifest(&any_tag, &response.headers, response.body).await {
                 // GitLab resolves the tag to the subject itself.
@@ -81,6 +84,9 @@ impl Endpoint {
                     list = read.bytes;
                     break;
                 }
+                Ok(read) if read.digest == *subject => {}
+                // A list that cannot be read is not an empty one.
+                Ok(_) | Err(UpstreamFault::InvalidResponse(_)) if is_index => return Err(missing),
                 Ok(_) | Err(UpstreamFault::InvalidResponse(_)) => {}
                 Err(fault) => return Err(fault),
             }

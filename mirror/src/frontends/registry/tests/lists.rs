@@ -180,7 +180,10 @@ async fn a_list_comes_from_a_cache_when_the_registry_is_silent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_without_referrers_does_not_hide_known_ones() {
-    let registry = with_referrers(MockResponse::typed(200, INDEX, SIGNATURES));
+    // Only a valid index is held.
+    let entry = serde_json::json!({ "mediaType": "a/b", "size": 2, "digest": format!("sha256:{}", "d1".repeat(32)) });
+    let list = serde_json::json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": [entry] });
+    let registry = with_referrers(MockResponse::typed(200, INDEX, list.to_string()));
     let cache = MockRegistry::start();
     let tagged = Digest::sha256(b"tagged");
     let index = cache.put("a", INDEX, SIGNATURES.as_bytes());
