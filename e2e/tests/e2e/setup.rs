@@ -191,7 +191,10 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
         ensure!(printed.contains("BROKEN   round-trip"), "{printed}");
         let (status, printed) = doctor("other.test/a:b").await?;
         ensure!(status == Some(1), "{printed}");
-        ensure!(printed.contains("add an [[upstream]]"), "{printed}");
+        ensure!(
+            printed.contains("upstream other.test (https://other.test)"),
+            "{printed}"
+        );
         up.kill()?;
         let (status, printed) = doctor(&image).await?;
         ensure!(status == Some(1), "{printed}");
