@@ -22,7 +22,8 @@ RELEASE_VALUES = {
         {"name": "base", "images": PINNED, "nodeSelector": {"example.com/pinned": "yes"}, "checkEvery": "5s"}
         | {"unpack": True, "namespace": "team", "pullSecrets": ["login"]}
     ],
-    "upstreams": [{"name": "*", "private": True}],
+    # Seeds read this one. The private registry has no entry, and only the nodes trust its certificate.
+    "upstreams": [{"name": "registry.example.com", "url": "https://registry.example.com"}],
     # For `darner login` in its pod.
     "manager": {"persistence": {"enabled": False}, "env": [{"name": "HOME", "value": "/var/lib/darner"}]},
     "seed": {"persistence": {"enabled": False}, "replicas": 1},

@@ -16,6 +16,10 @@ use crate::sources::upstream::UpstreamError;
 pub(super) enum PreheatError {
     #[error("the registry {0} is not configured on this node")]
     Unknown(String),
+    #[error(
+        "no setting names the registry {0}, and this node cannot reach it; give it an [[upstream]]"
+    )]
+    OutOfReach(String),
     #[error("the rules of this cluster block it")]
     Blocked,
     #[error("upstream has no such image, as of {}", fmt_http_date(*.0))]
@@ -65,6 +69,7 @@ impl PreheatError {
         matches!(
             self,
             Self::Unknown(_)
+                | Self::OutOfReach(_)
                 | Self::NotPublic
                 | Self::Denied
                 | Self::Fetch(FetchError::NoRoom(_) | FetchError::Store(_))

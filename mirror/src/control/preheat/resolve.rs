@@ -72,10 +72,17 @@ impl Preheater {
             self.content.expect_tag(repository, tag, digest)?;
         }
         let target = ResolveTarget::Manifest(image.reference.clone());
-        let mut found = self
+        let found = self
             .content
             .resolve(repository, &target, Caller::operator())
-            .await?;
+            .await;
+        let upstream = self.upstreams.get(&repository.registry);
+        let mut found = found.map_err(|error| match error.into() {
+            PreheatError::Unavailable(_) if upstream.is_some_and(|it| it.is_out_of_reach()) => {
+                PreheatError::OutOfReach(repository.registry.to_string())
+            }
+            error => error,
+        })?;
         let branch = Revision::of_repository(repository);
         let commit = branch.and_then(|branch| branch.commit_in(&found.manifest_bytes()));
         if let Some(commit) = commit.as_ref().and_then(ImageName::of_model) {
