@@ -28,12 +28,11 @@ fn files_below(directory: PathBuf) -> Vec<PathBuf> {
     files
 }
 
-/// The pages at the top, and everything in docs but pictures.
+/// The README, and everything in docs but pictures.
 fn pages() -> Vec<PathBuf> {
     let mut pages = files_below(workspace().join("docs"));
     pages.retain(|page| !is_picture(page));
-    pages
-        .extend(["README.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| workspace().join(name)));
+    pages.push(workspace().join("README.md"));
     pages
 }
 

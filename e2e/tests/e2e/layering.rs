@@ -11,7 +11,7 @@ use darner_e2e::machine;
 /// What each member may use of the others, other than for its own tests.
 const CRATES: [(&str, &[&str]); 10] = [
     // For tests of the others.
-    ("mutate", &[]),
+    ("e2e/mutate", &[]),
     ("e2e/mock", &["darner-proto"]),
     ("proto", &[]),
     ("service", &["darner-proto"]),
@@ -19,7 +19,7 @@ const CRATES: [(&str, &[&str]); 10] = [
     ("scheduler", &["darner-proto", "darner-service"]),
     ("manager", &["darner-proto", "darner-service"]),
     (
-        "simulator",
+        "cli/simulator",
         &[
             "darner-proto",
             "darner-service",
@@ -58,7 +58,7 @@ const PRODUCT: [&str; 7] = [
     "mirror",
     "scheduler",
     "manager",
-    "simulator",
+    "cli/simulator",
     "cli",
 ];
 
@@ -172,7 +172,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
     ),
     (
         "clap",
-        &["cli/src", "simulator/src/scenario", "simulator/src/tests"],
+        &["cli/src", "cli/simulator/src/scenario", "cli/simulator/src/tests"],
     ),
 ];
 

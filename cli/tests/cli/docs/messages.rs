@@ -12,12 +12,12 @@ use super::{files_below, pages, workspace};
 const FOREIGN: &str = "cli/tests/cli/docs/foreign.txt";
 const CRATES: [&str; 7] = [
     "cli",
+    "cli/simulator",
     "manager",
     "mirror",
     "proto",
     "scheduler",
     "service",
-    "simulator",
 ];
 
 /// Code without comments and tests, which may repeat an outdated message, and with continued strings joined.

@@ -4,10 +4,10 @@
 //! in a second or two. With `DARNER_FUZZ_SECONDS` the mutations go on for that long. A test gives one input of every
 //! form that its parser knows.
 //!
-//! Each test names its corpus, a directory in `fuzz/corpus`, so the test can be renamed or moved. `fuzz/run` finds the
+//! Each test names its corpus, a directory in `e2e/fuzz/corpus`, so the test can be renamed or moved. `e2e/fuzz/run` finds the
 //! tests by these names in the sources, and runs them under libFuzzer.
 
-#![allow(unexpected_cfgs, reason = "only fuzz/run sets `fuzzing`")]
+#![allow(unexpected_cfgs, reason = "only e2e/fuzz/run sets `fuzzing`")]
 
 mod corpus;
 

@@ -58,7 +58,7 @@ mod tests {
         let mut run = Command::new(fuzz_directory().join("run"));
         let listed = run.arg("list").output().unwrap();
         let errors = String::from_utf8_lossy(&listed.stderr);
-        assert!(listed.status.success(), "fuzz/run list: {errors}");
+        assert!(listed.status.success(), "e2e/fuzz/run list: {errors}");
         let listed = String::from_utf8(listed.stdout).unwrap();
         let mut names = BTreeSet::new();
         for name in listed.lines().filter_map(|line| line.split(' ').next()) {
@@ -68,7 +68,7 @@ mod tests {
             let name = entry.unwrap().file_name().into_string().unwrap();
             assert!(
                 names.contains(name.as_str()),
-                "no test replays fuzz/corpus/{name}; rename or remove it"
+                "no test replays e2e/fuzz/corpus/{name}; rename or remove it"
             );
         }
     }

@@ -1,5 +1,5 @@
 //! Runs a test under libFuzzer, which mutates the inputs that reach new code. `mutate` uses it when built for
-//! `fuzz/run`.
+//! `e2e/fuzz/run`.
 
 // Imported only to link libFuzzer.
 use libfuzzer_sys as _;
