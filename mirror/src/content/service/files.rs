@@ -116,6 +116,7 @@ impl ContentService {
             return Err(PutError::TooLarge);
         }
         let parts = self.0.public.parts();
+        parts.store.forget_release(&digest);
         if parts.store.size_of(&digest) != Some(size) {
             let received = self.receive(digest, size, chunks).await;
             received.map_err(|error| match error {

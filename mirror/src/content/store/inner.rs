@@ -442,6 +442,7 @@ impl StoreInner {
         if measure(self.layout.root()).is_err() {
             return;
         }
+        self.remove_released();
         let ended = self.take_expired_terms();
         let mut ledger = self.ledger.lock();
         let mut victims = recover::drop_stale(&mut ledger);

@@ -13,6 +13,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use darner_proto::digest::Digest;
 
@@ -162,6 +163,8 @@ pub(super) struct Ledger {
     evicted_last: HashSet<Digest>,
     /// The content of imported images, which is evicted last too.
     imported: HashSet<Digest>,
+    /// What is no longer imported, and until when a copy that arrives late is removed too.
+    released: HashMap<Digest, Instant>,
     used: u64,
     of_runtime: u64,
     /// The part of `used` that is reserved but not yet allocated on the disk.
@@ -185,6 +188,7 @@ impl Ledger {
             terms: RetentionTerms::default(),
             evicted_last: HashSet::new(),
             imported: HashSet::new(),
+            released: HashMap::new(),
             used: 0,
             of_runtime: 0,
             unallocated: 0,

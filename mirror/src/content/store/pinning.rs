@@ -1,12 +1,16 @@
 //! Pins content for a time, after which it is removed, or has it evicted last.
 
 use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use darner_proto::digest::Digest;
 
 use super::index::IndexChange;
 use super::retention::{RetentionTerm, TermClock};
 use super::{ContentStore, StoreError, StoreInner};
+
+/// A node that has not yet learned of an import's removal still has copies of it made, for about this long at most.
+const LATE_COPIES: Duration = Duration::from_secs(120);
 
 impl ContentStore {
     /// Pins content of `size` bytes for a term, whether it is held yet or not. Terms are never
@@ -37,9 +41,14 @@ impl ContentStore {
     /// Replaces the content of imported images, held or not. It is evicted last, and no term or order removes it. What is no
     /// longer imported is removed, unless a repository or a term needs it. Blocks.
     pub(crate) fn set_imported(&self, contents: HashSet<Digest>) {
-        let mut released = self.inner.ledger.lock().set_imported(contents);
-        released.retain(|it| self.links_to(it).is_empty() && self.term(it).is_none());
-        self.remove(&released);
+        let until = Instant::now() + LATE_COPIES;
+        self.inner.ledger.lock().set_imported(contents, until);
+        self.inner.remove_released();
+    }
+
+    /// The content is wanted for its own sake, also if it belonged to an imported image that has just been removed.
+    pub(crate) fn forget_release(&self, digest: &Digest) {
+        self.inner.ledger.lock().forget_release(digest);
     }
 
     pub(crate) fn is_imported(&self, digest: &Digest) -> bool {
@@ -63,6 +72,22 @@ impl ContentStore {
 }
 
 impl StoreInner {
+    /// Removes what is no longer imported, whole or in part, unless a repository or a term needs it.
+    pub(super) fn remove_released(&self) {
+        let mut released = self.ledger.lock().released(Instant::now());
+        released.retain(|it| self.records.lock().links_to(it).is_empty());
+        let mut ledger = self.ledger.lock();
+        released.retain(|it| ledger.terms().get(it, TermClock::now()).is_none());
+        let mut victims = Vec::new();
+        for digest in &released {
+            victims.extend(ledger.take(digest));
+            victims.extend(ledger.drop_idle(digest));
+        }
+        let aside = self.stage_removals(&ledger, victims);
+        drop(ledger);
+        self.remove_all(aside);
+    }
+
     /// Removes expired terms, and returns the contents to remove with them. Contents that belong to
     /// a repository or an imported image stay until they are evicted.
     pub(super) fn take_expired_terms(&self) -> Vec<Digest> {

@@ -1,4 +1,5 @@
 use std::collections::HashSet;
+use std::time::Instant;
 
 use darner_proto::digest::Digest;
 
@@ -22,13 +23,26 @@ impl Ledger {
         self.evicted_last = blobs;
     }
 
-    /// Returns the imported contents that the new set lacks.
+    /// The imported contents that the new set lacks are released until `until`.
     pub(in crate::content::store) fn set_imported(
         &mut self,
         contents: HashSet<Digest>,
-    ) -> Vec<Digest> {
+        until: Instant,
+    ) {
         let before = std::mem::replace(&mut self.imported, contents);
-        before.difference(&self.imported).copied().collect()
+        self.released.extend(before.iter().map(|it| (*it, until)));
+        self.released.retain(|it, _| !self.imported.contains(it));
+    }
+
+    /// The released contents. Those whose time has passed are returned for the last time.
+    pub(in crate::content::store) fn released(&mut self, now: Instant) -> Vec<Digest> {
+        let released = self.released.keys().copied().collect();
+        self.released.retain(|_, until| *until > now);
+        released
+    }
+
+    pub(in crate::content::store) fn forget_release(&mut self, digest: &Digest) {
+        self.released.remove(digest);
     }
 
     pub(in crate::content::store) fn is_imported(&self, digest: &Digest) -> bool {
