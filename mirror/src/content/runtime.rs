@@ -29,6 +29,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::future::select_all;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
@@ -44,6 +45,7 @@ use origins::RuntimeBlobOrigins;
 use retention::LayerRetention;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+const ARRIVAL_INTERVAL: Duration = Duration::from_millis(50);
 /// By this time, a runtime with `discard_unpacked_layers` has usually removed the layers that it unpacked.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
 /// One scan starts to hash files only for this long, so that it leaves the disk time for other work.
@@ -138,8 +140,25 @@ impl RuntimeContent {
             last_problem = problem;
             tokio::select! {
                 () = tokio::time::sleep(SCAN_INTERVAL) => {}
+                () = self.passed_blob_arrived() => {}
                 () = self.confirmed.notified() => {}
                 () = shutdown.draining() => return,
+            }
+        }
+    }
+
+    /// Returns when the runtime has the file of a blob that was passed through. A runtime that discards layers removes it soon.
+    async fn passed_blob_arrived(&self) {
+        loop {
+            let passing = self.stores().map(|it| Box::pin(it.runtime_evidence().any_expected()));
+            select_all(passing).await;
+            tokio::time::sleep(ARRIVAL_INTERVAL).await;
+            let expected = self.stores().flat_map(|it| it.runtime_evidence().expected());
+            let unseen = expected.filter(|digest| !self.files.contains_key(digest));
+            let paths: Vec<_> = unseen.map(|it| self.folder.blobs().join(it.hex())).collect();
+            let is_there = tokio::task::spawn_blocking(move || paths.iter().any(|it| it.exists()));
+            if is_there.await.unwrap_or(true) {
+                return;
             }
         }
     }

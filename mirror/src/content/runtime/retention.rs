@@ -24,18 +24,20 @@ impl LayerRetention {
         }
     }
 
+    /// A runtime that discards layers has images without them. One without any image has not done so: it counts as keeping
+    /// layers, and the store copies what it drops all the same.
+    ///
     /// A runtime that discards layers still keeps those of imported images. So after a drop, only later layers count.
     pub(super) fn keeps_layers<'a>(
         &self,
-        mut files: impl Iterator<Item = &'a RuntimeFile>,
+        mut files: impl Iterator<Item = &'a RuntimeFile> + Clone,
         now: Instant,
     ) -> bool {
-        files.any(|file| {
-            file.is_layer
-                && match self.dropped_at {
-                    None => !file.is_new || now >= file.first_seen + SETTLED_AFTER,
-                    Some(at) => file.first_seen > at && now >= file.first_seen + PULL_TIME,
-                }
-        })
+        if let Some(at) = self.dropped_at {
+            return files
+                .any(|it| it.is_layer && it.first_seen > at && now >= it.first_seen + PULL_TIME);
+        }
+        let mut settled = files.filter(|it| !it.is_new || now >= it.first_seen + SETTLED_AFTER);
+        settled.clone().next().is_none() || settled.any(|file| file.is_layer)
     }
 }

@@ -274,10 +274,12 @@ fn the_runtime_keeps_layers_until_it_is_seen_to_drop_one() {
         fixture.scan(Duration::from_secs(seconds));
         store.runtime_evidence().keeps_layers()
     };
-    assert!(!keeps_after(&|it| _ = it.put(b"{}"), 0));
-    assert!(!keeps_after(&|it| _ = it.put(b"one"), 1));
-    assert!(keeps_after(&|it| _ = it.put(b"two"), 40));
-    assert!(!keeps_after(&|it| it.remove(&Digest::sha256(b"two")), 50));
+    assert!(keeps_after(&|_| (), 0));
+    assert!(keeps_after(&|it| _ = it.put(b"{}"), 0));
+    assert!(!keeps_after(&|_| (), 31));
+    assert!(!keeps_after(&|it| _ = it.put(b"one"), 32));
+    assert!(keeps_after(&|it| _ = it.put(b"two"), 70));
+    assert!(!keeps_after(&|it| it.remove(&Digest::sha256(b"two")), 80));
     assert!(!keeps_after(&|it| _ = it.put(b"sea"), 1000));
     assert!(keeps_after(&|_| (), 2000));
     let never_seen = Digest::sha256(b"gone");

@@ -8,6 +8,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
 use darner_proto::piece_map::PieceRun;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// Each scan takes or drops them, so there are few. Further ones are offered only after a restart.
 const MAX_EXPECTED: usize = 4096;
@@ -16,6 +17,7 @@ const MAX_EXPECTED: usize = 4096;
 pub(crate) struct RuntimeEvidence {
     keeps_layers: AtomicBool,
     expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
+    added: Notify,
 }
 
 /// A blob that has reached the runtime with a verified digest, and of which the store has no copy.
@@ -38,6 +40,18 @@ impl RuntimeEvidence {
         let mut expected = self.expected.lock();
         if expected.len() < MAX_EXPECTED {
             expected.insert(digest, (Instant::now(), blob));
+            self.added.notify_one();
+        }
+    }
+
+    pub(crate) fn expected(&self) -> Vec<Digest> {
+        self.expected.lock().keys().copied().collect()
+    }
+
+    /// Returns once a blob is expected. For one waiter.
+    pub(crate) async fn any_expected(&self) {
+        while self.expected.lock().is_empty() {
+            self.added.notified().await;
         }
     }
 
