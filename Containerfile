@@ -1,6 +1,6 @@
 # The image of every role: one static binary and the certificate authorities it trusts.
 #
-#   podman build --tag darner:0.1.0 .        (docker build --file Containerfile …)
+#   podman build --tag darner:0.2.0 .        (docker build --file Containerfile …)
 #
 # `./package image` makes the same image for several architectures and without a container engine. It reads the last stage
 # of this file.
@@ -10,6 +10,8 @@ RUN apt-get update && apt-get install --yes --no-install-recommends ca-certifica
 RUN rustup target add "$(uname -m)-unknown-linux-musl"
 WORKDIR /source
 COPY . .
+# The commit for `darner --version`: --build-arg DARNER_BUILD_REVISION=$(git rev-parse --short=8 HEAD)
+ARG DARNER_BUILD_REVISION
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     target=$(uname -m)-unknown-linux-musl \

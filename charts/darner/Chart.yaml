@@ -2,6 +2,7 @@ apiVersion: v2
 name: darner
 description: A peer-to-peer pull-through mirror for OCI registries
 type: application
-version: 0.3.0
-appVersion: "0.1.0"
+# The chart had numbers of its own before Darner 0.2, and Helm takes the highest.
+version: 0.4.0
+appVersion: "0.2.0"
 kubeVersion: ">=1.26.0-0"

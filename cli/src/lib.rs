@@ -8,6 +8,7 @@
 
 use std::pin::Pin;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{FromArgMatches as _, Parser, Subcommand};
 
@@ -40,11 +41,13 @@ mod unpacker;
 mod up;
 mod verify;
 
+static VERSION: LazyLock<String> = LazyLock::new(darner_service::version::full);
+
 /// A peer-to-peer pull-through mirror for OCI registries: each layer leaves the registry once per
 /// cluster
 #[derive(Debug, Parser)]
 #[command(
-    version,
+    version = VERSION.as_str(),
     arg_required_else_help = true,
     subcommand_required = true,
     after_help = "To start: `darner up` runs a mirror, and `sudo darner setup` makes container runtimes use it.\n\
@@ -134,6 +137,7 @@ const MAX_FILES: u64 = 1 << 18;
 
 /// Runs the command that the process's arguments name.
 pub fn main() -> ExitCode {
+    darner_service::version::set_commit(env!("DARNER_COMMIT"));
     let parsed = Cli::from_arg_matches_mut(&mut help::grouped_command().get_matches());
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     // With pages of 2 MiB an idle process holds a third more memory, mostly unused. Simulations use all of theirs.

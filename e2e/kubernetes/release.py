@@ -8,6 +8,8 @@ from cluster import REPOSITORY, Node, run
 
 CHART = REPOSITORY / "charts/darner"
 IMAGE = "registry.example.com/darner"
+# The tag that the chart asks for.
+TAG = (REPOSITORY / "charts/darner/Chart.yaml").read_text().split('appVersion: "')[1].split('"')[0]
 VALUES = [f"--set=image.repository={IMAGE}", "--set=test.image=registry.k8s.io/pause:1"]
 
 

@@ -32,7 +32,7 @@ from cluster import (
     start,
     wait_for,
 )
-from release import IMAGE, VALUES, helm, kubectl, metric, pods, rolled_out, run_and_roll_out, served
+from release import IMAGE, TAG, VALUES, helm, kubectl, metric, pods, rolled_out, run_and_roll_out, served
 
 # The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
@@ -278,7 +278,7 @@ def config_path(cluster):
     root.write_text('{ "securityContext": { "runAsUser": 0 } }')
     debug = ["kubectl", "debug", f"node/{node.name}", "--namespace=darner", "--profile=sysadmin", f"--custom={root}"]
     setup = ["/darner", "setup", "containerd", "--root=/host", "--no-proof"]
-    print(run(*debug, "--stdin", f"--image={IMAGE}:0.1.0", "--", *setup))
+    print(run(*debug, "--stdin", f"--image={IMAGE}:{TAG}", "--", *setup))
     node.run("pkill", "-x", "containerd")
     run("kubectl", "uncordon", node.name)
     wait_for("metric", 180, lambda: metric(node, 'darner_degraded{part="runtime"}') == 0)
@@ -579,7 +579,7 @@ def main(wanted):
         sys.exit(f"no scene {', '.join(unknown)}")
     started = time.monotonic()
     cluster = Cluster(disk_size="6G" if "benchmark" in wanted else "2G")
-    push_darner(f"{IMAGE}:0.1.0", PROGRAM)
+    push_darner(f"{IMAGE}:{TAG}", PROGRAM)
     cluster.push("registry-1.docker.io/library/endless:1")
     wait_for("all nodes ready", 180, lambda: run("kubectl", "get", "nodes").count(" Ready") == len(cluster.nodes))
     print(f"cluster: {time.monotonic() - started:.0f} s", flush=True)

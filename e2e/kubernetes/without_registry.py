@@ -6,7 +6,7 @@ import socket
 import subprocess
 
 from cluster import PLACE, Cluster, Node, run, start, wait_for
-from release import IMAGE, helm, kubectl
+from release import IMAGE, TAG, helm, kubectl
 from starts import PAUSE, apply, uninstall, workload
 
 NAME = "ship.example/team/app:1"
@@ -47,7 +47,7 @@ def imports(cluster: Cluster) -> None:
     mirror += (f"--field-selector=spec.nodeName={importer.name}",)
     pod = wait_for("the importer's mirror", TIMEOUT, lambda: kubectl(*mirror).strip())
     kubectl("wait", pod, "--for=condition=Ready", f"--timeout={TIMEOUT}s")
-    ctr(importer, "export", "/var/log/own.tar", f"{IMAGE}:0.1.0", PAUSE)
+    ctr(importer, "export", "/var/log/own.tar", f"{IMAGE}:{TAG}", PAUSE)
     own = (importer.disk / "var/log/own.tar").read_bytes()
     # This leaves the image's layout in PLACE.
     cluster.push("registry.example.com/scratch:1", 20)

@@ -412,6 +412,15 @@ impl CounterBoard {
         gone
     }
 
+    /// The versions that current members run, each with the number of its processes.
+    pub fn versions(&self) -> BTreeMap<String, usize> {
+        let mut versions = BTreeMap::new();
+        for node in self.nodes.values().filter(|node| node.gone.is_none()) {
+            *versions.entry(node.figures.version.clone()).or_default() += 1;
+        }
+        versions
+    }
+
     /// The reports of current mirrors and seeds; schedulers report only their version.
     fn members(&self) -> impl Iterator<Item = &Figures> {
         let members = self.nodes.iter();
@@ -631,6 +640,7 @@ mod tests {
         };
         board.report(scheduler.clone(), reported_figures(0, 0, None));
         assert!(board.node(&scheduler).is_some());
+        assert_eq!(Vec::from_iter(board.versions().into_values()), [1]);
         assert_eq!(board.gauges().nodes, 0);
     }
 

@@ -202,7 +202,7 @@ async fn directory(
     // The manager shows only the version of a scheduler.
     directory.orders().count(|| {
         Some(Figures {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: darner_service::version::full(),
             ..Figures::default()
         })
     });

@@ -30,3 +30,4 @@ pub mod traces;
 pub mod trust;
 pub mod unpacker;
 pub mod values;
+pub mod version;

@@ -47,7 +47,11 @@ impl Default for MetricsRegistry {
             "Version and revision of this build",
             build.clone(),
         );
-        build.get_or_create(&THIS_BUILD).set(1);
+        let labels = BuildLabels {
+            version: crate::version::NUMBER,
+            revision: crate::version::commit().unwrap_or("unknown"),
+        };
+        build.get_or_create(&labels).set(1);
         let mut process = Registry::default();
         process.register_collector(Box::new(process::ProcessCollector));
         Self {
@@ -57,15 +61,6 @@ impl Default for MetricsRegistry {
         }
     }
 }
-
-const THIS_BUILD: BuildLabels = BuildLabels {
-    version: env!("CARGO_PKG_VERSION"),
-    // Set in release builds.
-    revision: match option_env!("DARNER_BUILD_REVISION") {
-        Some(revision) => revision,
-        None => "unknown",
-    },
-};
 
 impl MetricsRegistry {
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {

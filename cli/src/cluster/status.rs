@@ -56,6 +56,9 @@ pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
     overview["hits"] = json!(hit_ratio(&overview["savings"]));
     api.output.item(&STATUS, &overview);
     if api.output.is_text() {
+        if let Some(line) = versions(&overview) {
+            print_line(&line);
+        }
         for problem in elements(&overview["problems"]) {
             print_line(&described(problem));
         }
@@ -90,6 +93,23 @@ fn hit_ratio(savings: &Value) -> Option<String> {
         "{:.1} %",
         savings["saved_bytes"].as_f64()?.max(0.0) / served * 100.0
     ))
+}
+
+/// The cluster's version, or how far an upgrade is. Managers before 0.2.0 do not say.
+fn versions(overview: &Value) -> Option<String> {
+    let field = |running: &Value, key: &str| printable(&text(&running[key]));
+    let with_count = |it: &Value| format!("{} ({})", field(it, "version"), field(it, "processes"));
+    match elements(&overview["versions"]) {
+        [] => None,
+        [only] => Some(format!("version: {}", field(only, "version"))),
+        several => {
+            let each: Vec<_> = several.iter().map(with_count).collect();
+            Some(format!(
+                "versions, with their processes: {}",
+                each.join(", ")
+            ))
+        }
+    }
 }
 
 /// The private repositories that need no credentials.

@@ -172,7 +172,11 @@ const OWNERS: [(&str, &[&str]); 9] = [
     ),
     (
         "clap",
-        &["cli/src", "cli/simulator/src/scenario", "cli/simulator/src/tests"],
+        &[
+            "cli/src",
+            "cli/simulator/src/scenario",
+            "cli/simulator/src/tests",
+        ],
     ),
 ];
 

@@ -26,6 +26,8 @@ use crate::users::credentials::ApiCaller;
 const MAX_FORMER_MEMBERS: usize = 100;
 /// Maximum number of open repositories in the overview.
 const MAX_OPEN_REPOSITORIES: usize = 200;
+/// Maximum number of versions in the overview.
+const MAX_VERSIONS: usize = 10;
 
 /// Bytes sent to clients, by the source of the first byte of each response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -106,6 +108,18 @@ pub(crate) struct Overview {
     pub(crate) open_repositories: Vec<OpenRepository>,
     /// At least this many more are open, and not listed.
     pub(crate) open_repositories_unlisted: usize,
+    /// The versions of Darner that this manager and the members run, the most frequent first.
+    pub(crate) versions: Vec<RunningVersion>,
+}
+
+/// A version of Darner that runs in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct RunningVersion {
+    /// The version, and from 0.2.0 the commit, such as `0.2.0+1a2b3c4d`.
+    pub(crate) version: String,
+    /// Mirrors, seeds and schedulers that run it, and this manager.
+    pub(crate) processes: usize,
 }
 
 /// Private repositories that need no credentials at some nodes.
@@ -439,8 +453,19 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             gone: gone.collect(),
             open_repositories: open.collect(),
             open_repositories_unlisted: unlisted,
+            versions: running_versions(board),
         }
     })
+}
+
+fn running_versions(board: &CounterBoard) -> Vec<RunningVersion> {
+    let mut counts = board.versions();
+    *counts.entry(darner_service::version::full()).or_default() += 1;
+    let running = |(version, processes)| RunningVersion { version, processes };
+    let mut versions: Vec<_> = counts.into_iter().map(running).collect();
+    versions.sort_by_key(|it| std::cmp::Reverse(it.processes));
+    versions.truncate(MAX_VERSIONS);
+    versions
 }
 
 fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {

@@ -31,7 +31,7 @@ pub(super) async fn show(
                 div { dt { "Seeds" } dd { (published.seeds) } }
                 div { dt { "Transport security" } dd { (between) } }
                 div { dt { "Database" } dd { (database) } }
-                div { dt { "Version" } dd { (env!("CARGO_PKG_VERSION")) } }
+                div { dt { "Version" } dd { (darner_service::version::full()) } }
                 div { dt { "API" } dd { a href="/api/openapi.json" { "OpenAPI document" } } }
             }
         },

@@ -13,7 +13,7 @@ pub(crate) fn report(orders: &Orders, metrics: &MetricsRegistry) {
     let run = now_ms();
     orders.count(move || {
         Some(Figures {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: darner_service::version::full(),
             run,
             ..metrics.figures()
         })
