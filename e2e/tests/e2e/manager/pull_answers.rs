@@ -215,7 +215,7 @@ fn a_rate_limit_is_named_in_the_record_and_in_the_status() {
                 .get(&format!("team/{repository}/manifests/v1"))
                 .await?;
         }
-        crate::absent_nodes::prints(scene, "status", 3, &["degraded", NAME]).await
+        crate::manager::absent_nodes::prints(scene, "status", 3, &["degraded", NAME]).await
     });
 }
 

@@ -9,7 +9,7 @@ use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
 use darner_e2e::scene;
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 
-use crate::absent_nodes::prints;
+use crate::manager::absent_nodes::prints;
 
 #[test]
 fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {

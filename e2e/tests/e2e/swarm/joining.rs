@@ -12,7 +12,7 @@ use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::{machine, netns, preheating, wait};
 use rustix::process::Signal;
 
-use crate::absent_nodes::prints;
+use crate::manager::absent_nodes::prints;
 
 /// A process that keeps a new network namespace alive.
 async fn host(scene: &Scene, name: &str) -> Result<TestProcess> {

@@ -423,7 +423,7 @@ fn a_gated_model_is_preheated_with_the_nodes_token() {
         wait::until("the node and its scheduler to be members", members).await?;
         let job = run_json(scene, &["preheat", &format!("hf://{GATED}"), "--wait"])?;
         ensure!(sum(&job, "bytes") == hub.size(), "{job}");
-        crate::absent_nodes::prints(
+        crate::manager::absent_nodes::prints(
             scene,
             &format!("rollout hf://{GATED}"),
             0,

@@ -1,0 +1,11 @@
+//! Registries of every kind, and the ways to them.
+
+mod clouds;
+mod comparison;
+mod networks;
+mod quirks;
+mod registry_decides;
+mod scarcity;
+mod strict_upstream;
+mod upstream_off;
+mod upstreams;

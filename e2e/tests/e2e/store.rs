@@ -1,0 +1,11 @@
+//! What a node keeps on its disk.
+
+mod capacity;
+mod crash;
+mod disk_full;
+mod imports;
+mod runtime_content;
+mod scrub;
+mod self_repair;
+mod small_store;
+mod wrong_bytes;
