@@ -1,0 +1,33 @@
+//! Prints what a patch between two gzip files takes: `share BASE TARGET`. `e2e/benches/histories` calls it.
+
+use std::error::Error;
+use std::time::Instant;
+
+use darner_patch::{SegmentHeader, make, rebuild};
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let files: Result<Vec<_>, _> = std::env::args().skip(1).map(std::fs::read).collect();
+    let [base, target] = &files?[..] else {
+        return Err("name two gzip files: the base, and the target".into());
+    };
+    let (mut patch, began) = (Vec::new(), Instant::now());
+    make(&base[..], &target[..], u64::MAX, &mut patch)?;
+    let (making, began) = (began.elapsed().as_secs_f64(), Instant::now());
+    let (mut rest, mut rebuilt) = (&patch[..], Vec::new());
+    while let Some((header, after)) = rest.split_first_chunk() {
+        let header = SegmentHeader::parse(header)?;
+        let (body, after) = after.split_at(header.body_length());
+        rebuilt.extend(rebuild(&base[..], &header, body)?);
+        rest = after;
+    }
+    let rebuilding = began.elapsed().as_secs_f64();
+    if rebuilt != *target {
+        return Err("the rebuilt file differs".into());
+    }
+    println!(
+        "{} {} {making:.3} {rebuilding:.3}",
+        target.len(),
+        patch.len()
+    );
+    Ok(())
+}
