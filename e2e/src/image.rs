@@ -177,6 +177,35 @@ pub async fn of_size(directory: &Path, mib: u64) -> Result<(DistributionRegistry
     Ok((registry, read_image(&description)?))
 }
 
+/// Images of one repository, each with one layer of two fifths of `mib` MiB, in a registry of the scene. The second has one more file than the
+/// first. The third has nothing in common with them.
+pub async fn releases(
+    directory: &Path,
+    mib: u64,
+) -> Result<(DistributionRegistry, [TestImage; 3])> {
+    let storage = directory.join("storage-of-releases");
+    let registry = DistributionRegistry::start(directory, &storage, false).await?;
+    let maker = ImageMaker {
+        pusher: registry.pusher(),
+        work: directory.to_owned(),
+        layers: 0,
+    };
+    let release = async |tag: &str, number, added: &[u8]| {
+        let layers = [GeneratedLayer::files_with(number, mib * MIB, directory, added).await?];
+        let part = maker.part("test/app", TestImageFormat::Oci, "amd64", &layers, tag);
+        let part = part.await?;
+        let image = read_image(&describe("test/app", &part.manifest, &[&part]))?;
+        let tag = tag.to_owned();
+        anyhow::Ok(TestImage { tag, ..image })
+    };
+    let images = [
+        release("1", 1, b"").await?,
+        release("2", 1, b"a change").await?,
+        release("other", 2, b"").await?,
+    ];
+    Ok((registry, images))
+}
+
 /// The family of a manifest's media types.
 #[derive(Debug, Clone, Copy)]
 enum TestImageFormat {

@@ -8,6 +8,7 @@
 
 pub mod authority;
 pub mod balancer;
+pub mod blob_key;
 pub mod browser;
 pub mod client;
 pub mod clock;
@@ -46,6 +47,7 @@ pub mod stranger;
 pub mod strict;
 pub mod system;
 pub mod test_member;
+pub mod thin_link;
 pub mod tokens;
 pub mod tree;
 pub mod tunnel;

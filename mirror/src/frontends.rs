@@ -1,7 +1,7 @@
 //! The servers for clients and peers.
 //!
 //! A front end parses a request, calls the [content service](crate::content::service) and formats the answer: [`registry`],
-//! [`models`], [`files`], and [`peers`] for other nodes. [`clients`] and [`proxy`] route requests to them. [`respond`] and
+//! [`models`], [`files`], [`peers`] for other nodes, and [`sites`] on a relay. [`clients`] and [`proxy`] route requests to them. [`respond`] and
 //! [`accounting`] are what they share.
 
 pub(crate) mod accounting;
@@ -14,3 +14,4 @@ pub mod proxy;
 pub(crate) mod records;
 pub mod registry;
 pub(crate) mod respond;
+pub(crate) mod sites;

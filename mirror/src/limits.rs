@@ -67,6 +67,23 @@ pub mod hub {
     pub const MAX_LIST: usize = 64 << 20;
 }
 
+/// A relay, and its patches.
+pub mod relay {
+    /// A site has a few for each layer that it is reading.
+    pub const MAX_CONNECTIONS: usize = 8192;
+    /// A patch would save a smaller layer less time than it takes to ask for one.
+    pub const MIN_LAYER: u64 = 256 << 10;
+    pub const MAX_LAYER: u64 = 4 << 30;
+    /// Earlier layers that a site names, and that the relay tries in turn.
+    pub const MAX_BASES: usize = 3;
+    pub const MAX_PATCH: u64 = 512 << 20;
+    /// Each patch is an open file.
+    pub const MAX_PATCHES: usize = 256;
+    pub const MAX_PATCH_BYTES: u64 = 1 << 30;
+    /// Each takes a processor, and about 50 MiB of memory.
+    pub const MAX_MAKERS: usize = 2;
+}
+
 /// Content that is shared from a container runtime's store.
 pub mod runtime {
     /// The runtime's files may take at most 1/N of the process's file descriptors.

@@ -13,9 +13,9 @@ use darner_proto::scheduler::Lease;
 use darner_service::directory::orders::Orders;
 use darner_service::directory::{Directory, DirectoryError};
 use darner_service::health::{HealthPart, ProcessHealth};
-use darner_service::identity::ProcessIdentity;
 use darner_service::identity::local::LocalError;
 use darner_service::identity::signer::{SignerError, piece_signer};
+use darner_service::identity::{IdentityError, ProcessIdentity};
 use darner_service::listener;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
@@ -58,10 +58,12 @@ mod clients;
 mod cluster;
 mod keep_free;
 mod private;
+mod relay;
 
 pub use check::{start_faults, start_warnings};
 use clients::ClientListeners;
 use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
+use relay::RelayListener;
 
 /// A mirror or seed that is bound to its addresses.
 #[derive(Debug)]
@@ -69,6 +71,7 @@ pub struct MirrorServer {
     clients: ClientListeners,
     pieces: PeerListener,
     pieces_address: SocketAddr,
+    relay: Option<RelayListener>,
     downloads: Downloads,
     pulls: PullRecorder,
     leases: mpsc::Receiver<(HostId, Lease)>,
@@ -126,6 +129,14 @@ pub enum MirrorStartError {
         #[source]
         source: io::Error,
     },
+    #[error("cannot serve sites at {listen}; set [relay] listen to a free address")]
+    Relay {
+        listen: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+    #[error("cannot make a certificate from [relay] key_file")]
+    RelayKey(#[source] Box<IdentityError>),
     /// The listener's address is a wildcard, so the address to advertise cannot be derived from it.
     #[error(
         "[pieces] advertise is needed where [pieces] listen is {0} and no route leads to a manager"
@@ -165,6 +176,7 @@ impl MirrorServer {
             store: store.clone(),
             kind: StoreKind::Public,
             upstreams: upstreams.clone(),
+            relay: relay::client(settings, health, metrics, shutdown).await?,
             swarm: swarm.clone(),
             peers: peers.clone(),
             buffers: Buffers::new(metrics),
@@ -222,8 +234,11 @@ impl MirrorServer {
         let for_nodes = private
             .as_ref()
             .map(|private| PrivatePieces::new(&serving, private));
+        let relay = RelayListener::bind(settings, &content, metrics, shutdown).await?;
+        let for_sites = relay.as_ref().map(|relay| relay.service.clone());
         Ok(Self {
             clients,
+            relay,
             pieces: PeerListener::new(listener, identity, serving, for_nodes),
             pieces_address,
             downloads,
@@ -237,7 +252,12 @@ impl MirrorServer {
             store,
             private,
             swarm,
-            preheat: Preheater::new(content, upstreams, settings.runtimes.unpacker.clone()),
+            preheat: Preheater::new(
+                content,
+                for_sites,
+                upstreams,
+                settings.runtimes.unpacker.clone(),
+            ),
             rules,
             repair,
             listening: ListenMetrics::new(metrics),
@@ -250,6 +270,7 @@ impl MirrorServer {
     pub fn addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let mut addresses = self.clients.addresses();
         addresses.insert(1, ("pieces", self.pieces_address));
+        addresses.extend(self.relay.as_ref().map(|relay| ("relay", relay.address)));
         addresses
     }
 
@@ -257,6 +278,7 @@ impl MirrorServer {
         let Self {
             clients,
             pieces,
+            relay,
             downloads,
             pulls,
             leases,
@@ -277,6 +299,9 @@ impl MirrorServer {
             ..
         } = self;
         clients.serve(&listening, &shutdown);
+        if let Some(relay) = relay {
+            relay.serve(&listening, &shutdown);
+        }
         shutdown.spawn(pieces.serve(listening));
         let leased = downloads
             .clone()

@@ -1,5 +1,6 @@
-//! Where downloads read from: peers (`swarm`) and registries (`upstream`), within the node's limits.
+//! Where downloads read from: peers (`swarm`), a `relay` and registries (`upstream`), within the node's limits.
 
 pub mod bandwidth;
+pub mod relay;
 pub mod swarm;
 pub mod upstream;

@@ -3601,6 +3601,8 @@ pub struct SourceBytes {
     pub seed_other_zone: u64,
     #[prost(uint64, tag = "6")]
     pub registry: u64,
+    #[prost(uint64, tag = "7")]
+    pub patch: u64,
 }
 /// In ms.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

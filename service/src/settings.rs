@@ -42,6 +42,8 @@ pub struct Settings {
     pub proxy: ProxySettings,
     /// Models for programs of other machines.
     pub models: ModelsSettings,
+    /// The link between a relay and its sites.
+    pub relay: RelaySettings,
     /// The listener other peers fetch pieces from.
     pub pieces: PiecesSettings,
     /// The scheduler role, and where schedulers are.
@@ -299,6 +301,18 @@ pub struct ModelsSettings {
     /// Address at which pods and other hosts read them too, below `/hf`, such as `0.0.0.0:7426`. Nothing else is
     /// served there. It uses plain HTTP, and clients send their tokens for the hub.
     pub listen: Option<SocketAddr>,
+}
+
+/// `[relay]`: a relay is a mirror near the registries. Sites behind slow links read layers through it, and get only what
+/// has changed since an earlier layer.
+#[derive(Debug, Clone, Default)]
+pub struct RelaySettings {
+    /// Makes this mirror a relay: the address to which sites connect, such as `0.0.0.0:7427`.
+    pub listen: Option<SocketAddr>,
+    /// Makes this mirror part of a site: `host:port` of its relay.
+    pub address: Option<String>,
+    /// File with 64 hexadecimal digits, as `openssl rand -hex 32` prints. The relay and its sites need the same.
+    pub key: Option<Secret>,
 }
 
 /// `[pieces]`

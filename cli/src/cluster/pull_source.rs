@@ -110,7 +110,7 @@ impl PullSource {
                 let traffic = mirror.records().await?.traffic;
                 if traffic
                     .iter()
-                    .any(|it| it.fetched.total() > it.fetched.registry)
+                    .any(|it| it.fetched.total() - it.fetched.patch > it.fetched.registry)
                 {
                     say(format_args!(
                         "note: what other nodes read upstream for this one is not deducted"

@@ -67,6 +67,13 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("size of a page of a model's files", size(super::MAX_LIST), "`darner get` refuses it"),
         ("files and folders of a commit on the Hub", count(mirror::hub::MAX_ENTRIES), "its requests go to the Hub; the log has the limit"),
         ("size of a commit's list of files", size(mirror::hub::MAX_LIST), "the same"),
+        ("connections of sites to a relay", count(mirror::relay::MAX_CONNECTIONS), "an idle one is closed, else the new one"),
+        ("smallest layer that is patched", size(mirror::relay::MIN_LAYER), "a smaller one is sent whole"),
+        ("largest layer that is patched", size(mirror::relay::MAX_LAYER), "it is sent whole"),
+        ("size of a patch", size(mirror::relay::MAX_PATCH), "the same; also above nine tenths of the layer"),
+        ("patches that a relay makes at a time", count(mirror::relay::MAX_MAKERS), "they wait, and sites read the layers meanwhile"),
+        ("patches that a relay keeps", count(mirror::relay::MAX_PATCHES), "the least recently used is removed"),
+        ("size of all patches that a relay keeps", size(mirror::relay::MAX_PATCH_BYTES), "the same"),
         ("open files for each blob shared from containerd", count(mirror::runtime::SHARE_OF_FILES), "further blobs are not shared or have a second copy, and the mirror reports itself as degraded; raise its limit of open files (`LimitNOFILE`)"),
     ]
 }

@@ -1,6 +1,8 @@
 //! Runs a test under libFuzzer, which mutates the inputs that reach new code. `mutate` uses it when built for
 //! `e2e/fuzz/run`.
 
+#![cfg(fuzzing)]
+
 // Imported only to link libFuzzer.
 use libfuzzer_sys as _;
 

@@ -40,8 +40,21 @@ impl GeneratedLayer {
     /// An archive of about `size` bytes of files, which compress to two fifths. Its content depends
     /// on `number`.
     pub(super) async fn files(number: u32, size: u64, work: &Path) -> Result<Self> {
+        Self::files_with(number, size, work, &[]).await
+    }
+
+    /// The same, after one more file unless `added` is empty.
+    pub(super) async fn files_with(
+        number: u32,
+        size: u64,
+        work: &Path,
+        added: &[u8],
+    ) -> Result<Self> {
         let directory = work.join(format!("layer-{number}"));
         fs::create_dir_all(&directory)?;
+        if !added.is_empty() {
+            fs::write(directory.join("added"), added)?;
+        }
         let mut left = usize::try_from(size)?;
         for file in 0_u32.. {
             let length = left.min(FILE);

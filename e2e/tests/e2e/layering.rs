@@ -9,13 +9,18 @@ use anyhow::{Context as _, Result, ensure};
 use darner_e2e::machine;
 
 /// What each member may use of the others, other than for its own tests.
-const CRATES: [(&str, &[&str]); 10] = [
+const CRATES: [(&str, &[&str]); 12] = [
     // For tests of the others.
+    ("e2e/fuzz", &[]),
     ("e2e/mutate", &[]),
     ("e2e/mock", &["darner-proto"]),
     ("proto", &[]),
     ("service", &["darner-proto"]),
-    ("mirror", &["darner-proto", "darner-service"]),
+    ("mirror/patch", &[]),
+    (
+        "mirror",
+        &["darner-patch", "darner-proto", "darner-service"],
+    ),
     ("scheduler", &["darner-proto", "darner-service"]),
     ("manager", &["darner-proto", "darner-service"]),
     (
@@ -52,10 +57,11 @@ const CRATES: [(&str, &[&str]); 10] = [
 ];
 
 /// The members that become the program.
-const PRODUCT: [&str; 7] = [
+const PRODUCT: [&str; 8] = [
     "proto",
     "service",
     "mirror",
+    "mirror/patch",
     "scheduler",
     "manager",
     "cli/simulator",
@@ -76,7 +82,7 @@ const LAYERS: [&str; 8] = [
 
 /// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
 /// by the two that route, and by the models for what only the hub can answer.
-const FRONT_ENDS: [(&str, &[&str]); 10] = [
+const FRONT_ENDS: [(&str, &[&str]); 11] = [
     (
         "clients",
         &["registry", "models", "files", "records", "imports"],
@@ -90,6 +96,7 @@ const FRONT_ENDS: [(&str, &[&str]); 10] = [
     ("registry", &[]),
     ("files", &[]),
     ("peers", &[]),
+    ("sites", &[]),
     ("accounting", &[]),
     ("respond", &[]),
 ];
@@ -405,7 +412,8 @@ fn walk(directory: &Path, found: &mut Vec<(PathBuf, String)>) -> Result<()> {
         let path = directory.join(entry.file_name());
         let name = entry.file_name().to_string_lossy().into_owned();
         if entry.file_type()?.is_dir() {
-            if !["tests", "benches", "target"].contains(&name.as_str()) {
+            let is_member = entry.path().join("Cargo.toml").exists();
+            if !is_member && !["tests", "benches", "target"].contains(&name.as_str()) {
                 walk(&path, found)?;
             }
         } else if name.ends_with(".rs") && name != "tests.rs" {

@@ -7,6 +7,7 @@ mod gossip;
 mod joining;
 mod limits;
 mod process_failures;
+mod relay;
 mod schedulers;
 mod vanished_hosts;
 mod without_servers;

@@ -253,7 +253,7 @@ fn sources(bytes: &SourceBytes) -> Vec<BarPart> {
 
 fn traffic(source: ByteSource) -> Traffic {
     match source {
-        ByteSource::Store => Traffic::Store,
+        ByteSource::Store | ByteSource::Patch => Traffic::Store,
         ByteSource::SameZone => Traffic::Peer,
         ByteSource::Seed => Traffic::Seed,
         ByteSource::OtherZone | ByteSource::SeedOtherZone => Traffic::FarPeer,

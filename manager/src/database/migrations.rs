@@ -28,6 +28,7 @@ macro_rules! embedded {
             46 "0046_pulls",
             47 "0047_departures",
             48 "0048_imports",
+            49 "0049_patches",
         )
     };
     ($directory:literal: $($version:literal $file:literal,)*) => {

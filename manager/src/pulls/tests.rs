@@ -143,7 +143,10 @@ async fn a_report_counts_once_whichever_manager_gets_it() {
             other.store(&[numbered(sequence)], now_ms()).await.unwrap();
         }
         for history in [at_one, at_other] {
-            assert_eq!(savings(&history).await.total.counts(), [3, 24 * MIB, 0, 0]);
+            assert_eq!(
+                savings(&history).await.total.counts(),
+                [3, 24 * MIB, 0, 0, 0]
+            );
             let pulls = history
                 .list(Visibility::All, &PullFilter::default(), 10)
                 .await;
@@ -389,6 +392,27 @@ async fn sums_name_the_nodes_that_send_no_reports() {
 }
 
 #[tokio::test]
+async fn totals_from_before_patches_are_kept() {
+    for test_db in TestDatabase::each() {
+        let database = test_db.open().await;
+        let (mut tx, hour) = (database.begin().await.unwrap(), now_ms() / HOUR_MS);
+        for sql in [
+            "ALTER TABLE pull_total DROP COLUMN patched_bytes".to_owned(),
+            "DELETE FROM _sqlx_migrations WHERE version = 49".to_owned(),
+            format!(
+                "INSERT INTO pull_total VALUES ('traffic', 1, {hour}, 'r.test/app', 0, 1, 2, 3, 4)"
+            ),
+        ] {
+            fetch(&mut tx, sql, vec![]).await.unwrap();
+        }
+        tx.commit(&database).await.unwrap();
+        database.close().await;
+        let history = PullHistory::new(test_db.open().await);
+        assert_eq!(savings(&history).await.total.counts(), [1, 2, 3, 4, 0]);
+    }
+}
+
+#[tokio::test]
 async fn a_database_from_before_pulls_keeps_its_rows_and_takes_reports() {
     for test_db in TestDatabase::each() {
         let database = test_db.open().await;
@@ -409,7 +433,7 @@ async fn a_database_from_before_pulls_keeps_its_rows_and_takes_reports() {
         }
         fetch(
             &mut tx,
-            "DELETE FROM _sqlx_migrations WHERE version = 46",
+            "DELETE FROM _sqlx_migrations WHERE version IN (46, 49)",
             vec![],
         )
         .await

@@ -43,16 +43,17 @@ macro_rules! capped_sum {
 
 const UPSERT: &str = concat!(
     "INSERT INTO pull_total
-    (kind, hours, first_hour, name, private, pulls, served_bytes, upstream_bytes, cross_zone_bytes) VALUES ?
+    (kind, hours, first_hour, name, private, pulls, served_bytes, upstream_bytes, cross_zone_bytes, patched_bytes) VALUES ?
     ON CONFLICT (kind, hours, first_hour, name) DO UPDATE SET private = pull_total.private * excluded.private",
     capped_sum!("pulls"),
     capped_sum!("served_bytes"),
     capped_sum!("upstream_bytes"),
     capped_sum!("cross_zone_bytes"),
+    capped_sum!("patched_bytes"),
 );
 /// What follows the hour, the name and `private` in a query for a period.
 const SUMS: &str = "CAST(SUM(pulls) AS BIGINT), CAST(SUM(served_bytes) AS BIGINT),
-    CAST(SUM(upstream_bytes) AS BIGINT), CAST(SUM(cross_zone_bytes) AS BIGINT)
+    CAST(SUM(upstream_bytes) AS BIGINT), CAST(SUM(cross_zone_bytes) AS BIGINT), CAST(SUM(patched_bytes) AS BIGINT)
     FROM pull_total WHERE kind = $1 AND hours = $2 AND first_hour >= $3 AND first_hour < $4";
 
 pub(super) async fn add(
@@ -116,7 +117,7 @@ async fn merge_smallest(
     let sql = format!(
         "DELETE {named} AND name NOT IN
             (SELECT name {named} ORDER BY served_bytes + upstream_bytes + pulls DESC, name LIMIT $4)
-        RETURNING first_hour, '', private, pulls, served_bytes, upstream_bytes, cross_zone_bytes"
+        RETURNING first_hour, '', private, pulls, served_bytes, upstream_bytes, cross_zone_bytes, patched_bytes"
     );
     let values = vec![
         kind.as_str().into(),
@@ -197,7 +198,7 @@ fn parse(kind: TotalKind, rows: &[AnyRow]) -> Result<Vec<NamedTotal>, sqlx::Erro
             hour: number(0)?,
             name: row.try_get(1)?,
             private: number(2)? != 0,
-            sums: TrafficSums::new([number(3)?, number(4)?, number(5)?, number(6)?]),
+            sums: TrafficSums::new([number(3)?, number(4)?, number(5)?, number(6)?, number(7)?]),
         })
     };
     rows.iter().map(total).collect()

@@ -47,6 +47,8 @@ pub struct TrafficSums {
     pub upstream_bytes: u64,
     /// Bytes that nodes got from nodes in other zones.
     pub cross_zone_bytes: u64,
+    /// Bytes that patches from a relay have saved. They are a part of `saved_bytes`.
+    pub patched_bytes: u64,
     /// `served_bytes` less `upstream_bytes`; negative if nodes read more than clients pulled.
     pub saved_bytes: i64,
     /// `saved_bytes` less `cross_zone_bytes`: how much less traffic entered zones.
@@ -163,6 +165,7 @@ impl NamedTotal {
                 total.served.total(),
                 fetched.registry,
                 fetched.across_zones(),
+                fetched.patch,
             ]),
         }
     }
@@ -175,7 +178,7 @@ impl NamedTotal {
             hour: total.hour,
             name: name.unwrap_or_default(),
             private: false,
-            sums: TrafficSums::new([total.pulls, 0, 0, 0]),
+            sums: TrafficSums::new([total.pulls, 0, 0, 0, 0]),
         })
     }
 }
@@ -200,7 +203,15 @@ pub(super) fn summed(totals: &[NamedTotal], bucket: impl Fn(u64) -> u64) -> Vec<
 }
 
 impl TrafficSums {
-    pub(super) fn new([pulls, served_bytes, upstream_bytes, cross_zone_bytes]: [u64; 4]) -> Self {
+    pub(super) fn new(
+        [
+            pulls,
+            served_bytes,
+            upstream_bytes,
+            cross_zone_bytes,
+            patched_bytes,
+        ]: [u64; 5],
+    ) -> Self {
         let saved_bytes = 0_i64
             .saturating_add_unsigned(served_bytes)
             .saturating_sub_unsigned(upstream_bytes);
@@ -209,6 +220,7 @@ impl TrafficSums {
             served_bytes,
             upstream_bytes,
             cross_zone_bytes,
+            patched_bytes,
             saved_bytes,
             zone_saved_bytes: saved_bytes.saturating_sub_unsigned(cross_zone_bytes),
         }
@@ -216,7 +228,7 @@ impl TrafficSums {
 
     /// The saving by the nodes' counters, which know neither pulls nor zones.
     pub(crate) fn of_bytes(served_bytes: u64, upstream_bytes: u64) -> Self {
-        Self::new([0, served_bytes, upstream_bytes, 0])
+        Self::new([0, served_bytes, upstream_bytes, 0, 0])
     }
 
     /// The saving, or 0 if it is negative.
@@ -231,12 +243,13 @@ impl TrafficSums {
     }
 
     /// What [`Self::new`] takes.
-    pub(super) fn counts(self) -> [u64; 4] {
+    pub(super) fn counts(self) -> [u64; 5] {
         [
             self.pulls,
             self.served_bytes,
             self.upstream_bytes,
             self.cross_zone_bytes,
+            self.patched_bytes,
         ]
     }
 
@@ -343,8 +356,12 @@ fn savings_text(total: TrafficSums, period: &str) -> String {
         ),
         _ => format!("; {crossed} crossed zones"),
     };
+    let patches = match total.patched_bytes {
+        0 => String::new(),
+        patched => format!("; patches saved {}", size_text(patched)),
+    };
     format!(
-        "Saved {saved} {period}: clients got {served}, mirrors read {upstream} from registries{zones}."
+        "Saved {saved} {period}: clients got {served}, mirrors read {upstream} from registries{patches}{zones}."
     )
 }
 

@@ -211,6 +211,7 @@ fn source_text(source: ByteSource) -> &'static str {
         ByteSource::Seed => "seeds",
         ByteSource::SeedOtherZone => "seeds in other zones",
         ByteSource::Registry => "the registry",
+        ByteSource::Patch => "earlier layers, by a patch",
     }
 }
 
@@ -223,6 +224,7 @@ pub fn source_label(source: ByteSource) -> &'static str {
         ByteSource::Seed => "seed",
         ByteSource::SeedOtherZone => "seed (other zone)",
         ByteSource::Registry => "registry",
+        ByteSource::Patch => "saved by a patch",
     }
 }
 

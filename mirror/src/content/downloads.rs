@@ -15,6 +15,7 @@ mod parent;
 pub(crate) mod pass_through;
 mod priority;
 pub(crate) mod read;
+mod relayed;
 mod restore;
 mod scope;
 pub mod shared;
@@ -49,6 +50,7 @@ use crate::content::blocked::Blocklist;
 use crate::content::pulls::{MeteredDownload, PullRecorder};
 use crate::content::store::{ContentStore, PartialContent, StoreError, StoredContent};
 use crate::sources::bandwidth::{Bandwidth, BandwidthLimit, SharedPriority};
+use crate::sources::relay::RelayClient;
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use crate::sources::swarm::{Peers, SwarmHandle};
 use crate::sources::upstream::Upstreams;
@@ -59,6 +61,7 @@ pub use follower::DownloadFollower;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
 pub use priority::ClientActivity;
+use relayed::RelayedDownload;
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
 use shared::{SharedDownload, SharedDownloadPhase};
@@ -106,7 +109,7 @@ impl From<ByteSource> for ServedFrom {
             ByteSource::Store => Self::Store,
             ByteSource::SameZone | ByteSource::OtherZone => Self::Peer,
             ByteSource::Seed | ByteSource::SeedOtherZone => Self::Seed,
-            ByteSource::Registry => Self::Upstream,
+            ByteSource::Registry | ByteSource::Patch => Self::Upstream,
         }
     }
 }
@@ -192,6 +195,8 @@ pub struct DownloadDependencies {
     pub store: ContentStore,
     pub kind: StoreKind,
     pub upstreams: Upstreams,
+    /// `None` unless the node is part of a site.
+    pub relay: Option<RelayClient>,
     /// Finds other nodes that hold the content.
     pub swarm: SwarmHandle,
     /// The client for requests to other nodes.
@@ -593,7 +598,11 @@ impl Downloads {
         let meter = self.measure(*digest, origin);
         let shared = Arc::new(SharedDownload::new(*digest, partial, meter.meter()));
         meter.received(ByteSource::Store, shared.held_bytes());
-        shared.view().follows_mismatch = self.inner.mismatched.lock().contains(digest);
+        let follows_mismatch = self.inner.mismatched.lock().contains(digest);
+        shared.view().follows_mismatch = follows_mismatch;
+        // Without a key, no access can be proved.
+        let has_relay = !follows_mismatch && !matches!(scope, DownloadScope::Node);
+        let relay = parts.relay.clone().filter(|_| has_relay);
         let (events, incoming) = mpsc::channel(driver::EVENTS);
         let (stops, stopped) = mpsc::channel(1);
         let live = RunningDownload {
@@ -611,6 +620,8 @@ impl Downloads {
             stops,
             // The upstream reader applies the limits itself, so that the meter shows when it is throttled.
             upstreams: parts.upstreams.clone().limited(unlimited),
+            relayed: relay.map(RelayedDownload::new).map(Arc::new),
+            store: parts.store.clone(),
             swarm: parts.swarm.clone(),
             peers: scope.client(&parts.peers),
             task: scope.task(digest),

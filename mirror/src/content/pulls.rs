@@ -223,6 +223,7 @@ fn log(record: &PullRecord) {
         from_seed = any(bytes.seed),
         from_seed_other_zone = any(bytes.seed_other_zone),
         from_registry = any(bytes.registry),
+        saved_by_patch = any(bytes.patch),
         problem = record.problem.map(|problem| problem.as_str()),
         detail = Some(record.detail.as_str()).filter(|detail| !detail.is_empty()),
         remedy = (record.outcome == PullOutcome::Bypassed).then_some("see darner pulls bypassed"),

@@ -98,13 +98,18 @@ impl RuntimeContent {
         upstreams: Upstreams,
     ) -> Self {
         let max_open = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
+        let origins = RuntimeBlobOrigins::load(data_dir);
+        let labels: Arc<[_]> = origins.labels().into();
+        for store in std::iter::once(&public).chain(private.as_ref().map(PrivateLinks::store)) {
+            store.runtime_evidence().set_labels(labels.clone());
+        }
         Self {
             folder: RuntimeFolder::new(folder),
             public,
             private,
             upstreams,
             files: HashMap::new(),
-            origins: RuntimeBlobOrigins::load(data_dir),
+            origins,
             retention: LayerRetention::default(),
             has_scanned: false,
             not_public: Arc::default(),
@@ -150,12 +155,18 @@ impl RuntimeContent {
     /// Returns when the runtime has the file of a blob that was passed through. A runtime that discards layers removes it soon.
     async fn passed_blob_arrived(&self) {
         loop {
-            let passing = self.stores().map(|it| Box::pin(it.runtime_evidence().any_expected()));
+            let passing = self
+                .stores()
+                .map(|it| Box::pin(it.runtime_evidence().any_expected()));
             select_all(passing).await;
             tokio::time::sleep(ARRIVAL_INTERVAL).await;
-            let expected = self.stores().flat_map(|it| it.runtime_evidence().expected());
+            let expected = self
+                .stores()
+                .flat_map(|it| it.runtime_evidence().expected());
             let unseen = expected.filter(|digest| !self.files.contains_key(digest));
-            let paths: Vec<_> = unseen.map(|it| self.folder.blobs().join(it.hex())).collect();
+            let paths: Vec<_> = unseen
+                .map(|it| self.folder.blobs().join(it.hex()))
+                .collect();
             let is_there = tokio::task::spawn_blocking(move || paths.iter().any(|it| it.exists()));
             if is_there.await.unwrap_or(true) {
                 return;

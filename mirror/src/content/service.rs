@@ -12,6 +12,7 @@
 //! | [`files`] | describe a file by digest or by URL, `put` a file into the cluster, and list the `holders` of a digest |
 //! | [`imports`] | describe the content of imported images, and keep copies of it |
 //! | [`referrers`] | hold lists of referrers for an outage, and list those of imported images |
+//! | [`relay`] | on a relay, give sites blobs and patches |
 //! | [`open`] | read ranges of content for a client |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
@@ -27,6 +28,7 @@ pub(crate) mod pass_through;
 mod peek;
 mod private;
 mod referrers;
+pub(crate) mod relay;
 mod resolution;
 mod resolve;
 mod resolve_call;

@@ -24,7 +24,7 @@ use crate::cache::LazyCache;
 use crate::content::access::links::{PrivateLinks, PrivateReadPermit};
 use crate::content::downloads::read::{self, ReadError};
 use crate::content::downloads::{DownloadScope, Downloads};
-use crate::content::store::{StoreEvent, StoredContent};
+use crate::content::store::{ContentStore, StoreEvent, StoredContent};
 use crate::sources::swarm::SwarmKey;
 use crate::sources::swarm::sessions::SessionInput;
 use offers::{PrivateOffer, PrivateOffers, SampleSource};
@@ -176,10 +176,8 @@ impl PrivateSharing {
         }
         for (repository, link) in parts.store.links_to(&digest) {
             if link.media_type == sample::WITHOUT_RANGES
-                && let Ok(start) = blob.read(0..SEARCHED_START).await
-                && let Some(sample) = sample::in_start(&start)
+                && let Some(key) = key_of_stored(&parts.store, &repository, &blob).await
             {
-                let key = SwarmKey::derive(&repository.registry, (&digest, blob.size()), sample);
                 self.offer(digest, &key, SampleSource::Store(repository.registry));
             }
         }
@@ -266,6 +264,30 @@ impl PrivateSharing {
         bytes.truncate(length);
         Ok((body.ranged, bytes))
     }
+}
+
+/// The key that a node derives from the repository's sample of this stored blob.
+pub(in crate::content) async fn key_of_stored(
+    store: &ContentStore,
+    repository: &Repository,
+    blob: &StoredContent,
+) -> Option<SwarmKey> {
+    let named = (&blob.digest(), blob.size());
+    let link = store.link(repository, named.0);
+    if link.is_some_and(|link| link.media_type == sample::WITHOUT_RANGES) {
+        let start = blob.read(0..SEARCHED_START).await.ok()?;
+        return Some(SwarmKey::derive(
+            &repository.registry,
+            named,
+            sample::in_start(&start)?,
+        ));
+    }
+    let (offset, bytes) = stored_sample(blob).await?;
+    Some(SwarmKey::derive(
+        &repository.registry,
+        named,
+        (offset, &bytes),
+    ))
 }
 
 async fn stored_sample(blob: &StoredContent) -> Option<(u64, Bytes)> {

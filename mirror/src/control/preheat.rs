@@ -37,6 +37,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::content::service::ContentService;
+use crate::content::service::relay::RelayService;
 use crate::sources::bandwidth::BandwidthLimit;
 use crate::sources::upstream::Upstreams;
 
@@ -51,6 +52,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub(crate) struct Preheater {
     content: ContentService,
+    /// `None` unless this mirror is a relay.
+    relay: Option<RelayService>,
     upstreams: Upstreams,
     /// The socket of the unpacker.
     unpacker: PathBuf,
@@ -67,9 +70,15 @@ struct OrderBoard {
 }
 
 impl Preheater {
-    pub(crate) fn new(content: ContentService, upstreams: Upstreams, unpacker: PathBuf) -> Self {
+    pub(crate) fn new(
+        content: ContentService,
+        relay: Option<RelayService>,
+        upstreams: Upstreams,
+        unpacker: PathBuf,
+    ) -> Self {
         Self {
             content,
+            relay,
             upstreams,
             unpacker,
             pinned: Arc::default(),
@@ -237,6 +246,9 @@ impl Preheater {
         }
         for content in wanted.manifests.iter().chain(wanted.blobs.values()) {
             self.content.require_stored(content)?;
+        }
+        if let Some(relay) = &self.relay {
+            wanted.blobs.values().for_each(|blob| relay.prepare(blob));
         }
         Ok(wanted.progress(&self.content, &completed))
     }

@@ -6,14 +6,14 @@ use crate::wire;
 
 /// An enum of keys, and a struct with a number for each key. Sums saturate.
 macro_rules! amounts {
-    ($(#[$doc:meta])* $name:ident by $key:ident { $($(#[$field_doc:meta])* $field:ident: $variant:ident = $text:tt,)* }) => {
+    ($(#[$doc:meta])* $name:ident by $key:ident { $($(#[$field_doc:meta])* $field:ident: $variant:ident = $text:tt $([$attribute:meta])?,)* }) => {
         named_enum! { $key { $($(#[$field_doc])* $variant = $text,)* } }
 
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
         #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
         pub struct $name {
-            $($(#[$field_doc])* pub $field: u64,)*
+            $($(#[$field_doc])* $(#[$attribute])? pub $field: u64,)*
         }
 
         impl $name {
@@ -100,8 +100,10 @@ amounts! {
         seed: Seed = "seed",
         /// From seeds in other zones.
         seed_other_zone: SeedOtherZone = "seed_other_zone",
-        /// The node read them upstream.
+        /// The node read them upstream, or from its relay.
         registry: Registry = "registry",
+        /// The node rebuilt them from an earlier layer, so a relay's patch has saved them.
+        patch: Patch = "patch" [serde(default)],
     }
 }
 

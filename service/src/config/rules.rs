@@ -31,6 +31,7 @@ pub(super) fn check(
     wildcard_has_advertise(command, settings, file, reader);
     one_database(settings, file, reader);
     one_identity(settings, file, reader);
+    one_end_of_a_relay(settings, file, reader);
     labels_fit_gossip(command, settings, file, reader);
 }
 
@@ -40,6 +41,22 @@ fn one_database(settings: &Settings, file: Option<&Path>, reader: &SettingsReade
         let message = "and [manager] database are both set: a manager has one database".to_owned();
         reader.fault_of("manager.postgres_url_file", file, message);
     }
+}
+
+fn one_end_of_a_relay(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
+    let relay = &settings.relay;
+    let (setting, message) = match (relay.listen, &relay.address, &relay.key) {
+        (Some(_), Some(_), _) => (
+            "relay.address",
+            "and [relay] listen are both set: a mirror is either a relay or part of a site",
+        ),
+        (Some(_), _, None) | (_, Some(_), None) if !reader.is_bad("relay.key_file") => (
+            "relay.key_file",
+            "must be set: make a key with `openssl rand -hex 32`, and give the same file to the relay and its sites",
+        ),
+        _ => return,
+    };
+    reader.fault_of(setting, file, message.to_owned());
 }
 
 fn one_identity(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {

@@ -13,8 +13,8 @@ use super::{ProcessCommand, Sources, oidc, parse, pins, routes, upstreams};
 use crate::settings::{
     AdminSettings, GossipSettings, IdentityFiles, IdentitySettings, KubernetesSettings,
     LimitsSettings, LogSettings, ManagerSettings, MirrorSettings, ModelsSettings, NodeSettings,
-    PiecesSettings, ProxyAuthority, ProxySettings, RegistrySettings, RuntimesSettings,
-    SchedulerSettings, Settings, ShutdownSettings, StoreSettings,
+    PiecesSettings, ProxyAuthority, ProxySettings, RegistrySettings, RelaySettings,
+    RuntimesSettings, SchedulerSettings, Settings, ShutdownSettings, StoreSettings,
 };
 
 const REGISTRY_PORT: u16 = 7420;
@@ -66,6 +66,7 @@ pub(super) fn read(
     let pins = pins::read(top.take("pin"), reader);
     let proxy = proxy(top.section("proxy"), sources.file.as_deref(), reader);
     let models = models(top.section("models"));
+    let relay = relay(top.section("relay"));
     let pieces = pieces(top.section("pieces"), command);
     let scheduler = scheduler(top.section("scheduler"), command);
     let manager = manager(top.section("manager"), command);
@@ -90,6 +91,7 @@ pub(super) fn read(
         pins,
         proxy,
         models,
+        relay,
         pieces,
         scheduler,
         manager,
@@ -329,6 +331,18 @@ fn models(mut section: Section<'_>) -> ModelsSettings {
     let listen = section.read("listen", parse::socket);
     section.close();
     ModelsSettings { listen }
+}
+
+fn relay(mut section: Section<'_>) -> RelaySettings {
+    let listen = section.read("listen", parse::socket);
+    let address = section.read("address", parse::advertised);
+    let key = section.read("key_file", parse::seal_key);
+    section.close();
+    RelaySettings {
+        listen,
+        address,
+        key,
+    }
 }
 
 fn limits(mut section: Section<'_>) -> LimitsSettings {

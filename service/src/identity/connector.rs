@@ -5,6 +5,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use darner_proto::id::HostId;
 use darner_proto::timeouts;
@@ -30,6 +31,7 @@ pub struct Connector {
     roles: &'static [PeerRole],
     /// The only host to accept, if it is known beforehand.
     only: Option<HostId>,
+    connect_timeout: Duration,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +78,7 @@ impl Connector {
             protocol,
             roles,
             only: None,
+            connect_timeout: timeouts::CONNECT,
         }
     }
 
@@ -83,6 +86,14 @@ impl Connector {
     pub fn only(self, id: HostId) -> Self {
         Self {
             only: Some(id),
+            ..self
+        }
+    }
+
+    /// For a host outside the cluster, which may take longer to accept a connection.
+    pub fn waiting(self, connect_timeout: Duration) -> Self {
+        Self {
+            connect_timeout,
             ..self
         }
     }
@@ -107,7 +118,7 @@ impl Connector {
     async fn connect(&self, authority: &Authority) -> Result<PeerStream, ConnectError> {
         let host = authority.host().trim_matches(['[', ']']);
         let port = authority.port_u16().ok_or(ConnectError::Address)?;
-        let tcp = timeout(timeouts::CONNECT, TcpStream::connect((host, port))).await;
+        let tcp = timeout(self.connect_timeout, TcpStream::connect((host, port))).await;
         let tcp = tcp.map_err(|_| ConnectError::Timeout)?;
         let tcp = tcp.map_err(ConnectError::Tcp)?;
         if let Err(error) = tcp.set_nodelay(true) {

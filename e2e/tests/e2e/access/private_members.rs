@@ -3,17 +3,14 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use aws_lc_rs::hmac;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
+use darner_e2e::blob_key::{BlobKey, SAMPLE};
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::test_member::{Port, TestMember};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{machine, wait};
-use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::Role;
 use darner_proto::peer::{Availability, KEY_PROOF, PATH_PREFIX, PRIVATE_PREFIX};
@@ -21,39 +18,11 @@ use darner_proto::piece_map::PieceSigner;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, NodeMessage, SchedulerMessage};
 use darner_proto::wire;
-use darner_service::identity::TlsSessionId;
 use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use prost::Message as _;
 
 const TOKEN: &str = "token-of-alice";
-const SAMPLE: u64 = 2048;
-
-/// The key of a private blob, derived here once more: nodes of different versions must agree on it.
-struct BlobKey([u8; 32]);
-
-impl BlobKey {
-    fn derive(digest: &Digest, size: u64, sample: &[u8]) -> Self {
-        let (offset, size) = ((size - SAMPLE).to_be_bytes(), size.to_be_bytes());
-        let parts = [NAME.as_bytes(), &digest.to_wire(), &size, &offset, sample];
-        Self(mac(b"darner private blob v1", &parts))
-    }
-
-    fn task(&self) -> Digest {
-        Digest::private_task(&mac(&self.0, &[b"task"]))
-    }
-
-    fn child_proof(&self, session: &TlsSessionId) -> String {
-        STANDARD_NO_PAD.encode(mac(&self.0, &[b"child", &session.0]))
-    }
-}
-
-fn mac(key: &[u8], parts: &[&[u8]]) -> [u8; 32] {
-    let with_length = |part: &&[u8]| [&(part.len() as u64).to_be_bytes()[..], part].concat();
-    let message: Vec<_> = parts.iter().flat_map(with_length).collect();
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &message);
-    std::array::from_fn(|at| tag.as_ref()[at])
-}
 
 struct PrivateLayerScene {
     upstream: TestUpstream,

@@ -72,7 +72,7 @@ async fn the_database_stops_growing_with_five_thousand_nodes() {
     let savings = savings(&history).await;
     assert_eq!(
         savings.total.counts(),
-        [2 * NODES, 2 * NODES * 8 * MIB, 0, 0]
+        [2 * NODES, 2 * NODES * 8 * MIB, 0, 0, 0]
     );
     assert_eq!(savings.others.pulls, 2 * NODES - 10);
 }

@@ -22,13 +22,14 @@ use tokio_util::sync::CancellationToken;
 use super::buffers::{Buffer, Buffers};
 use super::metrics::DownloadMetrics;
 use super::priority::ClientActivity;
+use super::relayed::RelayedDownload;
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
 use super::state::{DownloadAction, DownloadEvent, DownloadState, Leeway};
 use super::upstream_totals::UpstreamIntake;
 use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
-use crate::content::store::StoreError;
+use crate::content::store::{ContentStore, StoreError};
 use crate::sources::bandwidth::{Bandwidth, SharedPriority};
 use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
 use crate::sources::swarm::{Peers, SwarmHandle};
@@ -54,6 +55,8 @@ pub(super) struct DownloadContext {
     pub(super) events: mpsc::Sender<DownloadEvent>,
     pub(super) stops: mpsc::Sender<DownloadFailure>,
     pub(super) upstreams: Upstreams,
+    pub(super) relayed: Option<Arc<RelayedDownload>>,
+    pub(super) store: ContentStore,
     pub(super) swarm: SwarmHandle,
     pub(super) peers: Peers,
     pub(super) buffers: Buffers,
@@ -120,6 +123,15 @@ impl DownloadContext {
             .await
     }
 
+    /// Waits until the limits allow `bytes` more from outside the cluster.
+    pub(super) async fn upstream_limits(&self, bytes: u64) {
+        let upstream = self.bandwidth.upstream.take(bytes);
+        self.meter
+            .during(Bottleneck::UPSTREAM_LIMIT, upstream)
+            .await;
+        self.download_limits(bytes).await;
+    }
+
     /// Waits until the limits on all that the node downloads, and on this download, allow `bytes` more.
     pub(super) async fn download_limits(&self, bytes: u64) {
         let of_node = self.bandwidth.download.take(bytes);
@@ -135,6 +147,11 @@ impl DownloadContext {
             let bytes = self.shared.geometry.bytes_of(*index);
             self.metrics.piece(from.into(), bytes.end - bytes.start);
             total += bytes.end - bytes.start;
+        }
+        if let (Some(relayed), ByteSource::Registry) = (&self.relayed, from) {
+            let saved = relayed.take_saved(total);
+            self.meter.received(ByteSource::Patch, saved);
+            total -= saved;
         }
         self.meter.received(from, total);
         self.shared
@@ -244,8 +261,11 @@ pub(super) async fn run(
     origins
 }
 
-/// Makes the next read go to the registries themselves instead of their configured mirrors.
+/// Makes the next read go to the registries themselves instead of their configured mirrors, or the relay.
 fn back_off_from_mirrors(context: &DownloadContext) {
+    if let Some(relayed) = &context.relayed {
+        relayed.mismatched();
+    }
     let read_at = context.shared.view().read_at.clone();
     for repository in repositories(&read_at) {
         if let Some(upstream) = context.upstreams.get(&repository.registry) {

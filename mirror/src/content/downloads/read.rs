@@ -24,6 +24,7 @@ use futures_util::{FutureExt as _, poll};
 use super::DownloadFailure;
 use super::buffers::Buffer;
 use super::driver::DownloadContext;
+use super::relayed::{RelayedOpening, RelayedRead};
 use super::state::DownloadEvent;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
@@ -60,7 +61,9 @@ pub(super) async fn read(
     let mut rooms = origins
         .iter()
         .map(|origin| context.upstreams.has_room(origin));
-    if is_additional && !rooms.any(|room| room) {
+    let of_repository = origins.iter().any(|origin| origin.repository().is_some());
+    let relayed = context.relayed.as_ref().filter(|_| of_repository);
+    if is_additional && (!rooms.any(|room| room) || relayed.is_some_and(|it| it.may_be_patched())) {
         return context.send(DownloadEvent::NoRoom { read }).await;
     }
     let _reading = context.intake.begin();
@@ -367,7 +370,7 @@ impl UpstreamRangeReader {
         &mut self,
         origin: &ContentOrigin,
     ) -> Result<Option<UpstreamError>, ReadError> {
-        let body = self.open(origin).await?;
+        let (body, is_relayed) = self.open(origin).await?;
         self.context.shared.change(|view| {
             if !view.read_at.contains(origin) {
                 view.read_at.push(origin.clone());
@@ -400,8 +403,10 @@ impl UpstreamRangeReader {
                 Ok(chunk) => chunk,
                 Err(error) => return Ok(Some(error)),
             };
-            self.received(chunk.len() as u64).await;
-            self.throttle(chunk.len() as u64).await;
+            if !is_relayed {
+                self.received(chunk.len() as u64).await;
+                self.context.upstream_limits(chunk.len() as u64).await;
+            }
             let skipped = skip.min(chunk.len() as u64);
             skip -= skipped;
             // At most the chunk's length, so it fits.
@@ -422,18 +427,28 @@ impl UpstreamRangeReader {
         self.end = shared.geometry.size();
     }
 
-    /// Waits until the bandwidth limits allow `bytes` more.
-    async fn throttle(&self, bytes: u64) {
-        let DownloadContext {
-            bandwidth, meter, ..
-        } = &*self.context;
-        let upstream = bandwidth.upstream.take(bytes);
-        meter.during(Bottleneck::UPSTREAM_LIMIT, upstream).await;
-        self.context.download_limits(bytes).await;
+    /// Opens the rest of the range, and says whether the relay sends it.
+    async fn open(&self, origin: &ContentOrigin) -> Result<(BlobBody, bool), ReadError> {
+        let (Some(download), Some(repository)) = (&self.context.relayed, origin.repository())
+        else {
+            return Ok((self.open_upstream(origin).await?, false));
+        };
+        let read = RelayedRead {
+            context: self.context.clone(),
+            download: download.clone(),
+            repository: repository.clone(),
+        };
+        match Box::pin(read.open(self.offset..self.end)).await {
+            RelayedOpening::Body(body) => Ok((body, true)),
+            RelayedOpening::Registry(relay_is_back) => {
+                let body = self.open_upstream(origin).await?;
+                let stream = body.stream.take_until(relay_is_back).boxed();
+                Ok((BlobBody { stream, ..body }, false))
+            }
+        }
     }
 
-    /// Opens the rest of the range upstream.
-    async fn open(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
+    async fn open_upstream(&self, origin: &ContentOrigin) -> Result<BlobBody, ReadError> {
         let upstreams = &self.context.upstreams;
         let upstream = origin
             .repository()

@@ -29,6 +29,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
     Downloads::new(DownloadDependencies {
         store: ContentStore::open(options, &metrics).unwrap(),
         upstreams: Upstreams::new(&[], &metrics, &shutdown).unwrap(),
+        relay: None,
         swarm,
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
         buffers: Buffers::new(&metrics),

@@ -72,6 +72,21 @@ impl ContentStore {
         blobs
     }
 
+    /// The blobs of a repository, held or not, the most recently linked first. Those that only the runtime has pulled come last.
+    pub(crate) fn blobs_of(&self, repository: &Repository) -> Vec<Digest> {
+        let records = self.inner.records.lock();
+        let of_repository = records.repositories.get(repository);
+        let links = of_repository.into_iter().flat_map(|records| &records.links);
+        let blobs = links.filter(|(_, link)| !link.record.manifest);
+        let mut blobs: Vec<_> = blobs.map(|(digest, link)| (link.set_at, *digest)).collect();
+        drop(records);
+        blobs.sort_unstable();
+        let linked = blobs.into_iter().rev().map(|(_, digest)| digest);
+        linked
+            .chain(self.runtime_evidence().pulled_from(repository))
+            .collect()
+    }
+
     /// The public repositories of a registry, and when upstream last allowed anonymous access.
     pub fn public_repositories(&self, registry: &RegistryName) -> Vec<(Repository, u64)> {
         let records = self.inner.records.lock();

@@ -63,7 +63,7 @@ impl StoredContent {
         blocking(move || content.read_now(range)).await?
     }
 
-    pub(super) fn read_now(&self, range: Range<u64>) -> Result<Bytes, StoreError> {
+    pub(crate) fn read_now(&self, range: Range<u64>) -> Result<Bytes, StoreError> {
         self.check(&range)?;
         disk::read(&self.file, range)
             .map(Bytes::from)

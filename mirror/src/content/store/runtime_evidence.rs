@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use darner_proto::digest::Digest;
-use darner_proto::name::RegistryName;
+use darner_proto::name::{RegistryName, Repository};
 use darner_proto::piece_map::PieceRun;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -18,6 +19,8 @@ pub(crate) struct RuntimeEvidence {
     keeps_layers: AtomicBool,
     expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
     added: Notify,
+    /// The blobs that the runtime had before this process, with their repositories.
+    labels: OnceLock<Arc<[(Digest, Repository)]>>,
 }
 
 /// A blob that has reached the runtime with a verified digest, and of which the store has no copy.
@@ -34,6 +37,15 @@ impl RuntimeEvidence {
 
     pub(crate) fn set_keeps_layers(&self, keeps: bool) {
         self.keeps_layers.store(keeps, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_labels(&self, labels: Arc<[(Digest, Repository)]>) {
+        self.labels.get_or_init(|| labels);
+    }
+
+    pub(super) fn pulled_from(&self, repository: &Repository) -> impl Iterator<Item = Digest> {
+        let labels = self.labels.get().into_iter().flat_map(|all| all.iter());
+        labels.filter(move |it| it.1 == *repository).map(|it| it.0)
     }
 
     pub(crate) fn expect(&self, digest: Digest, blob: PassedBlob) {

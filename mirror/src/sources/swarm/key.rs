@@ -27,6 +27,8 @@ pub struct SwarmKey {
 pub enum Prover {
     Child,
     Parent,
+    /// A node that reads through a relay.
+    Site,
 }
 
 impl SwarmKey {
@@ -62,16 +64,20 @@ impl SwarmKey {
     }
 
     pub fn is_proved(&self, prover: Prover, session: &TlsSessionId, headers: &HeaderMap) -> bool {
-        let expected = self.proof(prover, session);
-        headers.get(KEY_PROOF).is_some_and(|proof| {
-            constant_time::verify_slices_are_equal(proof.as_bytes(), expected.as_bytes()).is_ok()
-        })
+        let proof = headers.get(KEY_PROOF);
+        proof.is_some_and(|proof| self.is_proof(prover, session, proof.as_bytes()))
     }
 
-    fn proof(&self, prover: Prover, session: &TlsSessionId) -> String {
+    pub fn is_proof(&self, prover: Prover, session: &TlsSessionId, proof: &[u8]) -> bool {
+        let expected = self.proof(prover, session);
+        constant_time::verify_slices_are_equal(proof, expected.as_bytes()).is_ok()
+    }
+
+    pub fn proof(&self, prover: Prover, session: &TlsSessionId) -> String {
         let prover: &[u8] = match prover {
             Prover::Child => b"child",
             Prover::Parent => b"parent",
+            Prover::Site => b"site",
         };
         STANDARD_NO_PAD.encode(mac(&self.secret, &[prover, &session.0]))
     }
