@@ -65,6 +65,15 @@ withoutServers:
 # public ones there, and others only with a token that the hub accepts. It uses plain HTTP.
 models: { enabled: false, port: 7426 }
 
+# For sites behind slow links: docs/how-to/sites.md. Near the registry, set `enabled`: the first seed becomes the relay,
+# behind the Service <release>-relay. At a site, set `address` to that Service's host:port. Both need a Secret whose
+# `relay.key` has the same 64 hexadecimal digits.
+relay:
+  enabled: false
+  address: ""
+  keySecret: ""
+  service: { type: LoadBalancer, port: 7427, annotations: {} }
+
 # Mirrors and seeds take their zone and region from their Node, and jobs and pins select nodes by any of its labels.
 nodeLabels: { enabled: true }
 

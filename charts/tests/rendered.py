@@ -63,7 +63,7 @@ def environment(container, address):
 
 def content(file, member):
     """What is in a file of this name, mounted for a process of the role `member`."""
-    if file.endswith(("/cluster.key", "seal_key_file")):
+    if file.endswith(("/cluster.key", "/relay.key", "seal_key_file")):
         return "0f" * 32
     if file.endswith("postgres_url_file"):
         return "postgres://darner:secret@database/darner"
@@ -180,7 +180,10 @@ def check_workload(document, settings):
 
 
 def check_service(document, workloads):
-    selector = document["spec"]["selector"]
+    # Kubernetes gives each pod of a StatefulSet this label.
+    selector = {
+        key: it for key, it in document["spec"]["selector"].items() if key != "statefulset.kubernetes.io/pod-name"
+    }
     pods = [
         workload["spec"]["template"]
         for workload in workloads

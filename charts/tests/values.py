@@ -69,6 +69,19 @@ def ordinary_forms_are_taken() -> None:
     assert tomllib.loads(objects["ConfigMap/darner-settings"]["data"]["mirror.toml"])["store"]["keep_free"] == 25
 
 
+def the_relay_is_one_seed_and_all_nodes_of_a_site_use_it() -> None:
+    def sections(objects: dict[str, dict]) -> list[dict]:
+        files = objects["ConfigMap/darner-settings"]["data"]
+        return [tomllib.loads(files[f"{role}.toml"]).get("relay", {}) for role in ("seed", "mirror")]
+
+    relay = render(f"--values={HERE}/relay.yaml")
+    assert [it.get("listen") for it in sections(relay)] == ["[::]:7427", None]
+    assert "darner-seed-0" in relay["Service/darner-relay"]["spec"]["selector"].values()
+    assert relay["Service/darner-relay"]["metadata"]["annotations"] == {"example.com/pool": "edge"}
+    site = render("--set=relay.address=relay.example.com:7427,relay.keySecret=relay")
+    assert [it["address"] for it in sections(site)] == ["relay.example.com:7427"] * 2
+
+
 def flow(value: dict) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
 
@@ -78,3 +91,4 @@ immutable_fields_stay()
 capacity_follows_the_volume()
 values_reach_their_fields()
 ordinary_forms_are_taken()
+the_relay_is_one_seed_and_all_nodes_of_a_site_use_it()

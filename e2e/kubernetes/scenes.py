@@ -14,6 +14,7 @@ from pathlib import Path
 import benchmark
 import giving_way
 import model_pods
+import relay
 import starts
 import without_registry
 from cluster import (
@@ -473,7 +474,7 @@ def without_servers(cluster):
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
 
 
-scenes += [without_registry.imports] + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
+scenes += [without_registry.imports, relay.relay] + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
 
 
 def is_open(file):

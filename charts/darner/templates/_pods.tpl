@@ -134,7 +134,7 @@ seccompProfile: { type: RuntimeDefault }
     items: [{{ $alone.enabled | ternary "{ key: cluster.key, path: cluster.key }" (printf "{ key: %s, path: token }" $role) }}]
 {{- end }}
 {{- if has $role (list "seed" "mirror") }}
-{{- with include "darner.upstreamFiles" $root | trim }}
+{{- with print (include "darner.upstreamFiles" $root) (include "darner.relayKey" (list $root $role)) | trim }}
 - name: darner-upstreams
   projected:
     sources: {{- . | nindent 6 }}

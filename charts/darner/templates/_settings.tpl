@@ -118,6 +118,17 @@ runtime_content = "/host/containerd/content"
 [runtimes]
 host_root = "/host"
 {{- end }}
+{{- if include "darner.relayKey" . }}
+
+[relay]
+key_file = "/etc/darner-upstreams/relay.key"
+{{- if $root.Values.relay.enabled }}
+listen = "[::]:7427"
+{{- end }}
+{{- with $root.Values.relay.address }}
+address = {{ quote . }}
+{{- end }}
+{{- end }}
 
 {{ include "darner.upstreams" $root }}
 {{- end }}
@@ -202,6 +213,18 @@ password_file = "/etc/darner-upstreams/{{ $index }}/password"
 {{- end }}
 {{- with .ca }}
 - configMap: { name: {{ .configMap | quote }}, items: [{ key: {{ .key | quote }}, path: "{{ $index }}/ca.pem" }] }
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* One more source of that volume, for a relay and for the nodes of a site. Call with (list . "role"). */}}
+{{- define "darner.relayKey" -}}
+{{- $role := index . 1 -}}
+{{- with (index . 0).Values.relay }}
+{{- if or .address (and .enabled (eq $role "seed")) }}
+- secret:
+    name: {{ .keySecret | required "relay.keySecret must name a Secret with relay.key: see docs/how-to/sites.md" | quote }}
+    items: [{ key: relay.key, path: relay.key }]
 {{- end }}
 {{- end }}
 {{- end }}

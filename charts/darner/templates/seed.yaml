@@ -42,6 +42,9 @@ spec:
           ports:
             - { name: pieces, containerPort: 7421 }
             - { name: metrics, containerPort: 7430 }
+            {{- if (.Values.relay).enabled }}
+            - { name: relay, containerPort: 7427 }
+            {{- end }}
       volumes:
         {{- include "darner.volumes" (list . "seed") | nindent 8 }}
         {{- if not .Values.seed.persistence.enabled }}

@@ -1,0 +1,2 @@
+# refused: relay.keySecret must name a Secret
+relay: { address: "relay.example.com:7427" }
