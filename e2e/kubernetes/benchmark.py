@@ -66,17 +66,22 @@ def time_without_pod(cluster: Cluster, image: str, annotation: str | None) -> li
     wait_for("nodes without the image", 60, lambda: not annotation or image not in team("get", "nodes", "-o", "json"))
     old, deleted = pods_by_node(cluster), {}
     team("set", "image", "daemonset/timed", f"app={image}")
+    changed, helpers = time.time(), []
 
     def all_deleted() -> bool:
         present = {it["metadata"]["uid"] for it in pods_by_node(cluster).values()}
         for node in cluster.nodes:
             if old[node.name]["metadata"]["uid"] not in present:
                 deleted.setdefault(node, time.time())
+        if not helpers and json.loads(cluster.api.get("/api/v1/pods?labelSelector=darner/unpack"))["items"]:
+            helpers.append(time.time() - changed)
         return len(deleted) == len(cluster.nodes)
 
     wait_for("the end of the old pods", 600, all_deleted)
     team("rollout", "status", "daemonset/timed", "--timeout=600s")
     seconds = [started_at(cluster, node) - at for node, at in deleted.items()]
+    for began in helpers:
+        print(f"{image}: unpacking ahead began {began:.1f} s after the change", flush=True)
     forget(cluster, image)
     return seconds
 

@@ -360,7 +360,7 @@ fn an_index_is_known_by_the_images_it_lists() {
 fn an_image_has_a_size_once_a_node_holds_all_of_it() {
     let mut catalog = Catalog::default();
     let size = |catalog: &Catalog, name: &str, architecture| {
-        catalog.size_if_held(&name.parse().unwrap(), architecture)
+        catalog.size_if_held(&name.parse().unwrap(), architecture, false)
     };
     let report = |blobs| full_report(vec![held("a", "team/app", true, blobs)], vec![facts("a")]);
     catalog.apply(&node("one"), report(&[true, false, true]));
@@ -373,4 +373,9 @@ fn an_image_has_a_size_once_a_node_holds_all_of_it() {
     );
     assert_eq!(size(&catalog, "team/app", Some("arm64")), None);
     assert_eq!(size(&catalog, "team/app:2", None), None);
+    let public = held("b", "team/open", false, &[true; 3]);
+    catalog.apply(&node("two"), full_report(vec![public], vec![facts("b")]));
+    assert_eq!(size(&catalog, "team/open", None), Some(600));
+    let if_private = |name: &str| catalog.size_if_held(&name.parse().unwrap(), None, true);
+    assert_eq!(["team/app", "team/open"].map(if_private), [Some(600), None]);
 }

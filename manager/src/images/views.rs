@@ -241,7 +241,12 @@ impl Catalog {
     }
 
     /// The bytes of the image of this name, if a node holds all of it. Without `architecture`, any platform counts.
-    pub fn size_if_held(&self, name: &ImageName, architecture: Option<&str>) -> Option<u64> {
+    pub fn size_if_held(
+        &self,
+        name: &ImageName,
+        architecture: Option<&str>,
+        must_be_private: bool,
+    ) -> Option<u64> {
         let repository = &name.repository;
         let is_named = |image: &&CatalogImage| match &name.reference {
             Reference::Tag(tag) => self.tags_of(image, repository).contains(&tag.to_string()),
@@ -250,6 +255,7 @@ impl Catalog {
             }
         };
         let held = self.images_of(repository).filter(|it| it.complete > 0);
+        let held = held.filter(|it| it.key.private || !must_be_private);
         let facts = held.filter(is_named).filter_map(|it| it.facts.as_ref());
         // An image outside an index runs wherever it is pulled, and may name no platform.
         let fitting = facts.filter(|facts| {

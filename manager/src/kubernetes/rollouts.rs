@@ -29,7 +29,7 @@ pub(super) enum SeedProgress {
     Held(u64),
     /// The seeds lack credentials, or there are none.
     Unable,
-    /// As [`SeedProgress::Unable`], but a mirror holds an image of that name whole, with this size.
+    /// The seeds do not hold it, but a mirror holds an image of that name whole, with this size.
     OnMirror(u64),
 }
 

@@ -31,19 +31,22 @@ impl ImageSeeder {
         }
     }
 
+    /// A private image on a mirror does not wait for the seeds, which may take several seconds to say that they lack credentials. A
+    /// public one waits, so that its pulls need no pull secret.
     pub(super) fn progress(&self, image: &AwaitedImage) -> SeedProgress {
-        match self.progress.get(image).copied() {
-            Some(SeedProgress::Unable) => self
-                .size_on_mirrors(image)
-                .map_or(SeedProgress::Unable, SeedProgress::OnMirror),
-            progress => progress.unwrap_or(SeedProgress::Fetching),
+        let of_seeds = self.progress.get(image).copied();
+        match of_seeds.unwrap_or(SeedProgress::Fetching) {
+            held @ SeedProgress::Held(_) => held,
+            other => self
+                .size_on_mirrors(image, other == SeedProgress::Fetching)
+                .map_or(other, SeedProgress::OnMirror),
         }
     }
 
-    fn size_on_mirrors(&self, image: &AwaitedImage) -> Option<u64> {
-        let name = image.image.parse().ok()?;
+    fn size_on_mirrors(&self, image: &AwaitedImage, must_be_private: bool) -> Option<u64> {
+        let (name, architecture) = (image.image.parse().ok()?, image.architecture.as_deref());
         self.images
-            .with_state(|catalog| catalog.size_if_held(&name, image.architecture.as_deref()))
+            .with_state(|catalog| catalog.size_if_held(&name, architecture, must_be_private))
     }
 
     /// Starts one more job, and follows the others. The job for an image that is neither wanted nor `is_in_use` is cancelled.
