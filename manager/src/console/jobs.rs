@@ -185,7 +185,7 @@ pub(super) fn target_fields() -> [FormField; 8] {
         FormField::text("to", "To")
             .value("nodes")
             .required()
-            .hint("seeds, nodes (seeds and mirrors), or a label of mirrors such as label=zone=a"),
+            .hint("seeds, nodes (seeds and mirrors), or a label of mirrors such as zone=a"),
         FormField::text("platform", "Platform").hint("os/architecture; empty for each node's own"),
         FormField::number("at_once", "Mirrors at once", "1", "1000").hint("empty for 64"),
         FormField::rate("rate", "Limit for each node"),

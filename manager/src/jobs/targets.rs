@@ -61,7 +61,7 @@ impl FromStr for TargetNodes {
             }
             _ => Err(Self::Err::new(
                 "to",
-                "is not seeds, nodes or label=KEY=VALUE",
+                "is not seeds, nodes or labels such as zone=a",
             )),
         }
     }
