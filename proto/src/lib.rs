@@ -19,6 +19,7 @@ pub mod hub;
 pub mod id;
 pub mod imports;
 pub mod invalid;
+pub mod link;
 pub mod manager;
 pub mod name;
 pub mod oci;

@@ -36,8 +36,9 @@ pub use report::SimReport;
 pub use scenario::SimScenario;
 use world::World;
 
-/// A run times out after this multiple of the theoretical limit, plus this duration.
-const RUN_TIMEOUT: (f64, Duration) = (20.0, Duration::from_secs(120));
+/// A run times out after this multiple of the theoretical limit, plus the margin.
+const TIMEOUT_FACTOR: f64 = 20.0;
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(120);
 
 /// Runs the scenario to its end.
 ///
@@ -46,10 +47,10 @@ const RUN_TIMEOUT: (f64, Duration) = (20.0, Duration::from_secs(120));
 pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
     let plan = SimPlan::new(scenario)?;
     let stalls: Duration = plan.faults.iter().map(|fault| fault.duration()).sum();
-    let timeout = RUN_TIMEOUT.1
+    let timeout = TIMEOUT_MARGIN
         + scenario.join
         + stalls
-        + Duration::from_secs_f64(plan.bound() * RUN_TIMEOUT.0);
+        + Duration::from_secs_f64(plan.bound() * TIMEOUT_FACTOR);
     let began = Instant::now();
     let (mut world, pulls_start) = World::new(plan).map_err(|invalid| invalid.to_string())?;
     world.run(pulls_start.saturating_add(queue::nanos(timeout)));

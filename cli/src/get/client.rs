@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use darner_mirror::frontends::files::local;
 use darner_mirror::sources::upstream::settled_date;
 use darner_proto::digest::Digest;
+use darner_proto::link::next_target;
 use darner_service::config::HUB;
 use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, COOKIE, HeaderMap, HeaderName, HeaderValue,
@@ -476,7 +477,7 @@ impl GetResponse {
         let lines = self.headers().get_all(LINK).into_iter();
         let target = lines
             .filter_map(|line| line.to_str().ok())
-            .find_map(next_link)?;
+            .find_map(next_target)?;
         self.content.response.url().join(target).ok()
     }
 
@@ -493,16 +494,6 @@ impl GetResponse {
     }
 }
 
-/// The target of the link to the next page, in a `Link` header.
-fn next_link(line: &str) -> Option<&str> {
-    let mut links = line
-        .split('<')
-        .skip(1)
-        .filter_map(|link| link.split_once('>'));
-    let is_next = |parameters: &str| parameters.replace(['"', ' '], "").contains(";rel=next");
-    links.find_map(|(target, parameters)| is_next(parameters).then_some(target))
-}
-
 /// Whether this is the media type of pages for people.
 fn is_html(media_type: &str) -> bool {
     let essence = media_type.split(';').next().unwrap_or_default().trim();
@@ -514,7 +505,6 @@ fn is_html(media_type: &str) -> bool {
 #[derive(Debug)]
 pub(super) struct RefusingResponse {
     pub(super) status: StatusCode,
-    #[cfg(feature = "object-storage")]
     pub(super) headers: HeaderMap,
     /// The first chunk of its body.
     pub(super) start: bytes::Bytes,
@@ -524,7 +514,6 @@ impl RefusingResponse {
     async fn read(mut response: Response) -> Self {
         Self {
             status: response.status(),
-            #[cfg(feature = "object-storage")]
             headers: response.headers().clone(),
             start: response.chunk().await.ok().flatten().unwrap_or_default(),
         }
@@ -579,21 +568,5 @@ mod tests {
         ] {
             assert_eq!(is_html(media_type), is_page, "{media_type}");
         }
-    }
-
-    #[test]
-    fn mutated_links_give_a_part_of_the_header() {
-        let good = [
-            "<b>; rel=\"next\"",
-            "<a>; rel=prev, <b>; rel=next",
-            "<b>;rel=\"next\", <c>; rel=\"last\"",
-        ];
-        for line in good {
-            assert_eq!(next_link(line), Some("b"), "{line}");
-        }
-        assert_eq!(next_link("<a?;rel=next>; rel=prev"), None);
-        darner_mutate::each_text("next-links", &good, |line| {
-            assert!(next_link(line).is_none_or(|target| line.contains(&format!("<{target}>"))));
-        });
     }
 }

@@ -132,13 +132,11 @@ pub(crate) enum GetError {
     #[error("the credentials cannot sign a URL, so mirrors cannot share the object: {0}")]
     CannotSign(String),
     /// The storage library failed.
-    #[cfg(feature = "object-storage")]
     #[error(
         "the storage cannot be asked; its credentials come from the environment, as for its own tools: {0}"
     )]
     Storage(String),
     /// The storage or its token service refused the request.
-    #[cfg(feature = "object-storage")]
     #[error(
         "the host {host} answers {status}; the storage's credentials come from the environment, as for its own tools"
     )]
@@ -146,13 +144,6 @@ pub(crate) enum GetError {
         /// The host of the storage or of its token service.
         host: String,
         status: StatusCode,
-    },
-    /// Built without the feature `object-storage`.
-    #[cfg(not(feature = "object-storage"))]
-    #[error("{scheme}:// is not known to this build; build it with the feature object-storage")]
-    NoStorage {
-        /// The URL's scheme.
-        scheme: String,
     },
     /// Two runs would write the same file.
     #[error("{} is being written by another process; wait for it, or give another file with -o", .0.display())]
@@ -254,7 +245,6 @@ impl GetError {
             Self::Unreachable { .. } => UNREACHABLE,
             Self::SomeFailed { last, .. } => last.exit_status(),
             Self::Status { status, .. } if is_denied(*status) => DENIED,
-            #[cfg(feature = "object-storage")]
             Self::StorageRefuses { status, .. } if is_denied(*status) => DENIED,
             _ => 1,
         }

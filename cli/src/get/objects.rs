@@ -4,21 +4,12 @@
 //! mirror like any other. So the storage authorises each user, and no credential reaches a mirror: a signature is
 //! valid for one object and a limited time. Credentials that cannot sign are sent to the storage alone.
 
-#[cfg(feature = "object-storage")]
 mod azure;
-#[cfg(feature = "object-storage")]
 mod connection;
-#[cfg(feature = "object-storage")]
 mod google;
 mod name;
-#[cfg(feature = "object-storage")]
 mod rejected;
-#[cfg(feature = "object-storage")]
 mod s3;
-#[cfg(feature = "object-storage")]
-mod storage;
-#[cfg(not(feature = "object-storage"))]
-#[path = "objects/left_out.rs"]
 mod storage;
 
 use reqwest::Url;

@@ -31,7 +31,8 @@ use offers::{PrivateOffer, PrivateOffers, SampleSource};
 use sample::{MIN_SHARED_SIZE, SEARCHED_START};
 
 /// How many keys of blobs are remembered, and for how long. With its key a node gets a blob during an outage.
-const KEYS: (u64, Duration) = (10_000, Duration::from_secs(24 * 3600));
+const MAX_KEYS: u64 = 10_000;
+const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
@@ -65,7 +66,7 @@ impl PrivateSharing {
             downloads,
             links,
             offers,
-            keys: Arc::new(LazyCache::expiring(KEYS.0, KEYS.1)),
+            keys: Arc::new(LazyCache::expiring(MAX_KEYS, KEY_LIFETIME)),
             is_secure,
         }
     }

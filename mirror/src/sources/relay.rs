@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::id::Role;
-use darner_service::backoff::Backoff;
+use darner_service::backoff::{Backoff, Pauses};
 use darner_service::health::HealthPart;
 use darner_service::identity::{
     ConnectError, Connector, PeerRole, ProcessIdentity, Protocol, TlsSessionId,
@@ -40,7 +40,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 const RESPONSE_TIMEOUT: Duration = ANSWER_WITHIN.saturating_add(CONNECT_TIMEOUT);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+const BACKOFF_RANGE: Pauses = Pauses::new(Duration::from_secs(5), Duration::from_secs(60));
 const MAX_CONNECTIONS_KEPT: usize = 16;
 /// Routers that translate addresses forget an idle connection without a word.
 const REUSE_WITHIN: Duration = Duration::from_secs(10);

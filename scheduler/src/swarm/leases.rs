@@ -18,6 +18,7 @@ use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{self, LeaseClaim, Progress, ReturnReason, SchedulerMessage};
 use darner_proto::timeouts;
+use darner_service::backoff::Pauses;
 
 use super::hosts::ConnectedNode;
 use super::trials::ReaderPace;
@@ -274,8 +275,8 @@ impl SchedulerState {
 /// Readers tried in a row without one piece gained.
 const MAX_TRIES: u32 = 4;
 const MAX_TRIES_PER_HOST: u32 = 2;
-/// Minimum and maximum of the exponential backoff after upstream has failed a reader.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+/// After upstream has failed a reader.
+const BACKOFF: Pauses = Pauses::new(Duration::from_millis(500), Duration::from_secs(4));
 /// How long the result "no source" is cached.
 const EXHAUSTED_TTL: Duration = Duration::from_secs(1);
 /// The interval at which `NoSource` is repeated. A node that still gets pieces from peers carries on after the first
@@ -403,8 +404,9 @@ impl Sourcing {
     /// Backs off after upstream has failed a reader.
     fn pause(&mut self, now: Duration) {
         if let Some(search) = self.search_mut() {
-            let doublings = search.tries.min(MAX_TRIES);
-            search.not_before = now + (BACKOFF.0 * 2u32.pow(doublings)).min(BACKOFF.1);
+            let doublings = 0..search.tries.min(MAX_TRIES);
+            search.not_before =
+                now + doublings.fold(BACKOFF.first, |pause, _| BACKOFF.after(pause));
         }
     }
 

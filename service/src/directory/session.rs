@@ -40,8 +40,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// revocations and the most rules can fill.
 const MAX_MESSAGE: usize = 6 << 20;
 /// Limits for the keep-alive interval that the manager asks for.
-const KEEP_ALIVE_RANGE: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(60));
+const MIN_KEEP_ALIVE: Duration = Duration::from_millis(100);
+const MAX_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 /// The keep-alive interval while there are orders: people watch the progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
@@ -162,8 +162,7 @@ async fn register(client: &mut ManagerClient<Channel>, host: &Host) -> Result<Du
 }
 
 fn clamped_interval(keep_alive_ms: u32) -> Duration {
-    let (shortest, longest) = KEEP_ALIVE_RANGE;
-    Duration::from_millis(keep_alive_ms.into()).clamp(shortest, longest)
+    Duration::from_millis(keep_alive_ms.into()).clamp(MIN_KEEP_ALIVE, MAX_KEEP_ALIVE)
 }
 
 /// Sends keep-alives until one fails or the manager does not know the host any more. Returns whether

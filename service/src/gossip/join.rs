@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use super::client::GossipClient;
 use super::{GossipHandle, KubernetesService, endpoint_slices, pause};
+use crate::backoff::Pauses;
 use crate::telemetry::with_causes;
 
-/// Pause while no other member is known: doubling from the first to the last.
-const ALONE_PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// Between rounds, while no other member is known.
+const ALONE_PAUSE: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(5));
 /// Pause once other members are known. The lookups go on, so that two parts of a cluster that were
 /// separated for long find each other.
 const CONNECTED_PAUSE: Duration = Duration::from_secs(30);
@@ -53,13 +54,13 @@ impl AloneSince {
 
 impl MemberDiscovery {
     pub(super) async fn run(self) {
-        let mut wait = ALONE_PAUSE.0;
+        let mut wait = ALONE_PAUSE.first;
         let mut alone = AloneSince::default();
         loop {
             let round = self.round().await;
             wait = match round.has_members {
                 true => CONNECTED_PAUSE,
-                false => ALONE_PAUSE.1.min(wait * 2).max(ALONE_PAUSE.0),
+                false => ALONE_PAUSE.after(wait),
             };
             self.gossip.set_problem(alone.after(Instant::now(), round));
             pause(wait / 2).await;

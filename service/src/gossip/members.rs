@@ -40,6 +40,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use crate::backoff::Pauses;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use darner_proto::gossip::{MAX_MEMBERS, Member};
 use darner_proto::id::HostId;
@@ -94,9 +95,8 @@ struct Suspicion {
 const HEARTBEAT: Duration = Duration::from_millis(500);
 /// The same in large clusters, where updates reach it most of the time anyway.
 const HEARTBEAT_LARGE: Duration = Duration::from_secs(1);
-/// Interval of requests for a member list, which bring updates that were missed: doubling from the
-/// first to the last.
-const SYNC: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Between requests for a member list, which bring updates that were missed.
+const SYNC: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The input of [`SwimMembers::apply`].
 #[derive(Debug, Clone)]
@@ -186,7 +186,7 @@ impl SwimMembers {
             epoch,
             timers: [
                 begin(HEARTBEAT, TimerKind::Heartbeat),
-                begin(SYNC.0, TimerKind::Sync),
+                begin(SYNC.first, TimerKind::Sync),
             ]
             .into(),
             scheduled: 0,
@@ -194,7 +194,7 @@ impl SwimMembers {
             ring,
             ring_index: 0,
             redirect_count: 0,
-            sync_interval: SYNC.0,
+            sync_interval: SYNC.first,
             random: SmallRng::seed_from_u64(!seed),
             last_heartbeat: Duration::ZERO,
             overloaded_until: Duration::ZERO,
@@ -726,10 +726,11 @@ impl SwimMembers {
         let others: Vec<_> = others.cloned().collect();
         self.timers.clear();
         effects.timers.clear();
-        self.sync_interval = SYNC.0;
-        effects
-            .timers
-            .extend([(HEARTBEAT, TimerKind::Heartbeat), (SYNC.0, TimerKind::Sync)]);
+        self.sync_interval = SYNC.first;
+        effects.timers.extend([
+            (HEARTBEAT, TimerKind::Heartbeat),
+            (SYNC.first, TimerKind::Sync),
+        ]);
         self.foca = foca(&me, me.member.generation ^ me.rank, &self.live);
         let others = others.into_iter().map(foca::Member::alive);
         let _ = self.foca.apply_many(others, false, &mut *effects);
@@ -766,7 +767,7 @@ impl SwimMembers {
 
     fn sync(&mut self, effects: &mut Effects) {
         effects.timers.push((self.sync_interval, TimerKind::Sync));
-        self.sync_interval = SYNC.1.min(self.sync_interval * 2);
+        self.sync_interval = SYNC.after(self.sync_interval);
         let others = self.foca.num_members();
         if others == 0 {
             return;

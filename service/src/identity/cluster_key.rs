@@ -28,7 +28,8 @@ const LIFETIME: u64 = 7 * 24 * 3600;
 const SKEW: u64 = 300;
 /// Validity of the authority: a fixed century from 2020 on, because all members have to make the same
 /// certificate.
-const AUTHORITY_TIME: (u64, u64) = (1_577_836_800, 1_577_836_800 + 100 * 365 * 24 * 3600);
+const AUTHORITY_BEGINS: u64 = 1_577_836_800;
+const AUTHORITY_ENDS: u64 = 1_577_836_800 + 100 * 365 * 24 * 3600;
 /// The PKCS #8 header of an Ed25519 private key (RFC 8410), followed by its 32 bytes.
 const PKCS8: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
@@ -128,7 +129,7 @@ fn root(authority: &rcgen::Issuer<'_, KeyPair>) -> Result<Bytes, rcgen::Error> {
 }
 
 fn authority_params() -> Result<CertificateParams, rcgen::Error> {
-    let mut params = params(AUTHORITY_TIME.0, AUTHORITY_TIME.1);
+    let mut params = params(AUTHORITY_BEGINS, AUTHORITY_ENDS);
     params.serial_number = Some(SerialNumber::from_slice(&[1]));
     params.distinguished_name = named("Darner cluster key");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -41,14 +41,15 @@ use super::{
     ConnectError, IdentityError, IdentityMetrics, ProcessIdentity, Protocol, files, session_name,
     tls,
 };
+use crate::backoff::Pauses;
 use crate::clock::now_seconds;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 use crate::telemetry::with_causes;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Back-off while the manager is unreachable: doubling from the first to the last.
-const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// Between attempts, while the manager is unreachable.
+const RETRY: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(5));
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -156,7 +157,7 @@ async fn first_certificate(
 ) -> Result<(KeyMaterial, Trust), IdentityError> {
     // One key for all attempts, so that a lost response does not use up the token.
     let request = material::request().map_err(|error| unusable(files, error))?;
-    let (mut pause, mut last_error, mut is_first) = (RETRY.0, String::new(), true);
+    let (mut pause, mut last_error, mut is_first) = (RETRY.first, String::new(), true);
     loop {
         let stored = StoredCertificate::read(files, role.into(), &settings.node.id)?;
         if std::mem::take(&mut is_first) {
@@ -182,7 +183,7 @@ async fn first_certificate(
             last_error = error;
         }
         sleep(pause).await;
-        pause = (pause * 2).min(RETRY.1);
+        pause = RETRY.after(pause);
     }
 }
 

@@ -10,7 +10,8 @@ use super::peer::Peer;
 
 const CLOCK_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits of the pause between failed renewals, which is a hundredth of the validity.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
+const MIN_RETRY: Duration = Duration::from_secs(1);
+const MAX_RETRY: Duration = Duration::from_secs(600);
 /// The pause if the certificate is refused or not valid: this process is cut off until it has another.
 const RETRY_CUT_OFF: Duration = Duration::from_secs(5);
 
@@ -55,7 +56,7 @@ fn pause(held: &Peer, now: u64, is_refused: bool) -> Duration {
         return RETRY_CUT_OFF;
     }
     let time = Duration::from_secs(held.not_after.saturating_sub(held.not_before));
-    (time / 100).clamp(RETRY.0, RETRY.1)
+    (time / 100).clamp(MIN_RETRY, MAX_RETRY)
 }
 
 #[cfg(test)]
@@ -103,7 +104,7 @@ mod tests {
         let held = held();
         let started = Instant::now();
         pause_after_failure(&held, false, || held.not_before).await;
-        assert!(started.elapsed() >= RETRY.1);
+        assert!(started.elapsed() >= MAX_RETRY);
         for (is_refused, now) in [
             (true, held.not_before),
             (false, held.not_before - 1),

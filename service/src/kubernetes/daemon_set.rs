@@ -16,12 +16,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{KubernetesApi, KubernetesError, call};
+use crate::backoff::Pauses;
 use crate::settings::Settings;
 use crate::telemetry::with_causes;
 
 const PERMISSION: &str = "get and watch daemonsets";
-/// The time from one watch to the next: doubling from the first to the last while they end sooner.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The time from one watch to the next, which grows while they end sooner.
+const RETRY: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(60));
 /// The API server ends a watch after this time. A connection that lasts a minute longer is dead.
 const WATCH_SECONDS: u32 = 1800;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 60);
@@ -60,7 +61,7 @@ impl DaemonSet {
 
     /// Watches the DaemonSet until the future is dropped.
     pub async fn follow(&self) -> Infallible {
-        let (mut pause, mut last_error) = (RETRY.0, None);
+        let (mut pause, mut last_error) = (RETRY.first, None);
         loop {
             let next = Instant::now() + pause;
             let watched = timeout(WATCH_TIMEOUT, self.watch()).await;
@@ -72,8 +73,8 @@ impl DaemonSet {
             }
             last_error = error;
             pause = match Instant::now() < next {
-                true => (pause * 2).min(RETRY.1),
-                false => RETRY.0,
+                true => RETRY.after(pause),
+                false => RETRY.first,
             };
             sleep_until(next).await;
         }

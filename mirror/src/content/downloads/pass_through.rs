@@ -41,7 +41,8 @@ pub(super) const MAX_PASS_THROUGHS: usize = 64;
 /// A transfer with longer pieces than this counts as several.
 const PIECE_BYTES_PER_TRANSFER: u64 = 2 << 20;
 /// The fewest and the most pieces that a transfer has requested and not yet sent.
-const WINDOW: (u64, u64) = (2, 4);
+const MIN_WINDOW: u64 = 2;
+const MAX_WINDOW: u64 = 4;
 /// How many owners that lack the content are asked to download it.
 const MAX_OWNERS_ASKED: usize = 2;
 /// Fail over to the next node when one stays busy for this long.
@@ -49,8 +50,9 @@ const MAX_BUSY: Duration = Duration::from_secs(10);
 /// The minimum delay before retrying a busy node.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
-/// How often, and at what interval, the schedulers are asked for a private blob: a node with room may be about to start.
-const PRIVATE_FINDS: (u32, Duration) = (5, Duration::from_millis(200));
+/// How often the schedulers are asked for a private blob: a node with room may be about to start.
+const PRIVATE_FINDS: u32 = 5;
+const PRIVATE_FIND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The nodes that a transfer reads from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,12 +179,12 @@ impl Downloads {
 }
 
 async fn find_private(swarm: &SwarmHandle, task: &TaskId) -> Vec<Host> {
-    for _ in 1..PRIVATE_FINDS.0 {
+    for _ in 1..PRIVATE_FINDS {
         let holders = swarm.find(task).await;
         if !holders.is_empty() {
             return holders;
         }
-        sleep(PRIVATE_FINDS.1).await;
+        sleep(PRIVATE_FIND_INTERVAL).await;
     }
     swarm.find(task).await
 }
@@ -266,7 +268,7 @@ impl PeerPassThrough {
             self.request(host, pieces.start, hash);
         }
         let window =
-            (PIECE_BYTES_PER_TRANSFER / self.geometry.piece_length()).clamp(WINDOW.0, WINDOW.1);
+            (PIECE_BYTES_PER_TRANSFER / self.geometry.piece_length()).clamp(MIN_WINDOW, MAX_WINDOW);
         for index in pieces.take(window as usize).skip(self.requested.len()) {
             let is_offered = self
                 .offer

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::oci::ImageName;
+use darner_service::backoff::Pauses;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -29,8 +30,8 @@ const IMAGE_CONFIGS: [&str; 2] = [
 ];
 /// Between requests, since all nodes of a new cluster start at the same time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The minimum and maximum backoff for requests that got no response.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+/// For requests that got no response.
+const RETRY_BACKOFF: Pauses = Pauses::new(Duration::from_secs(60), Duration::from_secs(3600));
 /// A quarter of the time for which an answer is served in an outage.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
@@ -78,7 +79,7 @@ impl RuntimeImageList {
     async fn ask_about_all(&self) {
         loop {
             let (mut labels, mut names) = (self.labels.clone(), self.names.clone());
-            let (began, mut pause) = (Instant::now(), RETRY_BACKOFF.0);
+            let (began, mut pause) = (Instant::now(), RETRY_BACKOFF.first);
             loop {
                 labels = self.learn_manifests(labels).await;
                 // A name is asked about only once its image is known to be public.
@@ -90,7 +91,7 @@ impl RuntimeImageList {
                     break;
                 }
                 sleep(pause).await;
-                pause = (pause * 2).min(RETRY_BACKOFF.1);
+                pause = RETRY_BACKOFF.after(pause);
             }
             sleep_until(began + RENEWAL_INTERVAL).await;
         }

@@ -23,17 +23,20 @@ use crate::content::downloads::{ClientKind, SMALL_CONTENT, ServedFrom};
 /// A peek is at most 1/N of the content away from one of its ends, within these bounds. The header of a GGUF file has a
 /// vocabulary of several MiB, which clients read range by range.
 const MARGIN_SHARE: u64 = 256;
-const MARGIN: (u64, u64) = (128 << 10, 32 << 20);
+const MIN_MARGIN: u64 = 128 << 10;
+const MAX_MARGIN: u64 = 32 << 20;
 /// A peek is no longer than the margin or than this. Python's file systems read 5 MiB ahead.
 const READ_AHEAD: u64 = 6 << 20;
 /// A peek is at most 1/N of the content.
 const MAX_SHARE: u64 = 8;
-/// A longer range may be the first of a parallel download, and waits this long for the others.
-const WAIT_FOR_OTHERS: (u64, Duration) = (128 << 10, Duration::from_millis(250));
+/// A longer range may be the first of a parallel download, and waits for the others.
+const MAX_SHORT_RANGE: u64 = 128 << 10;
+const WAIT_FOR_OTHERS: Duration = Duration::from_millis(250);
 /// After this many different peeks the content is downloaded.
 const MAX_PEEKS: usize = 64;
 /// For how many contents peeks are remembered, and for how long.
-const REMEMBERED: (u64, Duration) = (4096, Duration::from_secs(3600));
+const MAX_REMEMBERED: u64 = 4096;
+const REMEMBERED_FOR: Duration = Duration::from_secs(3600);
 
 /// The peeks that clients have got of contents with a digest, and that no download has confirmed yet.
 #[derive(Debug)]
@@ -49,12 +52,12 @@ struct PeeksOfContent {
 
 impl Default for SentPeeks {
     fn default() -> Self {
-        Self(LazyCache::expiring(REMEMBERED.0, REMEMBERED.1))
+        Self(LazyCache::expiring(MAX_REMEMBERED, REMEMBERED_FOR))
     }
 }
 
 fn is_peek(range: &Range<u64>, size: u64) -> bool {
-    let margin = (size / MARGIN_SHARE).clamp(MARGIN.0, MARGIN.1);
+    let margin = (size / MARGIN_SHARE).clamp(MIN_MARGIN, MAX_MARGIN);
     let longest = margin.max(READ_AHEAD).min(size / MAX_SHARE);
     size > SMALL_CONTENT
         && (1..=longest).contains(&(range.end - range.start))
@@ -96,8 +99,8 @@ impl ContentService {
         if !is_peek(range, size) || is_here() {
             return None;
         }
-        if range.end - range.start > WAIT_FOR_OTHERS.0 {
-            sleep(WAIT_FOR_OTHERS.1).await;
+        if range.end - range.start > MAX_SHORT_RANGE {
+            sleep(WAIT_FOR_OTHERS).await;
         }
         let peeks = match digest.is_of_content() {
             true => self.0.peeks.0.get_or_default(digest).await,

@@ -8,6 +8,7 @@ use darner_proto::scheduler::{Load, NodeMessage, SchedulerMessage};
 use darner_proto::timeouts;
 use darner_proto::wire;
 use darner_proto::wire::scheduler_client::SchedulerClient;
+use darner_service::backoff::Pauses;
 use darner_service::identity::Connector;
 use darner_service::telemetry::with_causes;
 use tokio::sync::mpsc;
@@ -28,11 +29,10 @@ const BUSY_HEARTBEAT: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_millis(1500);
 /// An HTTP/2 ping is sent to a scheduler that is silent for this long.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2500);
-/// The first and the longest delay between attempts; it doubles each time.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Between attempts to open a session.
+const BACKOFF: Pauses = Pauses::new(Duration::from_millis(50), Duration::from_secs(1));
 /// The back-off when another machine has this node's id, and the two keep taking each other's session.
-const DUPLICATE_ID_BACKOFF: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_secs(60));
+const DUPLICATE_ID_BACKOFF: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(60));
 /// A session that has lasted this long resets the back-off for a duplicate id.
 const STABLE_SESSION: Duration = Duration::from_secs(90);
 /// A scheduler's message names at most some dozens of hosts.
@@ -104,8 +104,8 @@ pub(super) async fn run(
     events: mpsc::Sender<SchedulerLinkEvent>,
     stop: CancellationToken,
 ) {
-    let mut pause = BACKOFF.0;
-    let mut duplicate_id_pause = DUPLICATE_ID_BACKOFF.0;
+    let mut pause = BACKOFF.first;
+    let mut duplicate_id_pause = DUPLICATE_ID_BACKOFF.first;
     loop {
         let started_at = Instant::now();
         let session = run_session(&scheduler, &url, &me, &events);
@@ -116,24 +116,24 @@ pub(super) async fn run(
         match ended {
             Ok(()) => {
                 tracing::info!(%scheduler, "the scheduler ended the session");
-                pause = BACKOFF.0;
+                pause = BACKOFF.first;
             }
             Err(SchedulerSessionError::Broken(status)) if status.code() == Code::Aborted => {
                 if started_at.elapsed() >= STABLE_SESSION {
-                    duplicate_id_pause = DUPLICATE_ID_BACKOFF.0;
+                    duplicate_id_pause = DUPLICATE_ID_BACKOFF.first;
                 }
                 tracing::warn!(%scheduler, error = %status.message(), again_in = ?duplicate_id_pause, "another machine has this node's id");
                 *me.duplicate_id.lock() = Some((Instant::now(), status.message().to_owned()));
                 pause = duplicate_id_pause;
-                duplicate_id_pause = (duplicate_id_pause * 2).min(DUPLICATE_ID_BACKOFF.1);
+                duplicate_id_pause = DUPLICATE_ID_BACKOFF.after(duplicate_id_pause);
             }
             Err(SchedulerSessionError::Broken(status)) => {
                 tracing::warn!(%scheduler, error = %status.message(), "the session with the scheduler broke");
-                pause = BACKOFF.0;
+                pause = BACKOFF.first;
             }
             Err(error) => {
                 tracing::debug!(%scheduler, %url, error = %with_causes(&error), "cannot open a session with the scheduler");
-                pause = (pause * 2).clamp(BACKOFF.0, BACKOFF.1);
+                pause = BACKOFF.after(pause);
             }
         }
         if events

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use darner_proto::name::RepositoryName;
-use darner_service::backoff::Backoff;
+use darner_service::backoff::{Backoff, Pauses};
 use darner_service::telemetry::with_causes;
 use http::StatusCode;
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ use super::error::{UpstreamErrorKind, UpstreamFault};
 use super::timeouts::UpstreamRetryPolicy;
 use super::{RegistryClient, Upstream};
 
-const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+const BACKOFF_RANGE: Pauses = Pauses::new(Duration::from_secs(5), Duration::from_secs(60));
 /// An abandoned request counts as a failure if the registry was silent for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 

@@ -194,10 +194,9 @@ impl RegistryRequester {
         permit: UpstreamSlotPermit,
     ) -> Result<UpstreamResponse, UpstreamFault> {
         let deadline = Instant::now() + outgoing.retry_policy.headers;
-        let (first, last) = timeouts::RETRY_DELAYS;
         let backoff = ExponentialBuilder::default()
-            .with_min_delay(first)
-            .with_max_delay(last)
+            .with_min_delay(timeouts::RETRY_DELAYS.first)
+            .with_max_delay(timeouts::RETRY_DELAYS.longest)
             .with_max_times(outgoing.retry_policy.retries)
             .with_jitter();
         let tries = (|| self.attempt(outgoing)).retry(backoff);

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use darner_service::backoff::Pauses;
+
 /// The timeout and retry limit for one endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct UpstreamRetryPolicy {
@@ -51,5 +53,5 @@ pub(super) const SLOT_WAIT: Duration = Duration::from_secs(8);
 /// link.
 pub(super) const DOWNLOAD_SLOT_WAIT: Duration = Duration::from_secs(10 * 60);
 /// The shortest and the longest delay before a retry.
-pub(super) const RETRY_DELAYS: (Duration, Duration) =
-    (Duration::from_millis(200), Duration::from_secs(2));
+pub(super) const RETRY_DELAYS: Pauses =
+    Pauses::new(Duration::from_millis(200), Duration::from_secs(2));

@@ -25,7 +25,8 @@ const HARMLESS: [&str; 5] = [
 
 /// The Hugging Face Hub sends `Vary: Accept` with its files, although only its pages vary. Its files are recognised by
 /// this commit header.
-const OF_HUB: (HeaderName, &str) = (HeaderName::from_static("x-repo-commit"), "accept");
+const HUB_COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
+const HUB_VARIES_BY: &str = "accept";
 
 /// Google's storage marks every object that is not public as `private`. An object has the same bytes for all readers, and
 /// the storage checks each reader's URL. It is recognised by headers or a signature with this prefix.
@@ -85,7 +86,7 @@ pub(super) fn may_be_shared(url: &Url, headers: &HeaderMap) -> bool {
         part == "no-store" || (part == "private" && !is_of_google) || part.starts_with("private=")
     });
     let varies = parts(VARY).iter().any(|part| {
-        let is_of_hub = part == OF_HUB.1 && headers.contains_key(&OF_HUB.0);
+        let is_of_hub = part == HUB_VARIES_BY && headers.contains_key(&HUB_COMMIT);
         !part.is_empty() && !is_of_hub && !HARMLESS.contains(&part.as_str())
     });
     let encoded = parts(CONTENT_ENCODING)

@@ -20,7 +20,8 @@ use super::super::ObjectVersion;
 use super::super::storage::add_version;
 
 /// The index and the prefix of the signed line that names the blob.
-const NAME: (usize, &str) = (3, "/blob/");
+const NAME: usize = 3;
+const NAME_PREFIX: &str = "/blob/";
 /// The index of the signed line with the start.
 const START: usize = 1;
 /// The number of signed lines from the kind of resource to the end. The version follows the kind.
@@ -101,8 +102,8 @@ impl HmacContext for Signature {
 /// unchanged.
 fn corrected<'a>(text: &'a str, version: Option<&'a ObjectVersion>) -> Cow<'a, str> {
     let mut lines: Vec<_> = text.split('\n').map(Cow::Borrowed).collect();
-    match lines.get_mut(NAME.0) {
-        Some(line) if line.starts_with(NAME.1) => {
+    match lines.get_mut(NAME) {
+        Some(line) if line.starts_with(NAME_PREFIX) => {
             let name = percent_decode_str(line).decode_utf8_lossy().into_owned();
             *line = name.into();
             lines[START] = earlier(&lines[START]).into();

@@ -17,7 +17,8 @@ use parallelism::ReadParallelism;
 
 /// The minimum and maximum size of a full range request, which also has at least `READ_PIECES` pieces: few requests per
 /// blob, and a broken one costs little. The size grows with the registry's latency.
-const READ_BYTES: (u64, u64) = (16 << 20, 64 << 20);
+const MIN_READ_BYTES: u64 = 16 << 20;
+const MAX_READ_BYTES: u64 = 64 << 20;
 const READ_PIECES: u32 = 16;
 /// The minimum pieces per request, unless the bandwidth-delay product is more. Parallel requests shrink to this near
 /// the end, so that a sequential client is left waiting for a few pieces and not for whole requests.
@@ -574,7 +575,7 @@ impl UpstreamReader {
             several => 2 * several,
         };
         let share = left as usize / shares;
-        let max_size = (2 * self.bandwidth_delay_bytes).clamp(READ_BYTES.0, READ_BYTES.1);
+        let max_size = (2 * self.bandwidth_delay_bytes).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
         let max_size = core.geometry.pieces_in(max_size).max(READ_PIECES);
         let min_size = core
             .geometry

@@ -16,7 +16,8 @@ use crate::cache::LazyCache;
 use crate::sources::swarm::key::{Prover, SwarmKey};
 
 /// How many peers' sessions are remembered, and for how long.
-const SESSIONS: (u64, Duration) = (10_000, Duration::from_secs(3600));
+const MAX_SESSIONS: u64 = 10_000;
+const SESSION_LIFETIME: Duration = Duration::from_secs(3600);
 /// A request is sent this often before the peer counts as one that keeps no session.
 const MAX_ATTEMPTS: usize = 4;
 
@@ -34,7 +35,10 @@ pub(super) struct PeerSessions(Arc<LazyCache<String, TlsSessionId>>);
 
 impl Default for PeerSessions {
     fn default() -> Self {
-        Self(Arc::new(LazyCache::expiring(SESSIONS.0, SESSIONS.1)))
+        Self(Arc::new(LazyCache::expiring(
+            MAX_SESSIONS,
+            SESSION_LIFETIME,
+        )))
     }
 }
 

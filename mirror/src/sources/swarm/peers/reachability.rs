@@ -14,6 +14,7 @@ use darner_proto::id::{Host, HostId};
 use darner_proto::peer::PATH_PREFIX;
 use darner_proto::scheduler::PingFailure;
 use darner_proto::timeouts;
+use darner_service::backoff::Pauses;
 use darner_service::identity::{ConnectError, Connector};
 use darner_service::shutdown::ProcessShutdown;
 use http::HeaderMap;
@@ -24,8 +25,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{PeerError, head};
 
-/// The first and the longest pause between pings of one node; it doubles.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+/// Between pings of one node.
+const PAUSE: Pauses = Pauses::new(Duration::from_secs(1), Duration::from_secs(4));
 /// A node that nothing has asked about for this long is no longer pinged.
 const FORGET_AFTER: Duration = Duration::from_secs(120);
 /// How often all of a group are pinged because one of them cannot be reached.
@@ -234,7 +235,7 @@ impl Reachability {
 
     async fn ping_until_answered(&self, host: &Host, state: &watch::Sender<PingState>) {
         let record = |result| state.send_modify(|state| state.record(result));
-        let (mut pause, mut is_logged) = (PAUSE.0, false);
+        let (mut pause, mut is_logged) = (PAUSE.first, false);
         loop {
             let mut ping = pin!(self.send_ping(host));
             // A late answer counts too, so that a busy node is used again at once.
@@ -252,8 +253,8 @@ impl Reachability {
                 tracing::warn!(host = %host.id, address = host.address, why = %it.failure, "a node cannot be reached; check the firewalls in between and the address that it advertises");
             }
             // After an answer the entry stays for one pause, which limits the rate of pings.
-            sleep(unreachable.map_or(PAUSE.0, |_| pause)).await;
-            pause = (pause * 2).min(PAUSE.1);
+            sleep(unreachable.map_or(PAUSE.first, |_| pause)).await;
+            pause = PAUSE.after(pause);
             let is_answered = *state.borrow() == PingState::Answered;
             if is_answered && is_logged {
                 tracing::info!(host = %host.id, "a node can be reached again");
@@ -323,7 +324,7 @@ mod tests {
         let server = MockServer::start(|_| MockResponse::refusal(404));
         let (reachability, slow) = (reachability(), host_at("slow", server.address()));
         let request = async {
-            sleep(timeouts::PING_AFTER + timeouts::PING + PAUSE.0 / 4).await;
+            sleep(timeouts::PING_AFTER + timeouts::PING + PAUSE.first / 4).await;
             Ok(())
         };
         assert!(reachability.guard(&slow, request).await.is_ok());
@@ -346,7 +347,7 @@ mod tests {
         reachability.hosts.lock().pieces_at = None;
         let mut connections = Vec::new();
         while reachability.unreachable(&silent).is_some() {
-            if let Ok(accepted) = timeout(PAUSE.0 / 10, listener.accept()).await {
+            if let Ok(accepted) = timeout(PAUSE.first / 10, listener.accept()).await {
                 let mut stream = accepted.unwrap().0;
                 let _ = stream.write_all(b"HTTP/1.1 404 Not Found\r\n\r\n").await;
                 connections.push(stream);

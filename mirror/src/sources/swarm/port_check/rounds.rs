@@ -13,7 +13,8 @@ const FIRST_ROUND_AT: Duration = Duration::from_secs(1);
 /// For the messages of a round, beside the pings themselves.
 const MESSAGE_TIME: Duration = Duration::from_secs(1);
 /// The limits on the interval that a scheduler names.
-const INTERVAL: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const MIN_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_secs(600);
 /// While there is a fault, rounds are this many times as frequent.
 const FAULT_SPEEDUP: u32 = 3;
 
@@ -48,7 +49,7 @@ impl PingRounds {
         let Some(began_at) = self.began_at else {
             return FIRST_ROUND_AT;
         };
-        let interval = self.interval.clamp(INTERVAL.0, INTERVAL.1);
+        let interval = self.interval.clamp(MIN_INTERVAL, MAX_INTERVAL);
         let has_fault = self.last.failure.is_some() || !self.last.same_address.is_empty();
         began_at
             + match (&self.open, has_fault) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::hub::Revision;
+use darner_proto::link::next_target;
 use http::HeaderMap;
 use http::header::LINK;
 use tokio::sync::Mutex;
@@ -149,12 +150,5 @@ impl Hub {
 
 fn next_page(headers: &HeaderMap) -> Option<&str> {
     let mut links = headers.get_all(LINK).iter();
-    links.find_map(|link| {
-        let link = link.to_str().ok()?;
-        let (before, _) = link
-            .split_once("rel=\"next\"")
-            .or_else(|| link.split_once("rel=next"))?;
-        let (_, target) = before.rsplit_once('<')?;
-        Some(target.split_once('>')?.0)
-    })
+    links.find_map(|link| next_target(link.to_str().ok()?))
 }
