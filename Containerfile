@@ -3,7 +3,7 @@
 #   podman build --tag darner:0.2.0 .        (docker build --file Containerfile …)
 #
 # `./package image` makes the same image for several architectures and without a container engine. It reads the last stage
-# of this file.
+# of this file, and adds the licence notices that an image needs if you give it to others.
 FROM docker.io/library/rust:1.95-bookworm AS build
 # musl links statically. Its compiler is for the C parts: SQLite, aws-lc, the allocator.
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates musl-tools

@@ -113,7 +113,7 @@ def last_stage():
     return owners, config
 
 
-def darner(program, authorities):
+def darner(program, authorities, licences=None):
     """Layer and config of the image that the Containerfile describes, with a program that is built already.
 
     The libraries that it needs come with it, if it is not a static one.
@@ -125,6 +125,8 @@ def darner(program, authorities):
         (root / "var/lib/darner").mkdir(parents=True)
         shutil.copy(program, root / "darner")
         (root / "etc/ssl/certs/ca-certificates.crt").write_text(authorities)
+        if licences:
+            shutil.copytree(licences, root / "usr/share/doc/darner")
         needed = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
         for word in needed.split():
             if word.startswith("/"):
@@ -139,6 +141,7 @@ def main():
     parser.add_argument("name", help="what the image is called when it is imported")
     parser.add_argument("programs", nargs="+", help="ARCHITECTURE=PROGRAM")
     parser.add_argument("--authorities", type=Path, required=True, help="certificate authorities to trust (PEM)")
+    parser.add_argument("--licences", type=Path, help="a directory of licence notices to include")
     parser.add_argument("--label", action="append", default=[], help="KEY=VALUE")
     arguments = parser.parse_args()
     labels = dict(label.split("=", 1) for label in arguments.label)
@@ -146,7 +149,7 @@ def main():
         layout = Layout(directory)
         images = []
         for architecture, program in (entry.split("=", 1) for entry in arguments.programs):
-            content, config = darner(program, arguments.authorities.read_text())
+            content, config = darner(program, arguments.authorities.read_text(), arguments.licences)
             images.append(layout.image([content], config, architecture, labels))
         layout.finish(layout.index(images, labels), arguments.name)
         arguments.archive.write_bytes(layer(directory, {}))
