@@ -4,40 +4,42 @@ image:
   repository: darner
   # Default: the chart's appVersion.
   tag: ""
-  # sha256:…, in place of a tag.
+  # A digest (sha256:…) takes the place of the tag.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
-# What the names of all objects begin with. Default: the release's name, with `darner` in it.
+# The prefix of all objects' names. Default: the release's name, followed by `darner` unless it contains that.
 fullnameOverride: ""
-# Replaces `darner` there, and in the label app.kubernetes.io/name. Set both only at the install: volumes go by name.
+# Replaces `darner` in that prefix, and in the label app.kubernetes.io/name. Do not change either after the install,
+# because the pods would get new volumes.
 nameOverride: ""
-# For the chart's objects and pods. A change restarts the pods.
+# The chart adds these to all its objects and pods. A change restarts the pods.
 commonLabels: {}
 commonAnnotations: {}
 # More objects for the release, such as an ExternalSecret. They may contain templates.
 extraObjects: []
 
-# Registries that are not known by themselves, or that need other settings than the known ones:
+# Registries that need settings, such as an account or a certificate authority:
 # - name: registry.example.com
-#   url: https://registry.example.com    # http:// is taken when it is written out
+#   url: https://registry.example.com    # write http:// for a registry without TLS
 #   tag_ttl: 60s                         # caches tags; by default every pull sees the latest push
 #   max_connections: 16
 #   ca: { configMap: registry-ca, key: ca.pem }
-#   username: robot                      # fetches bytes; never stands in for a caller's own right
+#   username: robot                      # nodes download with this account; clients still need their own
 #   password: { secret: registry-login, key: password }
-#   credentials: { secret: pull-secret, key: .dockerconfigjson }    # in place of both
+#   credentials: { secret: pull-secret, key: .dockerconfigjson }    # in place of username and password
 # - name: acme.azurecr.io                # ECR, Artifact Registry and ACR need an entry only for settings like these
 #   cloud_identity: true                 # logs in as the pod or the node; see serviceAccount below
 #   open_repositories: [team/app]        # every client of the nodes may read these, with this entry's credentials
-# Also mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper, as in docs/how-to/registries.md, private-images.md and outages.md.
-# - name: "*.dkr.ecr.us-east-1.amazonaws.com"  # each registry called so, at https:// and its name
+# - name: "*.dkr.ecr.us-east-1.amazonaws.com"  # all registries that match, each at https://<its name>
 #   private: true                              # they may have addresses of private networks
 #   keep_private_on_node: true                 # nodes do not share their private images
+# An entry also takes mirrors, token_service, tag_stale, keep_removed, public_registry and credential_helper:
+# docs/reference/settings.md.
 upstreams: []
 # Mirrors also serve registries that are neither built in nor in `upstreams`.
 unnamedRegistries: true
-# The registry meant by requests that name none (dockerd names none).
+# The registry for requests that do not name one, such as those of dockerd.
 defaultUpstream: docker.io
 
 identity:
@@ -56,8 +58,7 @@ withoutServers:
   keySecret: ""
   # Other nodes reach the scheduler beside a mirror at <node address>:<schedulerPort>.
   schedulerPort: 7422
-  # They find each other by the EndpointSlices of their service, asked of the Kubernetes API, in place of the
-  # service's name in DNS. The mirrors' service account then gets the right to list them.
+  # Mirrors find each other through the Kubernetes API instead of DNS. Their service account may then list EndpointSlices.
   endpointSlices: false
 
 # Lets pods read models and datasets of the Hugging Face Hub through the mirror of their own node, at
@@ -82,7 +83,7 @@ nodeLabels: { enabled: true }
 rollouts: { enabled: false }
 # Lets jobs and pins unpack images, with the pull secrets of the release's namespace and of these, which must exist.
 unpack: { enabled: false, namespaces: [] }
-# For policies that make demands on every pod: what the pods that unpack images have.
+# If your policies demand labels or resources of every pod, set them here for the pods that unpack images.
 unpackPods:
   labels: {}
   # Requested and set as limits, such as { cpu: 10m, memory: 32Mi }.
@@ -94,7 +95,7 @@ unpackPods:
 #   images: [debian:12, hf://team/model]
 #   nodeSelector: { pool: gpu }          # default: all nodes
 #   unpack: true                         # then also namespace, pullSecrets and serviceAccount
-#   checkEvery: 5m                       # for a moved tag
+#   checkEvery: 5m                       # how often a node checks whether the tag has moved
 pins: []
 # Removes this taint from a node when its mirror is ready, or after the timeout. Your node pools set it.
 startupTaint:
@@ -118,11 +119,11 @@ networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
 test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 
 # Each of the roles below also takes:
-#   settings:                            # of docs/reference/settings.md, over what the chart sets
+#   settings:                            # see docs/reference/settings.md; these override the chart's
 #     log.filter: info,darner_mirror=debug
 #     limits.upload: 50MB/s
 #     node.labels.pool: gpu
-#   env:                                 # as in a pod; proxies count for registries alone
+#   env:                                 # as in a pod; only requests to registries use a proxy
 #     - { name: HTTPS_PROXY, value: "http://proxy.example:3128" }
 #   envFrom: []
 #   podAnnotations: {}
@@ -142,27 +143,27 @@ test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 #   revisionHistoryLimit: 10
 #   files:                               # settings that name a file, and the Secret that has it
 #     manager.seal_key_file: { secret: darner-seal, key: seal.key }
-#   volumes: []                          # more of them, as in a pod
+#   volumes: []                          # added to the pod's own
 #   volumeMounts: []
 #   serviceAccount:                      # the chart makes <release>-darner-<role>
 #     annotations: {}
-#     name: mine                         # or, in its place, one that is there
+#     name: mine                         # an existing account to use instead
 
 # The console and the API of the manager.
 console:
-  # A Secret of the type kubernetes.io/tls. With it they are at the service <release>-console, port 443; without it
-  # `kubectl port-forward` reaches them.
+  # A Secret of the type kubernetes.io/tls. With it, the Service <release>-console serves both at port 443. Without it,
+  # use `kubectl port-forward`.
   tlsSecret: ""
-  # Their name for browsers, which the certificate must have.
+  # The host name that browsers use. The certificate must have it.
   host: ""
   service: { type: ClusterIP, annotations: {} }
-  # It uses the same Secret. cert-manager makes that for `annotations: { cert-manager.io/cluster-issuer: … }`.
+  # The Ingress uses the same Secret. cert-manager creates that if you set `annotations: { cert-manager.io/cluster-issuer: … }`.
   ingress: { enabled: false, className: "", annotations: {} }
-  # Makes an HTTPRoute for these Gateways. A ConfigMap with `ca.crt` is for a certificate that no public authority issued.
+  # Creates an HTTPRoute for these Gateways. If your own authority issued the certificate, name a ConfigMap with its `ca.crt`.
   gateway: { parentRefs: [], caConfigMap: "" }
 
 manager:
-  # Several need `files` with a manager.postgres_url_file, and keep nothing in a volume.
+  # More than one manager needs PostgreSQL: give `files` a manager.postgres_url_file. They then use no volume.
   replicas: 1
   resources:
     requests: { cpu: 50m, memory: 64Mi }
@@ -183,7 +184,8 @@ scheduler:
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: []
 
-# Runs only for startupTaint, and for rollouts without servers. Two, because new nodes wait while none runs.
+# The controller runs only for startupTaint, and for rollouts without servers. New nodes wait while none is running, so
+# there are two.
 controller:
   replicas: 2
   resources:
@@ -197,7 +199,7 @@ seed:
   replicas: 2
   # Empty: four fifths of persistence.size, or 80GiB without a volume.
   capacity: ""
-  # As mirror.keepFree. null: 20 on the kubelet's disk, about 5 on a volume of its own.
+  # See mirror.keepFree. Default: 20 on the kubelet's disk, and about 5 on a volume of its own.
   keepFree: null
   resources:
     requests: { cpu: 200m, memory: 128Mi }
@@ -214,7 +216,7 @@ seed:
 mirror:
   # Content is kept here on the node, beside what containerd keeps.
   hostPath: /var/lib/darner
-  # Leaves it there when the chart is uninstalled.
+  # Keeps that directory when the chart is uninstalled.
   keepData: false
   # Mirrors also trust the certificate authorities of their node. An init container without privileges copies them from /etc.
   nodeTrustStore: true
@@ -235,8 +237,8 @@ mirror:
   setupResources:
     requests: { cpu: 10m, memory: 16Mi }
     limits: { memory: 64Mi }
-  # system-node-critical keeps mirrors where a node runs short. Some clusters, GKE among them, take it outside of
-  # kube-system only where a ResourceQuota allows it, and start no mirror otherwise.
+  # With system-node-critical, a node that runs short does not evict its mirror. Some clusters, GKE among them, start such
+  # pods outside kube-system only if a ResourceQuota allows it.
   priorityClassName: ""
   updateStrategy:
     type: RollingUpdate
@@ -252,8 +254,8 @@ mirror:
     # Also adds the mirror to existing hosts.toml files, and removes it when the mirror stops. Without this, registries
     # with their own directory in certsDir bypass the mirror.
     adopt: false
-    # Where containerd keeps its data; k3s: /var/lib/rancher/k3s/agent/containerd, RKE2 the same with rke2. Mirrors give
-    # other nodes the images in there, and keep no second copy of them. "" for another runtime.
+    # Where containerd keeps its data; k3s: /var/lib/rancher/k3s/agent/containerd, RKE2 the same with rke2. Mirrors serve
+    # its layers to other nodes, and keep no second copy of them. Set "" if the nodes have another runtime.
     root: /var/lib/containerd
     # true or false: writes this value for discard_unpacked_layers to /etc/containerd on each node. It takes effect when
     # containerd restarts, and stays after `helm uninstall`. With true, only the mirror keeps a copy of each layer, and
