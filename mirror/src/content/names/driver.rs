@@ -73,6 +73,7 @@ impl Resolver {
             } else {
                 Vec::new()
             },
+            has_seeds: self.nodes.has_seeds(),
             head_start: ClusterWait::head_start_of_owners(has_failed),
             check_time: timeouts::OWNER_LOOKUP,
             starting_until: self

@@ -28,6 +28,8 @@ pub(super) struct LookupPlan {
     /// Whether content that upstream has removed is an answer.
     pub(super) accepts_removed: bool,
     pub(super) owners: Vec<Host>,
+    /// Seeds may have a way to the registry that this node lacks. Without them, the owners are mirrors like this one.
+    pub(super) has_seeds: bool,
     /// How long the owners have before the registry is probed.
     pub(super) head_start: Duration,
     /// How long the check of an owner's bad news may take. Mirrors may have no way to the registry.
@@ -284,11 +286,13 @@ impl Lookup {
     }
 
     /// The last known answer comes before a registry that was just unreachable: a pull makes half a dozen look-ups, and each
-    /// would wait.
+    /// would wait. It also comes before other mirrors, which would wait for the same registry.
     fn wants_last_known(&mut self, now: Duration, is_down: bool) -> bool {
         match self.registry {
             _ if self.has_bad_news => true,
-            _ if !self.owners.is_empty() => false,
+            _ if !self.owners.is_empty() => {
+                is_down && !self.plan.has_seeds && !self.is_asking_owner
+            }
             RegistryProgress::Asked(sent_at, _) if now >= sent_at + timeouts::SLOW_REGISTRY => {
                 self.actions.push(LookupAction::RecordSilence(sent_at));
                 true

@@ -118,8 +118,8 @@ impl OtherNodes {
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
-        if digest_of(target).is_none() && !self.has_seeds() {
-            // No owner was asked about the tag, and one may know that it is withdrawn.
+        if !self.has_seeds() {
+            // The owners may not have been asked, and one may know that the target is withdrawn.
             let swarm = &self.swarm;
             let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
             let request = self.request(repository, target, ResolveMode::Held);

@@ -75,6 +75,7 @@ fn plan(world: &World) -> LookupPlan {
         owners: (0..world.owners.len())
             .map(|n| host(&format!("{n}"), Role::Seed))
             .collect(),
+        has_seeds: true,
         head_start: 3 * SECOND,
         check_time: 3 * SECOND,
         starting_until: Duration::ZERO,
@@ -212,6 +213,29 @@ fn sources_are_tried_in_order() {
 }
 
 #[test]
+fn a_node_does_not_wait_for_another_mirror_to_find_the_registry_silent_too() {
+    for (has_record, is_down, expected) in [
+        (true, true, "records"),
+        (false, true, "records, 0"),
+        (true, false, "0"),
+    ] {
+        let world = World {
+            owners: vec![(Verdict::Found, 10)],
+            head: (Verdict::Found, 10),
+            get: (Verdict::Found, 10),
+            last_known: (has_record, 1),
+            is_down,
+        };
+        let run = world.run(LookupPlan {
+            is_tag: false,
+            has_seeds: false,
+            ..plan(&world)
+        });
+        assert_eq!(run.sources(), expected, "{world:?}");
+    }
+}
+
+#[test]
 fn only_a_client_that_has_sent_get_causes_one_after_a_refusal() {
     let missing = (Verdict::Refused(RefusalKind::NotFound), 10);
     for (owners, reads_manifest, expected) in [
@@ -283,10 +307,11 @@ proptest! {
         reads_manifest: bool,
         checks_refusals: bool,
         accepts_removed: bool,
+        has_seeds: bool,
         starting_ms in 0..2000u64,
     ) {
         let starting_until = Duration::from_millis(starting_ms);
-        let run = world.run(LookupPlan { is_tag, reads_manifest, checks_refusals, accepts_removed, starting_until, ..plan(&world) });
+        let run = world.run(LookupPlan { is_tag, reads_manifest, checks_refusals, accepts_removed, has_seeds, starting_until, ..plan(&world) });
         let sources = run.sources();
         for (request, most) in [("probe", 1), ("Head", 1), ("Get", usize::from(reads_manifest))] {
             prop_assert!(sources.matches(request).count() <= most, "{sources}");
