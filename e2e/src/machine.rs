@@ -1,5 +1,6 @@
 //! Paths on this machine: the build directory, the tested binary, tools. Also free ports.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +15,17 @@ pub fn target() -> Result<PathBuf> {
     let executable_path = std::env::current_exe().context("the test's own executable")?;
     let profile = profile_directory(&executable_path)?;
     Ok(profile.parent().context("no target directory")?.to_owned())
+}
+
+/// Adds a line to one of the files that `./test` sums up.
+pub(crate) fn append_line(name: &str, line: &str) -> Result<()> {
+    let path = target()?.join("e2e").join(name);
+    let mut file = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(path)?;
+    // One write, because tests run side by side.
+    Ok(file.write_all(format!("{line}\n").as_bytes())?)
 }
 
 /// The tested `darner`: `DARNER_BIN`, or the binary built with the same profile.

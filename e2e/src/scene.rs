@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, Instant};
@@ -61,7 +60,8 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
             limited.unwrap_or_else(|_| Err(anyhow!("not done after {limit:?}")))
         });
         runtime.shutdown_background();
-        record_time(name, started.elapsed())?;
+        let seconds = started.elapsed().as_secs();
+        machine::append_line("times.log", &format!("{seconds:4} s  {name}"))?;
         match test_result {
             Ok(result) => {
                 fs::remove_dir_all(&scene.directory)
@@ -76,15 +76,6 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         }
     });
     outcome.unwrap_or_else(|error| panic!("{name}: {error:?}"))
-}
-
-/// Adds a line to the file from which `./test` lists the slowest tests.
-fn record_time(name: &str, took: Duration) -> Result<()> {
-    let path = machine::target()?.join("e2e/times.log");
-    let mut file = fs::File::options().create(true).append(true).open(path)?;
-    // One write, because tests end side by side.
-    let line = format!("{:4} s  {name}\n", took.as_secs());
-    Ok(file.write_all(line.as_bytes())?)
 }
 
 fn prepare(name: &str) -> Result<PathBuf> {

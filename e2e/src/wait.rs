@@ -1,11 +1,40 @@
-//! Waiting for conditions.
+//! Waiting for conditions, and limits on time.
 
+use std::fmt::Display;
+use std::panic::Location;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
+
+use crate::machine;
 
 /// Enough for any single step on a busy machine.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(60);
+
+/// Fails unless `took` is less than `limit`.
+#[track_caller]
+pub fn check_time(took: Duration, limit: Duration) -> Result<()> {
+    let place = Location::caller();
+    ensure!(
+        took < limit,
+        "{place}: took {took:?}, and the limit is {limit:?}"
+    );
+    note_if_close(took, limit, place)
+}
+
+/// Adds a line to the file from which `./test` lists what would fail on a machine half as fast.
+fn note_if_close(took: Duration, limit: Duration, what: impl Display) -> Result<()> {
+    if took < limit / 2 {
+        return Ok(());
+    }
+    let (percent, thread) = (100.0 * took.div_duration_f64(limit), std::thread::current());
+    // A test's thread has the test's name.
+    let test = thread.name().unwrap_or_default();
+    machine::append_line(
+        "close.log",
+        &format!("{percent:4.0} % of {limit:.1?}  {test}: {what}"),
+    )
+}
 
 /// Polls `condition` until it returns a value. Fails after [`WAIT_LIMIT`]; `what` is for the message.
 pub async fn until<T>(what: &str, condition: impl AsyncFnMut() -> Option<T>) -> Result<T> {
@@ -20,6 +49,7 @@ pub async fn until_within<T>(
     let started = Instant::now();
     loop {
         if let Some(value) = condition().await {
+            note_if_close(started.elapsed(), timeout, what)?;
             return Ok(value);
         }
         if started.elapsed() > timeout {

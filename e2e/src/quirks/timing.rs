@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
+
+use crate::wait::check_time;
 
 /// For the additional hops and hashes, in a debug build on a busy machine. It is below the five seconds after which a node
 /// gives up waiting, so a pull that needs such a timeout is late.
@@ -18,14 +20,11 @@ pub struct PullTimes {
 impl PullTimes {
     /// Fails if the pull through the mirror took more than 1.5 times as long as the direct one, plus a margin.
     /// `detection` is the time that a node needs to notice a fault that the direct pull does not meet.
+    #[track_caller]
     pub fn check(self, detection: Duration) -> Result<()> {
         let Self { direct, mirrored } = self;
         let limit = direct * 3 / 2 + MARGIN + detection;
-        ensure!(
-            mirrored <= limit,
-            "the pull took {mirrored:.1?} through the mirror and {direct:.1?} directly; the limit is {limit:.1?}"
-        );
-        Ok(())
+        check_time(mirrored, limit).with_context(|| format!("the direct pull took {direct:.1?}"))
     }
 }
 

@@ -19,6 +19,7 @@ use darner_e2e::test_member::{
 };
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
+use darner_e2e::wait::check_time;
 use darner_proto::id::Role;
 use rustix::process::Signal;
 use tonic::Code;
@@ -435,7 +436,7 @@ mod timed {
             let code = refused.map(|status| status.code());
             ensure!(code == Some(Code::Unauthenticated), "{code:?}");
             let took = started.elapsed();
-            ensure!(took < Duration::from_secs(60), "{took:?}");
+            check_time(took, Duration::from_secs(60))?;
             cluster.pull_everywhere(&upstream.images.middle).await?;
             Ok(())
         });
@@ -462,7 +463,7 @@ mod timed {
             let renewed = Instant::now();
             wait::until_true("the node to register again", || registered() > before).await?;
             let took = renewed.elapsed();
-            ensure!(took < Duration::from_secs(10), "{took:?}");
+            check_time(took, Duration::from_secs(10))?;
             cluster.wait_for_nodes().await?;
             let image = &upstream.images.middle;
             cluster.pull_everywhere(image).await?;

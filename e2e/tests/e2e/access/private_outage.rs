@@ -14,6 +14,7 @@ use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
+use darner_e2e::wait::check_time;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
 use http::Method;
@@ -371,16 +372,13 @@ mod timed {
             upstream.rule(rule_for_all(InjectedFault::Silent));
             let started = Instant::now();
             alice.pull(&image).await?;
-            let took = started.elapsed();
-            ensure!(took < Duration::from_secs(11), "{took:?}");
+            check_time(started.elapsed(), Duration::from_secs(11))?;
             let started = Instant::now();
             check_served(&alice, &image).await?;
-            let took = started.elapsed();
-            ensure!(took < Duration::from_secs(2), "{took:?}");
+            check_time(started.elapsed(), Duration::from_secs(2))?;
             let started = Instant::now();
             check_reveals_nothing(&image, std::slice::from_ref(&stranger)).await?;
-            let took = started.elapsed();
-            ensure!(took < Duration::from_secs(11), "{took:?}");
+            check_time(started.elapsed(), Duration::from_secs(11))?;
             Ok(())
         });
     }

@@ -10,6 +10,7 @@ use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::test_member::{Port, TestMember};
 use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use darner_e2e::{members, wait};
 use darner_proto::digest::Digest;
 use darner_proto::gossip::{self, Member, MemberDetails};
@@ -193,11 +194,7 @@ mod timed {
             }
             let started = Instant::now();
             members::pull_everywhere(&members, &image).await?;
-            ensure!(
-                started.elapsed() < PULL_LIMIT,
-                "took {:?}",
-                started.elapsed()
-            );
+            check_time(started.elapsed(), PULL_LIMIT)?;
             let ratio = upstream.request_log().ratio(&image);
             ensure!(
                 ratio <= 1.01,
@@ -260,11 +257,7 @@ mod timed {
             let image = &upstream.images.middle;
             let started = Instant::now();
             members::pull_everywhere(&members, image).await?;
-            ensure!(
-                started.elapsed() < PULL_LIMIT,
-                "took {:?}",
-                started.elapsed()
-            );
+            check_time(started.elapsed(), PULL_LIMIT)?;
             let ratio = upstream.request_log().ratio(image);
             ensure!(
                 ratio <= 1.01,
@@ -291,11 +284,7 @@ mod timed {
             let pulls = async {
                 let started = Instant::now();
                 members::pull_everywhere(&members, image).await?;
-                ensure!(
-                    started.elapsed() < PULL_LIMIT,
-                    "took {:?}",
-                    started.elapsed()
-                );
+                check_time(started.elapsed(), PULL_LIMIT)?;
                 Ok(())
             };
             tokio::try_join!(floods, pulls)?;

@@ -8,6 +8,7 @@ use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::scene;
 use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 
 /// The time limit for a pull despite a lying peer: a late piece is requested from another peer after two seconds, and
 /// the mirror soon backs off from the liar.
@@ -32,11 +33,7 @@ fn pull_with_lying_peer(name: &str, lie: PeerFault, failure_kind: Option<&str>) 
             .pull(image)
             .await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
-        ensure!(
-            started.elapsed() < PULL_LIMIT,
-            "took {:?}",
-            started.elapsed()
-        );
+        check_time(started.elapsed(), PULL_LIMIT)?;
         ensure!(
             liar.request_count() > 0,
             "the liar got no request, so this test proves nothing"
@@ -99,11 +96,7 @@ mod timed {
                     .await?;
             let started = Instant::now();
             cluster.pull_everywhere(image).await?;
-            ensure!(
-                started.elapsed() < PULL_LIMIT,
-                "took {:?}",
-                started.elapsed()
-            );
+            check_time(started.elapsed(), PULL_LIMIT)?;
             Ok(())
         });
     }

@@ -15,6 +15,7 @@ use darner_e2e::preheating::{
 };
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use serde_json::Value;
@@ -209,10 +210,7 @@ mod timed {
             let took = started.elapsed();
             let awaited_job = run_json(scene, &["job", "wait", &id])?;
             ensure!(awaited_job["phase"] == "done", "{awaited_job}");
-            ensure!(
-                took < time_limit,
-                "the client waited for {took:?} of {time_limit:?}"
-            );
+            check_time(took, time_limit)?;
             Ok(())
         });
     }

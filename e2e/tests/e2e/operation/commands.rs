@@ -10,6 +10,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
 use darner_e2e::image::TestImage;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use darner_e2e::{darner, machine, operator, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
@@ -326,7 +327,7 @@ mod timed {
             let output = process::run(command).await?;
             let took = started.elapsed();
             // It takes a few seconds on an idle machine.
-            ensure!(took < Duration::from_secs(60), "took {took:?}");
+            check_time(took, Duration::from_secs(60))?;
             let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
             ensure!(stdout.contains("1.00"), "{stdout}");
             for directory in [&temporary, &home] {

@@ -9,6 +9,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, node, seeds, start_up, up_settings};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use darner_e2e::{machine, process, scene, wait};
 use rustix::process::Signal;
 
@@ -366,7 +367,7 @@ mod timed {
             let mut up = start_up(scene, &upstream).await?;
             let took = started.elapsed();
             // A debug build on a busy machine gets another second.
-            ensure!(took < Duration::from_secs(2), "ready after {took:?}");
+            check_time(took, Duration::from_secs(2))?;
             let registry = up.url("registry")?;
             let setup = format!("darner setup --mirror {registry}");
             for hint in [setup.as_str(), "Open the console"] {

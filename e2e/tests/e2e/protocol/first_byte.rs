@@ -11,6 +11,7 @@ use darner_e2e::cluster::{
 use darner_e2e::darner::Darner;
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use futures_util::future::try_join_all;
 use http::Method;
@@ -206,7 +207,7 @@ mod timed {
             ensure!(source == "upstream", "{source:?}");
             let first = response.chunk().await?.context("no bytes")?;
             let took = started.elapsed();
-            ensure!(took < FIRST_BYTE_LIMIT, "the first byte took {took:?}");
+            check_time(took, FIRST_BYTE_LIMIT)?;
             ensure!(
                 (first.len() as u64) < MIN_PIECE_LENGTH,
                 "{} bytes at once",
@@ -247,7 +248,7 @@ mod timed {
             ensure!(tail.status() == 206, "{}", tail.status());
             let tail = tail.bytes().await?;
             let took = started.elapsed();
-            ensure!(took < FIRST_BYTE_LIMIT, "the last bytes took {took:?}");
+            check_time(took, FIRST_BYTE_LIMIT)?;
 
             upstream.throttle(None);
             let whole = client.request(Method::GET, &image.blob_path(blob));
@@ -276,10 +277,7 @@ mod timed {
                 ensure!(response.status == 200, "{}", response.describe());
             }
             let (took, blobs) = (started.elapsed(), image.blobs.len() as u32);
-            ensure!(
-                took < SMALL_BLOB_LIMIT * blobs,
-                "{blobs} blobs took {took:?}"
-            );
+            check_time(took, SMALL_BLOB_LIMIT * blobs)?;
             upstream.check_read_once(image)
         });
     }

@@ -11,6 +11,7 @@ use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
+use darner_e2e::wait::check_time;
 use futures_util::future::try_join_all;
 
 /// Only `mirror-1` holds an image; then `mirror-2` and `mirror-3` pull it.
@@ -212,6 +213,8 @@ fn referrers_are_held_on_any_node_and_across_a_restart() {
 }
 
 mod timed {
+    use darner_proto::timeouts;
+
     use super::*;
 
     #[test]
@@ -232,8 +235,7 @@ mod timed {
             for limit in [11, 2].map(Duration::from_secs) {
                 let started = Instant::now();
                 client.pull(image).await?;
-                let took = started.elapsed();
-                ensure!(took < limit, "{took:?}");
+                check_time(started.elapsed(), limit)?;
             }
             Ok(())
         });
@@ -255,8 +257,7 @@ mod timed {
             for mirror in &cluster.mirrors[1..] {
                 let started = Instant::now();
                 TestClient::new(mirror, NAME)?.pull(image).await?;
-                let took = started.elapsed();
-                ensure!(took < Duration::from_secs(11), "{took:?}");
+                check_time(started.elapsed(), 2 * timeouts::SLOW_REGISTRY)?;
             }
             Ok(())
         });

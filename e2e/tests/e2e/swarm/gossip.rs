@@ -10,6 +10,7 @@ use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, wait_for_partial_pull};
 use darner_e2e::members;
 use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use darner_e2e::{machine, raw, scene, wait};
 use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
@@ -147,7 +148,7 @@ mod timed {
             wait_for_sessions(&[&scheduler], MIRRORS as f64).await?;
             wait_for_sessions(&all, 0.0).await?;
             let took = restarted.elapsed();
-            ensure!(took < HAND_BACK_LIMIT, "handed back after {took:?}");
+            check_time(took, HAND_BACK_LIMIT)?;
             second.restart().await?;
             wait_for_sessions(&[&second], MIRRORS as f64).await?;
             members::pull_everywhere(&mirrors, &upstream.images.tiny).await?;

@@ -12,6 +12,7 @@ use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::wait::check_time;
 use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -204,7 +205,7 @@ mod timed {
             let started = Instant::now();
             client.pull(&upstream.images.multi).await?;
             let took = started.elapsed();
-            ensure!(took < PULL_LIMIT, "{took:?}");
+            check_time(took, PULL_LIMIT)?;
             Ok(())
         });
     }
@@ -222,10 +223,7 @@ mod timed {
             let started = Instant::now();
             cluster.pull_everywhere(image).await?;
             let took = started.elapsed();
-            ensure!(
-                took < PULL_LIMIT,
-                "without a scheduler, a small image took {took:?}"
-            );
+            check_time(took, PULL_LIMIT)?;
             upstream.check_read_once(image)
         });
     }
@@ -255,7 +253,7 @@ mod timed {
             let client = TestClient::new(&cluster.mirrors[0], NAME)?;
             client.pull(&upstream.images.multi).await?;
             let took = started.elapsed();
-            ensure!(took < PULL_LIMIT, "alone, a small image took {took:?}");
+            check_time(took, PULL_LIMIT)?;
             Ok(())
         });
     }
