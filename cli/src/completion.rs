@@ -96,9 +96,10 @@ fn with_file_markers(command: Command) -> Command {
             let marker = CompletionCandidate::new("").id(Some(FILES.to_owned()));
             Vec::from_iter((!is_flag).then_some(marker))
         };
-        match is_path {
-            true => arg.add(ArgValueCompleter::new(marker)),
-            false => arg,
+        if is_path {
+            arg.add(ArgValueCompleter::new(marker))
+        } else {
+            arg
         }
     };
     command.mut_args(mark).mut_subcommands(with_file_markers)

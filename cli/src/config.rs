@@ -86,9 +86,10 @@ impl ConfigCommand {
                 for warning in &warnings {
                     run::say(format_args!("warning: {warning}"));
                 }
-                let verdict = match warnings.is_empty() {
-                    true => "nothing is wrong with these settings",
-                    false => "the process starts with these settings, but see the warnings",
+                let verdict = if warnings.is_empty() {
+                    "nothing is wrong with these settings"
+                } else {
+                    "the process starts with these settings, but see the warnings"
                 };
                 let lines: String = given.iter().map(setting_as_line).collect();
                 run::result(format_args!("{lines}{verdict}\n"))

@@ -42,10 +42,12 @@ impl Drop for CreatedPaths {
         let keeps_files = self.keeps_files.load(Ordering::Relaxed);
         for path in self.paths.lock().iter().rev() {
             // A directory that another process has written to is not empty, and stays.
-            let _ = match path.is_dir() {
-                true => fs::remove_dir(path),
-                false if keeps_files => Ok(()),
-                false => fs::remove_file(path),
+            let _ = if path.is_dir() {
+                fs::remove_dir(path)
+            } else if keeps_files {
+                Ok(())
+            } else {
+                fs::remove_file(path)
             };
         }
     }

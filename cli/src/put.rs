@@ -131,9 +131,10 @@ struct PutInput {
 impl PutInput {
     /// Opens and hashes the file. Input that cannot be rewound is copied to a temporary file first.
     fn read(path: &Path) -> Result<Self, GetError> {
-        let mut file = match path.as_os_str() == "-" {
-            true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
-            false => File::open(path),
+        let mut file = if path.as_os_str() == "-" {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        } else {
+            File::open(path)
         }
         .map_err(GetError::file(path, "opened"))?;
         let failed = || GetError::file(path, "read");

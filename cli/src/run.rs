@@ -136,10 +136,11 @@ impl RoleProcess {
             ExitCode::FAILURE
         })?;
         for warning in warnings(command, &checked) {
-            match tracing::enabled!(tracing::Level::WARN) {
-                true => tracing::warn!("{warning}"),
+            if tracing::enabled!(tracing::Level::WARN) {
+                tracing::warn!("{warning}")
+            } else {
                 // The filter itself may be the mistake.
-                false => say(format_args!("warning: {warning}")),
+                say(format_args!("warning: {warning}"))
             }
         }
         let settings = checked.settings;
@@ -311,9 +312,10 @@ impl RoleProcess {
     }
 
     async fn failed(&self, error: anyhow::Error) -> ExitCode {
-        match tracing::enabled!(tracing::Level::ERROR) {
-            true => tracing::error!(error = format!("{error:#}"), "the process cannot start"),
-            false => say(format_args!("error: the process cannot start: {error:#}")),
+        if tracing::enabled!(tracing::Level::ERROR) {
+            tracing::error!(error = format!("{error:#}"), "the process cannot start")
+        } else {
+            say(format_args!("error: the process cannot start: {error:#}"))
         }
         self.shutdown.finish(FAILED_GRACE).await;
         // Status 2 tells the service manager that a restart would not help.

@@ -343,9 +343,10 @@ where
                 return Ok(Some(rest));
             }
         }
-        match size.is_some_and(|size| self.len() < size) {
-            true => Err(self.source.error(TransferFault::Interrupted(None))),
-            false => Ok(None),
+        if size.is_some_and(|size| self.len() < size) {
+            Err(self.source.error(TransferFault::Interrupted(None)))
+        } else {
+            Ok(None)
         }
     }
 

@@ -70,9 +70,10 @@ impl Copier {
     }
 
     pub fn remove(&self) -> Result<()> {
-        match self.layout().exists() {
-            true => Ok(fs::remove_dir_all(self.layout())?),
-            false => Ok(()),
+        if self.layout().exists() {
+            Ok(fs::remove_dir_all(self.layout())?)
+        } else {
+            Ok(())
         }
     }
 

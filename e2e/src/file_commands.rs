@@ -43,12 +43,11 @@ pub fn files_below(root: &Path) -> Result<BTreeMap<PathBuf, Digest>> {
     while let Some(directory) = pending.pop() {
         for entry in std::fs::read_dir(&directory)? {
             let path = entry?.path();
-            match path.is_dir() {
-                true => pending.push(path),
-                false => {
-                    let digest = digest_of(&path)?;
-                    found.insert(path.strip_prefix(root)?.to_owned(), digest);
-                }
+            if path.is_dir() {
+                pending.push(path)
+            } else {
+                let digest = digest_of(&path)?;
+                found.insert(path.strip_prefix(root)?.to_owned(), digest);
             }
         }
     }

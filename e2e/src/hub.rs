@@ -260,9 +260,10 @@ impl ModelHub {
     /// The key by which nodes know a file.
     pub fn key(&self, path: &str) -> Result<Digest> {
         let file = MockFile::new(path, self.content(path)?);
-        Ok(match file.is_large() {
-            true => Digest::from_hex("sha256", &file.hash)?,
-            false => Digest::git_blob(&file.hash, file.size)?,
+        Ok(if file.is_large() {
+            Digest::from_hex("sha256", &file.hash)?
+        } else {
+            Digest::git_blob(&file.hash, file.size)?
         })
     }
 
@@ -292,9 +293,10 @@ impl ModelHub {
     /// The bytes that `nodes` nodes read of a file of a gated model: each samples a large file, and reads all of a small one.
     pub fn cost_of_gated(&self, path: &str, nodes: u64) -> Result<u64> {
         let size = self.content(path)?.len() as u64;
-        Ok(match size > 32 << 10 {
-            true => size + nodes * 2048,
-            false => nodes * size,
+        Ok(if size > 32 << 10 {
+            size + nodes * 2048
+        } else {
+            nodes * size
         })
     }
 

@@ -254,9 +254,10 @@ async fn answer(State(shared): State<Arc<StorageState>>, http_request: Request) 
     };
     let key = key.trim_start_matches('/');
     if key.is_empty() {
-        return match shared.service.may_list(&request) {
-            true => list(&shared, &request),
-            false => error_response(StatusCode::FORBIDDEN, denied),
+        return if shared.service.may_list(&request) {
+            list(&shared, &request)
+        } else {
+            error_response(StatusCode::FORBIDDEN, denied)
         };
     }
     if !shared.service.is_signed(&request) {

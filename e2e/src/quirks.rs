@@ -178,9 +178,10 @@ impl QuirkState {
             }
             normal = gates::guard(&self.quirk, &mut request, normal);
         }
-        match request.path.contains(NOWHERE) {
-            true => normal,
-            false => (self.quirk.change)(&request, normal),
+        if request.path.contains(NOWHERE) {
+            normal
+        } else {
+            (self.quirk.change)(&request, normal)
         }
     }
 }

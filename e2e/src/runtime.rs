@@ -108,9 +108,10 @@ impl ImagePull<'_> {
     }
 
     fn docker_repository(&self) -> String {
-        match self.registry.contains(':') {
-            true => format!("{}/{}", self.registry, self.image.repository),
-            false => self.image.repository.clone(),
+        if self.registry.contains(':') {
+            format!("{}/{}", self.registry, self.image.repository)
+        } else {
+            self.image.repository.clone()
         }
     }
 }

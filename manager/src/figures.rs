@@ -252,9 +252,10 @@ impl CounterBoard {
 
     /// Replaces the shortcomings that a member reports.
     pub fn report_shortcomings(&mut self, key: MemberKey, shortcomings: Vec<Shortcoming>) {
-        match shortcomings.is_empty() {
-            true => drop(self.shortcomings_by_member.remove(&key)),
-            false => drop(self.shortcomings_by_member.insert(key, shortcomings)),
+        if shortcomings.is_empty() {
+            drop(self.shortcomings_by_member.remove(&key))
+        } else {
+            drop(self.shortcomings_by_member.insert(key, shortcomings))
         }
     }
 

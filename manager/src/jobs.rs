@@ -405,8 +405,9 @@ fn hosts(members: &MembershipState) -> impl Iterator<Item = &Arc<Host>> {
 }
 
 fn check_limit(what: &'static str, count: usize, max: usize) -> Result<(), JobError> {
-    match count <= max {
-        true => Ok(()),
-        false => Err(JobError::TooMany { what, count, max }),
+    if count <= max {
+        Ok(())
+    } else {
+        Err(JobError::TooMany { what, count, max })
     }
 }

@@ -141,9 +141,10 @@ async fn concurrently<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
 /// Logs an event, and creates it.
 async fn publish(client: &Client, event: KubernetesEvent) {
     let (about, reason) = (event.about.name.as_deref(), event.reason);
-    match event.is_warning {
-        true => tracing::warn!(about, reason, "{}", event.message),
-        false => tracing::info!(about, reason, "{}", event.message),
+    if event.is_warning {
+        tracing::warn!(about, reason, "{}", event.message)
+    } else {
+        tracing::info!(about, reason, "{}", event.message)
     }
     if let Err(error) = event.create(client.clone()).await {
         let error = with_causes(&error);

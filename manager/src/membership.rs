@@ -492,9 +492,10 @@ impl MembershipState {
                 if member.deadline > now.up {
                     return true;
                 }
-                let cause = match member.is_heard {
-                    true => DepartureCause::MissedKeepAlives,
-                    false => DepartureCause::Unobserved,
+                let cause = if member.is_heard {
+                    DepartureCause::MissedKeepAlives
+                } else {
+                    DepartureCause::Unobserved
                 };
                 missed.push((member.record.clone(), cause));
                 let moved = self.others.handed_over(member, remote_until);

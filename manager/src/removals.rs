@@ -220,9 +220,10 @@ impl Removals {
     pub async fn run(self, shutdown: ProcessShutdown) {
         let error_message = "removals cannot be read; the known ones stay in use";
         let database = &self.shared.database;
-        let interval = match database.is_shared() {
-            true => POLL_INTERVAL,
-            false => SOLE_POLL_INTERVAL,
+        let interval = if database.is_shared() {
+            POLL_INTERVAL
+        } else {
+            SOLE_POLL_INTERVAL
         };
         poll_every(database, interval, &shutdown, error_message, || {
             self.reload()

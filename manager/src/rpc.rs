@@ -210,13 +210,15 @@ impl Manager for ManagerService {
             let shortcomings = shortcoming::from_wire(request.shortcomings);
             self.counters.report_shortcomings(key.clone(), shortcomings);
         }
-        let removals = match known {
-            true => self.removals.keep_alive(&key, request.removed),
-            false => Vec::new(),
+        let removals = if known {
+            self.removals.keep_alive(&key, request.removed)
+        } else {
+            Vec::new()
         };
-        let orders = match known {
-            true => self.jobs.keep_alive(&key, reports).await,
-            false => Vec::new(),
+        let orders = if known {
+            self.jobs.keep_alive(&key, reports).await
+        } else {
+            Vec::new()
         };
         Ok(Response::new(wire::KeepAliveReply {
             known,

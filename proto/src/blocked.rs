@@ -105,9 +105,10 @@ impl Blocked {
     pub fn is_same(one: &str, other: &str) -> bool {
         let normal = |text: &str| {
             let normal = text.parse::<Self>().ok()?.to_string();
-            Some(match normal.starts_with(hub::REGISTRY) {
-                true => hub::without_capitals(&normal),
-                false => normal,
+            Some(if normal.starts_with(hub::REGISTRY) {
+                hub::without_capitals(&normal)
+            } else {
+                normal
             })
         };
         one == other || normal(one).is_some_and(|one| Some(one) == normal(other))
@@ -177,9 +178,10 @@ impl Blocked {
             repository,
             tag: tag.map(str::to_ascii_lowercase),
         };
-        match blocked.to_string().len() <= MAX_PATTERN {
-            true => Ok(blocked),
-            false => Err(format!("is longer than {MAX_PATTERN} characters")),
+        if blocked.to_string().len() <= MAX_PATTERN {
+            Ok(blocked)
+        } else {
+            Err(format!("is longer than {MAX_PATTERN} characters"))
         }
     }
 }

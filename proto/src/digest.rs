@@ -245,9 +245,10 @@ impl FromStr for Digest {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let parsed = Self::parse_key(text)?;
-        match parsed.is_of_content() {
-            true => Ok(parsed),
-            false => Err(Invalid::new("digest", "is the key of a file")),
+        if parsed.is_of_content() {
+            Ok(parsed)
+        } else {
+            Err(Invalid::new("digest", "is the key of a file"))
         }
     }
 }

@@ -96,14 +96,15 @@ impl TryFrom<wire::GossipMember> for Member {
     fn try_from(wire: wire::GossipMember) -> Result<Self, Invalid> {
         let role = wire.role();
         let id = wire.id.parse()?;
-        let place = match wire.address.is_empty() {
-            true => None,
-            false => Some(parse_details(
+        let place = if wire.address.is_empty() {
+            None
+        } else {
+            Some(parse_details(
                 wire.address,
                 wire.scheduler_port,
                 role,
                 wire.labels,
-            )?),
+            )?)
         };
         Ok(Self {
             id,

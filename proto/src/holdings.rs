@@ -148,9 +148,10 @@ impl HeldBlobMask {
                 *last |= 1 << (at % 8);
             }
         }
-        match all {
-            true => Self::default(),
-            false => Self(bytes.into()),
+        if all {
+            Self::default()
+        } else {
+            Self(bytes.into())
         }
     }
 
@@ -344,10 +345,7 @@ impl TryFrom<wire::ImageFacts> for ImageFacts {
         let is_platform = platform.len() <= MAX_PLATFORM && platform.bytes().all(fits);
         Ok(Self {
             digest: Digest::from_wire(&facts.digest)?,
-            platform: match is_platform {
-                true => platform,
-                false => String::new(),
-            },
+            platform: if is_platform { platform } else { String::new() },
             blobs: all(facts.blobs, MAX_BLOBS)?,
         })
     }

@@ -211,9 +211,12 @@ impl fmt::Display for Revision {
 pub(crate) fn repository_pattern(text: &str) -> Option<String> {
     let (name, revision) = text.split_once('@').unwrap_or((text, "*"));
     let (kind, repository) = HubKind::split(name);
-    let escaped = |part: &str, exact: fn(&str) -> Option<String>| match part.contains('*') {
-        true => Some(part.to_ascii_lowercase().replace('/', escape::SLASH)),
-        false => exact(part),
+    let escaped = |part: &str, exact: fn(&str) -> Option<String>| {
+        if part.contains('*') {
+            Some(part.to_ascii_lowercase().replace('/', escape::SLASH))
+        } else {
+            exact(part)
+        }
     };
     let parts = repository
         .split('/')

@@ -90,9 +90,10 @@ impl RegistryName {
     /// The name under which nodes know this registry: `docker.io` for all names of Docker Hub.
     #[must_use]
     pub fn without_alias(self) -> Self {
-        match DOCKER_HUB_ALIASES.contains(&self.as_str()) {
-            true => Self(DOCKER_HUB.to_owned()),
-            false => self,
+        if DOCKER_HUB_ALIASES.contains(&self.as_str()) {
+            Self(DOCKER_HUB.to_owned())
+        } else {
+            self
         }
     }
 }

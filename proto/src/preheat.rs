@@ -190,14 +190,16 @@ impl TryFrom<wire::Order> for Order {
     fn try_from(order: wire::Order) -> Result<Self, Invalid> {
         let platform = Some(order.platform).filter(|platform| !platform.is_empty());
         let tag = Some(order.tag).filter(|tag| !tag.is_empty());
-        let target = match order.url.is_empty() {
-            _ if !order.check_tag.is_empty() => OrderTarget::TagCheck(order.check_tag.parse()?),
-            true => OrderTarget::Image {
+        let target = if !order.check_tag.is_empty() {
+            OrderTarget::TagCheck(order.check_tag.parse()?)
+        } else if order.url.is_empty() {
+            OrderTarget::Image {
                 image: order.image.parse()?,
                 platform: platform.map(|platform| platform.parse()).transpose()?,
                 tag: tag.map(|tag| tag.parse()).transpose()?,
-            },
-            false => OrderTarget::File(order.url.parse()?),
+            }
+        } else {
+            OrderTarget::File(order.url.parse()?)
         };
         Ok(Self {
             id: order.id.try_into()?,

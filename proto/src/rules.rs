@@ -237,9 +237,10 @@ fn check_time(what: &'static str, ms: Option<u64>, max: Duration) -> Result<(), 
 }
 
 fn check_count(what: &'static str, count: usize, max: usize) -> Result<(), Invalid> {
-    match count <= max {
-        true => Ok(()),
-        false => Err(Invalid::new(what, format!("are {count}, more than {max}"))),
+    if count <= max {
+        Ok(())
+    } else {
+        Err(Invalid::new(what, format!("are {count}, more than {max}")))
     }
 }
 

@@ -152,9 +152,10 @@ impl SwarmsRpc for SchedulerService {
     ) -> Result<Response<wire::SwarmsReply>, Status> {
         PeerCaller::of(&request).require(PeerRole::MANAGER)?;
         let task = request.into_inner().task;
-        let task = match task.is_empty() {
-            true => None,
-            false => Some(TaskId::from_wire(&task)?),
+        let task = if task.is_empty() {
+            None
+        } else {
+            Some(TaskId::from_wire(&task)?)
         };
         let stopping = || Status::unavailable("the scheduler is stopping");
         let (reply, swarms) = oneshot::channel();

@@ -117,9 +117,10 @@ async fn answer(connection: ListenerConnection, router: Router) {
 /// ready or degraded.
 async fn ready(State(pages): State<AdminPagesState>) -> Response {
     let waiting_for = pages.health.waiting_for();
-    let (status, ready) = match waiting_for.is_empty() {
-        true => (StatusCode::OK, true),
-        false => (StatusCode::SERVICE_UNAVAILABLE, false),
+    let (status, ready) = if waiting_for.is_empty() {
+        (StatusCode::OK, true)
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, false)
     };
     let by_part = |parts: Vec<(&'static str, String)>| -> serde_json::Map<_, _> {
         let parts = parts.into_iter();

@@ -173,9 +173,10 @@ impl Directory {
         let Some(url) = &settings.manager.address else {
             return Ok(());
         };
-        let scheme = match settings.identity.insecure {
-            true => "http",
-            false => "https",
+        let scheme = if settings.identity.insecure {
+            "http"
+        } else {
+            "https"
         };
         manager_endpoint(url, scheme)?;
         StoredConfiguration::open(&settings.data_dir, role, url).map(drop)

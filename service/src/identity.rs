@@ -428,9 +428,10 @@ impl TlsIdentity {
         let entry = self.connections.add(&peer);
         // Checked after adding it: a revocation that arrives in between is seen either here or by
         // `close_untrusted`.
-        match connections::is_trusted(&peer, &self.current().trust, now_seconds()) {
-            true => Ok((peer, entry)),
-            false => Err(PeerRefusal::Revoked),
+        if connections::is_trusted(&peer, &self.current().trust, now_seconds()) {
+            Ok((peer, entry))
+        } else {
+            Err(PeerRefusal::Revoked)
         }
     }
 }
@@ -457,9 +458,12 @@ fn check_owner(
 /// The server name under which rustls stores sessions to resume. It is not sent, and not compared with
 /// the certificate.
 fn session_name(authority: &str) -> rustls::pki_types::ServerName<'static> {
-    let letter = |letter: char| match letter.is_ascii_alphanumeric() {
-        true => letter,
-        false => '-',
+    let letter = |letter: char| {
+        if letter.is_ascii_alphanumeric() {
+            letter
+        } else {
+            '-'
+        }
     };
     let label: String = authority.chars().take(60).map(letter).collect();
     let name = format!("p{label}p");

@@ -166,9 +166,10 @@ impl KubernetesApi {
         let mut config = Config::new(self.url.parse()?);
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.auth_info.token = Some(self.read("token")?.trim().to_owned().into());
-        let authorities = match self.url.starts_with("https:") {
-            true => pem::certificates(&pem::tidy(&self.read("ca.crt")?))?,
-            false => Vec::new(),
+        let authorities = if self.url.starts_with("https:") {
+            pem::certificates(&pem::tidy(&self.read("ca.crt")?))?
+        } else {
+            Vec::new()
         };
         config.root_cert = Some(authorities.iter().map(|der| der.to_vec()).collect());
         Ok(config)

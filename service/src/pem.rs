@@ -61,9 +61,10 @@ pub fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, PemError>
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).enumerate();
     let found = found.map(|(index, found)| found.map_err(|why| damaged(index, why.to_string())));
     let found: Vec<_> = found.collect::<Result<_, _>>()?;
-    match found.is_empty() {
-        true => Err(PemError::NoCertificate),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(PemError::NoCertificate)
+    } else {
+        Ok(found)
     }
 }
 
@@ -88,9 +89,12 @@ pub fn authorities(certificates: &[CertificateDer<'static>]) -> Result<RootCertS
 /// # Errors
 /// It is missing, or needs a passphrase.
 pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, PemError> {
-    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| match pem.contains("ENCRYPTED") {
-        true => PemError::Encrypted,
-        false => PemError::NoKey,
+    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| {
+        if pem.contains("ENCRYPTED") {
+            PemError::Encrypted
+        } else {
+            PemError::NoKey
+        }
     })
 }
 

@@ -33,9 +33,10 @@ pub enum TextFileError {
 pub fn read(path: &Path) -> Result<String, TextFileError> {
     let text = read_lossy(path)?;
     // UTF-16 without a byte-order mark is full of NUL characters.
-    match text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
-        true => Err(TextFileError::Encoding),
-        false => Ok(text),
+    if text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+        Err(TextFileError::Encoding)
+    } else {
+        Ok(text)
     }
 }
 
@@ -51,9 +52,10 @@ pub(crate) fn read_lossy(path: &Path) -> Result<String, TextFileError> {
 pub fn read_from(file: impl io::Read) -> Result<String, TextFileError> {
     let mut bytes = Vec::new();
     file.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 > MAX_BYTES {
-        true => Err(TextFileError::TooLarge),
-        false => Ok(decode(&bytes)),
+    if bytes.len() as u64 > MAX_BYTES {
+        Err(TextFileError::TooLarge)
+    } else {
+        Ok(decode(&bytes))
     }
 }
 

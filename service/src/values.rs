@@ -139,9 +139,10 @@ pub fn duration(text: &str) -> Result<Reading<Duration>, String> {
     let sum = terms.iter().try_fold(Duration::ZERO, |sum, term| {
         let zero = if term.starts_with('.') { "0" } else { "" };
         // Case matters only beside an M. That refuses 1H30M, which means minutes.
-        let term = match has_months {
-            true => format!("{zero}{term}"),
-            false => format!("{zero}{}", term.to_ascii_lowercase()),
+        let term = if has_months {
+            format!("{zero}{term}")
+        } else {
+            format!("{zero}{}", term.to_ascii_lowercase())
         };
         sum.checked_add(humantime::parse_duration(&term).ok()?)
     });

@@ -113,18 +113,20 @@ fn while_contact_holds_upstream_sends_one_copy() {
         let report = run(&schedule.flags);
         let piece = Geometry::of(schedule.size / schedule.layers).piece_length();
         let extra = (number(&report, "/bytes_from/upstream") - schedule.size as f64) / piece as f64;
-        let of_trials = match schedule.flags.contains("--no-ranges") {
-            true => schedule.size / SPARE_SHARE_WITHOUT_RANGES / piece,
-            false => 0,
+        let of_trials = if schedule.flags.contains("--no-ranges") {
+            schedule.size / SPARE_SHARE_WITHOUT_RANGES / piece
+        } else {
+            0
         };
         let allowed = (SPARE_PIECES * (schedule.layers + schedule.faults) + of_trials) as f64;
-        match report.is_complete() && extra <= allowed {
-            true => Ok(()),
-            false => Err(format!(
+        if report.is_complete() && extra <= allowed {
+            Ok(())
+        } else {
+            Err(format!(
                 "{extra:.1} more pieces, {} unfinished: {}",
                 number(&report, "/unfinished"),
                 schedule.flags
-            )),
+            ))
         }
     });
     assert!(failures.is_empty(), "{failures}");
@@ -139,9 +141,10 @@ fn every_node_that_can_reach_upstream_finishes() {
         if schedule.rng.below(4) == 0 {
             schedule.flags.push_str(" --fault route=20kB/s");
         }
-        match run(&schedule.flags).is_complete() {
-            true => Ok(()),
-            false => Err(schedule.flags),
+        if run(&schedule.flags).is_complete() {
+            Ok(())
+        } else {
+            Err(schedule.flags)
         }
     });
     assert!(failures.is_empty(), "{failures}");

@@ -105,11 +105,12 @@ pub(super) fn typed<T: serde::de::DeserializeOwned>(response: Value) -> Result<T
 fn why_unreachable(error: &reqwest::Error) -> String {
     let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
     let cause = causes.last().unwrap_or(error);
-    match certificate_error(error).is_some() {
-        true => format!(
+    if certificate_error(error).is_some() {
+        format!(
             "has a certificate that is not trusted here: {cause}; to trust it, set SSL_CERT_FILE to its CA file"
-        ),
-        false => format!("cannot be reached: {cause}; is it running, and is that its API?"),
+        )
+    } else {
+        format!("cannot be reached: {cause}; is it running, and is that its API?")
     }
 }
 

@@ -17,11 +17,12 @@ impl ApiCollection {
     /// The path of one item. Names and ids have no characters that need escaping.
     pub(super) fn item(&self, id: &str) -> Result<String, ClientError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-:".contains(&byte);
-        match !matches!(id, "" | "." | "..") && id.bytes().all(is_allowed) {
-            true => Ok(format!("{}/{id}", self.path)),
-            false => Err(ClientError::Usage(format!(
+        if !matches!(id, "" | "." | "..") && id.bytes().all(is_allowed) {
+            Ok(format!("{}/{id}", self.path))
+        } else {
+            Err(ClientError::Usage(format!(
                 "{id:?} is not a valid name or id"
-            ))),
+            )))
         }
     }
 }

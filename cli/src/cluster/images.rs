@@ -98,9 +98,10 @@ fn name_cell(image: &Value) -> String {
         tags if tags.is_empty() => repository,
         tags => format!("{repository}:{tags}"),
     };
-    match image["private"] == true {
-        true => format!("{name} (private)"),
-        false => name,
+    if image["private"] == true {
+        format!("{name} (private)")
+    } else {
+        name
     }
 }
 

@@ -144,9 +144,10 @@ fn with_scheme(manager: &str) -> String {
     let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
     let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     let is_loopback = host == "localhost" || address.is_some_and(|address| address.is_loopback());
-    match is_loopback {
-        true => plain,
-        false => format!("https://{manager}"),
+    if is_loopback {
+        plain
+    } else {
+        format!("https://{manager}")
     }
 }
 

@@ -42,13 +42,15 @@ impl NameListArgs {
 
 /// Comments may be in any encoding.
 fn read_text(path: &Path) -> Result<String, TextFileError> {
-    let input: Box<dyn io::Read> = match path == Path::new("-") {
-        true => Box::new(io::stdin()),
-        false => Box::new(std::fs::File::open(path)?),
+    let input: Box<dyn io::Read> = if path == Path::new("-") {
+        Box::new(io::stdin())
+    } else {
+        Box::new(std::fs::File::open(path)?)
     };
     let text = text_file::read_from(input)?;
-    match text.contains('\0') {
-        true => Err(TextFileError::Encoding),
-        false => Ok(text),
+    if text.contains('\0') {
+        Err(TextFileError::Encoding)
+    } else {
+        Ok(text)
     }
 }

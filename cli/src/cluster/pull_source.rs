@@ -132,12 +132,13 @@ impl PullSource {
             }
             Self::Mirror(mirror) => mirror.disk().await?,
         };
-        match disk.node == node.as_str() {
-            true => Ok(disk),
-            false => Err(ClientError::Usage(format!(
+        if disk.node == node.as_str() {
+            Ok(disk)
+        } else {
+            Err(ClientError::Usage(format!(
                 "this mirror is {}; for {node}, ask the manager after darner login",
                 disk.node
-            ))),
+            )))
         }
     }
 }

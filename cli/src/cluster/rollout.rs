@@ -43,11 +43,14 @@ impl RolloutArgs {
         ];
         let request = api.client.request(Method::GET, "/api/v1/rollout");
         let rollout = api.client.json(request.query(&query)).await?;
-        let (answer, status) = match rollout["done"] == true {
-            true => ("done", ExitCode::SUCCESS),
-            false if rollout["tag"] == "not_found" => ("no such image", ExitCode::FAILURE),
-            false if rollout["certain"] == false => ("not known", ExitCode::FAILURE),
-            false => ("not done", ExitCode::FAILURE),
+        let (answer, status) = if rollout["done"] == true {
+            ("done", ExitCode::SUCCESS)
+        } else if rollout["tag"] == "not_found" {
+            ("no such image", ExitCode::FAILURE)
+        } else if rollout["certain"] == false {
+            ("not known", ExitCode::FAILURE)
+        } else {
+            ("not done", ExitCode::FAILURE)
         };
         api.output.custom(&rollout, "done", || {
             if self.nodes {

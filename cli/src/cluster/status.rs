@@ -79,9 +79,10 @@ pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
             print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
         }
     }
-    Ok(match is_healthy {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::from(UNHEALTHY),
+    Ok(if is_healthy {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(UNHEALTHY)
     })
 }
 
@@ -134,8 +135,9 @@ fn open_repositories(overview: &Value) -> Vec<String> {
 fn described(problem: &Value) -> String {
     let [severity, what, next] =
         ["severity", "what", "next"].map(|key| printable(&text(&problem[key])));
-    match next.is_empty() {
-        true => format!("{severity}: {what}"),
-        false => format!("{severity}: {what}\n  next: {next}"),
+    if next.is_empty() {
+        format!("{severity}: {what}")
+    } else {
+        format!("{severity}: {what}\n  next: {next}")
     }
 }

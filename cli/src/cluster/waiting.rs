@@ -40,9 +40,10 @@ pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientE
     };
     drop(progress);
     print_job(api, &job);
-    Ok(match job["phase"] == "done" {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    Ok(if job["phase"] == "done" {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     })
 }
 

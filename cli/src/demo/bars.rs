@@ -27,9 +27,10 @@ pub(super) struct NodeBar(ProgressBar);
 impl DemoBars {
     /// Bars up to `size` bytes; `visible` on a terminal only.
     pub(super) fn new(nodes: &[DemoNode], size: u64, visible: bool) -> anyhow::Result<Self> {
-        let target = match visible {
-            true => ProgressDrawTarget::stderr(),
-            false => ProgressDrawTarget::hidden(),
+        let target = if visible {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
         };
         let all = MultiProgress::with_draw_target(target);
         let bar = |node: &DemoNode| {

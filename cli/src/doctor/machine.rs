@@ -67,12 +67,11 @@ pub(super) fn advertised(settings: &Settings) -> Option<Finding> {
 /// Checks that a closed port on the mirror's address refuses connections, which runtimes need to fall back without
 /// delay. If the mirror is running, a free port on the same address is tested instead.
 pub(super) fn closed_port(listen: SocketAddr, is_up: bool) -> Option<Finding> {
-    let free = match is_up {
-        true => {
-            let free = TcpListener::bind((listen.ip(), 0)).ok()?;
-            free.local_addr().ok()?
-        }
-        false => listen,
+    let free = if is_up {
+        let free = TcpListener::bind((listen.ip(), 0)).ok()?;
+        free.local_addr().ok()?
+    } else {
+        listen
     };
     let started_at = Instant::now();
     let refused = TcpStream::connect_timeout(&free, CONNECT_TIMEOUT);

@@ -135,9 +135,10 @@ impl Environment {
 
     /// The variable that names the proxy used for `url`, if any.
     fn proxies(&self, url: &str) -> Option<&'static str> {
-        let variable = match url.starts_with("https://") {
-            true => "HTTPS_PROXY",
-            false => "HTTP_PROXY",
+        let variable = if url.starts_with("https://") {
+            "HTTPS_PROXY"
+        } else {
+            "HTTP_PROXY"
         };
         let is_set = !self.get(variable).is_empty();
         (is_set && !is_direct(address(url), self.get("NO_PROXY"))).then_some(variable)

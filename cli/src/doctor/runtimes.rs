@@ -23,9 +23,10 @@ const REFUSED: &str =
 /// The runtime of the node whose files a pod has below `root`.
 pub(super) async fn of_node(root: &Path, settings: &Settings, mirror: &str) -> Finding {
     let api = KubernetesApi::of(&settings.gossip);
-    let status = match api.has_account() {
-        true => node_status(&api, settings.node.id.as_str()).await.ok(),
-        false => None,
+    let status = if api.has_account() {
+        node_status(&api, settings.node.id.as_str()).await.ok()
+    } else {
+        None
     };
     let runtime = status.map(|status| status.runtime);
     let subject = runtime.as_deref().unwrap_or("containerd");
@@ -110,9 +111,10 @@ fn check_runtime(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Ve
     let named = entries.iter().map(|(_, entry)| entry.mirror.as_str());
     let named: BTreeSet<_> = named.filter(|mirror| !mirror.is_empty()).collect();
     findings.extend(check_remote_mirrors(&named, &runtime));
-    let mirrors: Vec<_> = match named.is_empty() {
-        true => vec![mirror],
-        false => named.into_iter().collect(),
+    let mirrors: Vec<_> = if named.is_empty() {
+        vec![mirror]
+    } else {
+        named.into_iter().collect()
     };
     findings.extend(proxies::run_checks(view.host, runtime, &mirrors));
     findings.extend(fallback::run_checks(view, &found, mirror));

@@ -67,10 +67,15 @@ fn check_parallel(host: &HostRoot, proxy: Option<SocketAddr>) -> Finding {
             &proxy.to_string(),
         )
     };
-    match proxy.is_some_and(is_used) {
-        true => Finding::ok(CHECK, "soci", "pulls in parallel through the mirror's proxy"),
-        false => Finding::warning(CHECK, "soci", "bypasses the mirror: it pulls in parallel, directly from the registry")
-            .fix("set up [proxy] with an authority, and name it in HTTPS_PROXY of soci-snapshotter.service"),
+    if proxy.is_some_and(is_used) {
+        Finding::ok(
+            CHECK,
+            "soci",
+            "pulls in parallel through the mirror's proxy",
+        )
+    } else {
+        Finding::warning(CHECK, "soci", "bypasses the mirror: it pulls in parallel, directly from the registry")
+            .fix("set up [proxy] with an authority, and name it in HTTPS_PROXY of soci-snapshotter.service")
     }
 }
 

@@ -238,9 +238,10 @@ fn image_finding(
     let Some(response) = response else {
         return unreachable(Finding::failure("upstream", subject, timeout_message()));
     };
-    let with = match given.has_credentials() {
-        true => "with the configured credentials",
-        false => "without credentials",
+    let with = if given.has_credentials() {
+        "with the configured credentials"
+    } else {
+        "without credentials"
     };
     let Err(error) = response else {
         return Finding::ok("upstream", subject, format!("has {image}, read {with}"));
@@ -295,9 +296,10 @@ fn registry_finding(given: &settings::UpstreamSettings, response: UpstreamProbeR
 
 /// A built-in registry may be unused, so a problem with it is only a warning.
 fn unusable(given: &settings::UpstreamSettings, found: String) -> Finding {
-    match is_built_in(given) {
-        true => Finding::warning("upstream", subject(given), found),
-        false => Finding::failure("upstream", subject(given), found),
+    if is_built_in(given) {
+        Finding::warning("upstream", subject(given), found)
+    } else {
+        Finding::failure("upstream", subject(given), found)
     }
 }
 

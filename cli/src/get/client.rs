@@ -90,9 +90,10 @@ pub(super) struct GetConditions<'a> {
 impl GetConditions<'_> {
     fn range(&self) -> Option<String> {
         let at = self.resume.map_or(0, |resume| resume.at);
-        match self.in_parts {
-            true => Some(format!("bytes={at}-{}", at + PART_LENGTH - 1)),
-            false => self.resume.map(|_| format!("bytes={at}-")),
+        if self.in_parts {
+            Some(format!("bytes={at}-{}", at + PART_LENGTH - 1))
+        } else {
+            self.resume.map(|_| format!("bytes={at}-"))
         }
     }
 
@@ -136,13 +137,14 @@ impl GetClient {
         // `send_request` follows the redirects that would take them there, and the hub's, which have the hash of the file.
         let origin_endpoint = builder().redirect(redirect::Policy::custom(move |attempt| {
             let leaves = |from: &Url| has_other_headers && from.origin() != attempt.url().origin();
-            match attempt
+            if attempt
                 .previous()
                 .last()
                 .is_some_and(|from| is_hub_url(from) || leaves(from))
             {
-                true => attempt.stop(),
-                false => redirect::Policy::limited(MAX_REDIRECTS).redirect(attempt),
+                attempt.stop()
+            } else {
+                redirect::Policy::limited(MAX_REDIRECTS).redirect(attempt)
             }
         }));
         Ok(Self {
@@ -538,9 +540,10 @@ fn refusal_error(refusal: &RefusingResponse, server_name: String) -> GetError {
         |letter: char| letter.is_control() || letter == char::REPLACEMENT_CHARACTER;
     let is_text = !line.contains(is_unprintable);
     let line: String = line.chars().take(MAX_DETAIL).collect();
-    let detail = match line.is_empty() || is_page || !is_text {
-        true => String::new(),
-        false => format!(": {line}"),
+    let detail = if line.is_empty() || is_page || !is_text {
+        String::new()
+    } else {
+        format!(": {line}")
     };
     GetError::Status {
         server_name,

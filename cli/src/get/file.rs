@@ -48,9 +48,10 @@ impl AcceptedPages {
     pub(super) fn check(self, response: &GetResponse) -> Result<(), GetError> {
         let is_of_directory = response.is_of_directory();
         let accepts = self == Self::All || (self == Self::NoListings && !is_of_directory);
-        match response.is_page() && !accepts {
-            true => Err(GetError::Page { is_of_directory }),
-            false => Ok(()),
+        if response.is_page() && !accepts {
+            Err(GetError::Page { is_of_directory })
+        } else {
+            Ok(())
         }
     }
 }

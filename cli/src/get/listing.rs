@@ -62,9 +62,10 @@ fn entry(page: &Url, mut url: Url) -> Option<ListingEntry> {
     let Some(path) = names.split('/').map(name).collect() else {
         return Some(ListingEntry::InvalidName(names.to_owned()));
     };
-    Some(match is_directory {
-        true => ListingEntry::Directory(url, path),
-        false => ListingEntry::File(url, path),
+    Some(if is_directory {
+        ListingEntry::Directory(url, path)
+    } else {
+        ListingEntry::File(url, path)
     })
 }
 
@@ -102,9 +103,10 @@ fn links(html: &str) -> (Option<String>, Vec<String>) {
                 continue;
             }
             let (link, after) = link(inner);
-            match is_base {
-                true => base = base.or(link),
-                false => links.extend(link),
+            if is_base {
+                base = base.or(link)
+            } else {
+                links.extend(link)
             }
             rest = after;
         }

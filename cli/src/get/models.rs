@@ -63,9 +63,10 @@ pub(super) async fn get(args: &mut GetArgs, uri: HubUri) -> Result<(), GetError>
             .map_err(|_| GetError::Name)?
             .to_owned();
     }
-    match files.is_empty() {
-        true => Err(missing()),
-        false => tree::download_all(args, &client, files).await,
+    if files.is_empty() {
+        Err(missing())
+    } else {
+        tree::download_all(args, &client, files).await
     }
 }
 
@@ -145,9 +146,10 @@ async fn get_file(
     mut file: ListedTreeFile,
 ) -> Result<(), GetError> {
     let name = file.path.file_name().unwrap_or_default().to_string_lossy();
-    let output = match args.output.is_dir() {
-        true => args.output.join(&*name),
-        false => args.output.clone(),
+    let output = if args.output.is_dir() {
+        args.output.join(&*name)
+    } else {
+        args.output.clone()
     };
     file.expected.digest = args.digest.or(file.expected.digest);
     let wanted = GetRequest {

@@ -73,9 +73,10 @@ impl PartialFilePaths {
     fn of(output: &Path, name: &OsStr) -> Self {
         let hidden = |end: &str| {
             let mut hidden = OsString::from(".");
-            match name.len() + end.len() < MAX_NAME {
-                true => hidden.push(name),
-                false => hidden.push(Digest::sha256(name.as_encoded_bytes()).hex()),
+            if name.len() + end.len() < MAX_NAME {
+                hidden.push(name)
+            } else {
+                hidden.push(Digest::sha256(name.as_encoded_bytes()).hex())
             }
             hidden.push(end);
             output.with_file_name(hidden)
@@ -320,11 +321,13 @@ impl PartialGetFile {
         inherit(&self.file, &self.output, 0);
         let synced = self.file.sync_all();
         synced.map_err(GetError::file(path, "synced to disk"))?;
-        let named =
-            std::fs::rename(path, &self.output).or_else(|error| match self.output.is_file() {
-                true => overwrite(path, &self.output, modified),
-                false => Err(error),
-            });
+        let named = std::fs::rename(path, &self.output).or_else(|error| {
+            if self.output.is_file() {
+                overwrite(path, &self.output, modified)
+            } else {
+                Err(error)
+            }
+        });
         named.map_err(GetError::file(&self.output, "moved into place"))?;
         let _ = std::fs::remove_file(from);
         // Another run may use the name of the partial file by now.

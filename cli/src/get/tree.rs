@@ -122,9 +122,10 @@ impl TreeEntry {
 
     fn target(&self) -> GetTarget {
         let url = Box::new(self.url.clone());
-        match self.is_object() {
-            true => GetTarget::Object(url),
-            false => GetTarget::Url(url),
+        if self.is_object() {
+            GetTarget::Object(url)
+        } else {
+            GetTarget::Url(url)
         }
     }
 

@@ -129,12 +129,12 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
             .await
         }
         ManagerTokenSubcommand::Remove { settings, number } => {
-            let remove = async |authority: Authority, _: &Settings| match authority
-                .remove_token(&number, AUDIT_ACTOR)
-                .await?
-            {
-                true => Ok(()),
-                false => anyhow::bail!("there is no token {number}"),
+            let remove = async |authority: Authority, _: &Settings| {
+                if authority.remove_token(&number, AUDIT_ACTOR).await? {
+                    Ok(())
+                } else {
+                    anyhow::bail!("there is no token {number}")
+                }
             };
             with_authority(settings, remove).await
         }
@@ -148,9 +148,10 @@ pub(super) async fn revoke(revoke: Revoke) -> ExitCode {
         anyway,
     } = revoke;
     let revoke = async |authority: Authority, _: &Settings| {
-        let revoked = match anyway {
-            true => authority.revoke_unlisted(&node, AUDIT_ACTOR).await?,
-            false => authority.revoke(&node, AUDIT_ACTOR).await?,
+        let revoked = if anyway {
+            authority.revoke_unlisted(&node, AUDIT_ACTOR).await?
+        } else {
+            authority.revoke(&node, AUDIT_ACTOR).await?
         };
         say(&format!(
             "{node}: its certificates are revoked; every process refuses them within a minute"

@@ -120,9 +120,10 @@ impl TransferSource for BlobSource<'_> {
 
     fn recover(&mut self, error: &PullError, failures: u32) -> Recovery {
         Recovery {
-            step: match error.is_transient() && failures <= MAX_RETRIES {
-                true => RecoveryStep::Retry,
-                false => RecoveryStep::Fail,
+            step: if error.is_transient() && failures <= MAX_RETRIES {
+                RecoveryStep::Retry
+            } else {
+                RecoveryStep::Fail
             },
             distrusts_bytes: false,
         }

@@ -41,9 +41,10 @@ pub(crate) fn read(named: Option<&Path>, host: &HostRoot) -> Result<String, Mirr
         return Err(MirrorAuthorityError::Absent { path, source });
     }
     let certificates = certificates(&text);
-    match certificates.is_empty() || validate_pem(&certificates).is_none() {
-        true => Err(MirrorAuthorityError::NoCertificate(path)),
-        false => Ok(certificates),
+    if certificates.is_empty() || validate_pem(&certificates).is_none() {
+        Err(MirrorAuthorityError::NoCertificate(path))
+    } else {
+        Ok(certificates)
     }
 }
 

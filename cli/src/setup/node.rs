@@ -121,10 +121,12 @@ impl NodeCommand {
                 Ok(output) => (output, false),
                 Err(error) => (with_causes(&error), true),
             };
-            match output == before {
-                true => {}
-                false if failed => say_lines(format_args!("error: {output}")),
-                false => drop(show(format_args!("{output}\n"))),
+            if output != before {
+                if failed {
+                    say_lines(format_args!("error: {output}"));
+                } else {
+                    drop(show(format_args!("{output}\n")));
+                }
             }
             before = output;
             tokio::select! {

@@ -93,9 +93,10 @@ fn docker(editor: &mut HostEditor, report: &mut SetupReport) -> Result<(), Apply
         });
     editor.roll_back()?;
     started?;
-    match is_reloaded {
-        true => report.reloads(docker::DAEMON),
-        false => report.needs_restart("systemctl restart docker"),
+    if is_reloaded {
+        report.reloads(docker::DAEMON)
+    } else {
+        report.needs_restart("systemctl restart docker")
     }
     Ok(())
 }

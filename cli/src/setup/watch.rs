@@ -164,9 +164,10 @@ impl RuntimeWatch {
             }
             before = found;
             findings.lock().is_unchecked &= is_new;
-            let interval = match findings.lock().is_unchecked {
-                true => FIRST_CHECK_INTERVAL,
-                false => CHECK_INTERVAL,
+            let interval = if findings.lock().is_unchecked {
+                FIRST_CHECK_INTERVAL
+            } else {
+                CHECK_INTERVAL
             };
             tokio::time::sleep(interval).await;
         }

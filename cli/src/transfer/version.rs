@@ -251,9 +251,10 @@ mod tests {
             (416, "", "bytes */5", false),
         ] {
             let lines = format!("etag: {tag}\ncontent-range: {range}");
-            let expected = match continues {
-                true => Placement::Rest { size: 10 },
-                false => Placement::OtherVersion,
+            let expected = if continues {
+                Placement::Rest { size: 10 }
+            } else {
+                Placement::OtherVersion
             };
             let placed = place(&version, 5, status, &lines).unwrap();
             assert_eq!(placed, expected, "{status} {lines}");

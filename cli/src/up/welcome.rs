@@ -33,9 +33,10 @@ pub(super) fn text(
             format!("Console: {api}"),
         ),
     };
-    let add = match settings.manager.listen.ip().is_loopback() {
-        true => "restart as darner up --listen",
-        false => "log in, then darner token join create",
+    let add = if settings.manager.listen.ip().is_loopback() {
+        "restart as darner up --listen"
+    } else {
+        "log in, then darner token join create"
     };
     let lines = [
         node(settings, bound),
@@ -43,9 +44,10 @@ pub(super) fn text(
         line("add hosts", add),
     ]
     .concat();
-    let summary = match io::stdout().is_terminal() {
-        true => format!("{READY} {HOW_TO_END}\n\n{lines}"),
-        false => format!("{READY}\n\n{}{lines}\n{HOW_TO_END}\n", listeners(bound)),
+    let summary = if io::stdout().is_terminal() {
+        format!("{READY} {HOW_TO_END}\n\n{lines}")
+    } else {
+        format!("{READY}\n\n{}{lines}\n{HOW_TO_END}\n", listeners(bound))
     };
     format!("{summary}\n{console}\n\n")
 }

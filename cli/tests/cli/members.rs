@@ -364,12 +364,13 @@ impl MembershipSimulation {
             }
             SessionOutput::Check(scheduler, key) => {
                 let keys = vec![key];
-                let message = match self.nodes.get(&name)?.keys.contains(&key) {
-                    true => NodeMessage::Inventory {
+                let message = if self.nodes.get(&name)?.keys.contains(&key) {
+                    NodeMessage::Inventory {
                         keys,
                         listed: false,
-                    },
-                    false => NodeMessage::Withdraw(keys),
+                    }
+                } else {
+                    NodeMessage::Withdraw(keys)
                 };
                 self.execute(name, SessionOutput::Send(scheduler, message));
             }

@@ -458,11 +458,12 @@ fn token(directory: &Path, role: &str) -> PathBuf {
 fn member(directory: &Path, shape: Shape, name: &str, role: &str) -> TestSettings {
     let token = token(directory, role).display().to_string();
     let settings = TestSettings::new(&directory.join(format!("swarm-{name}"))).set("node.id", name);
-    match shape.has_tls {
-        true => settings
+    if shape.has_tls {
+        settings
             .set("manager.address", "https://10.77.0.2:16110")
-            .set("identity.token_file", token),
-        false => in_plain_text(settings).set("manager.address", "http://10.77.0.2:16110"),
+            .set("identity.token_file", token)
+    } else {
+        in_plain_text(settings).set("manager.address", "http://10.77.0.2:16110")
     }
 }
 

@@ -196,9 +196,10 @@ impl RegistryContent {
 impl RegistryState {
     fn respond(&mut self, request: &MockRequest) -> MockResponse {
         if request.path == TOKEN_PATH {
-            return match self.refuses_tokens {
-                true => MockResponse::refusal(401),
-                false => MockResponse::typed(200, "application/json", r#"{"token":"anonymous"}"#),
+            return if self.refuses_tokens {
+                MockResponse::refusal(401)
+            } else {
+                MockResponse::typed(200, "application/json", r#"{"token":"anonymous"}"#)
             };
         }
         if let Some(status) = self.failing {
@@ -214,9 +215,10 @@ impl RegistryState {
         let fault = early.or_else(|| self.rules.take(method, path, false));
         let whole = self.find(path).unwrap_or_else(|| unknown(request));
         let has_ranges = request.is_blob() && fault != Some(InjectedFault::IgnoreRange);
-        let mut normal = match has_ranges && whole.status == 200 {
-            true => whole.ranged(request),
-            false => whole,
+        let mut normal = if has_ranges && whole.status == 200 {
+            whole.ranged(request)
+        } else {
+            whole
         };
         match fault {
             None | Some(InjectedFault::IgnoreRange) => normal,
@@ -244,12 +246,13 @@ impl RegistryState {
         if self.hides_private {
             return Some(unknown(request));
         }
-        let challenge = match accepted.iter().any(|text| text.starts_with("Basic ")) {
-            true => r#"Basic realm="reg.test""#.to_owned(),
-            false => format!(
+        let challenge = if accepted.iter().any(|text| text.starts_with("Basic ")) {
+            r#"Basic realm="reg.test""#.to_owned()
+        } else {
+            format!(
                 r#"Bearer realm="http://{}{TOKEN_PATH}",service="reg.test",scope="repository:{name}:pull""#,
                 request.header("host")
-            ),
+            )
         };
         Some(MockResponse::refusal(401).with("www-authenticate", challenge))
     }
@@ -275,9 +278,10 @@ impl RegistryState {
             return None;
         }
         let found = MockResponse::typed(200, manifest.map_or(BLOB, |_| media_type), bytes.clone());
-        Some(match self.hides_digests {
-            true => found,
-            false => found.with("docker-content-digest", digest.to_string()),
+        Some(if self.hides_digests {
+            found
+        } else {
+            found.with("docker-content-digest", digest.to_string())
         })
     }
 }

@@ -46,9 +46,12 @@ pub(super) async fn handle(
         return std::future::pending().await;
     }
     let found = route(&state, &head, &String::from_utf8_lossy(&body));
-    found.unwrap_or_else(|| match head.headers.contains_key(header::AUTHORIZATION) {
-        true => refusal(404, "RepoNotFound", "Repository not found"),
-        false => refusal(401, "", "Invalid username or password."),
+    found.unwrap_or_else(|| {
+        if head.headers.contains_key(header::AUTHORIZATION) {
+            refusal(404, "RepoNotFound", "Repository not found")
+        } else {
+            refusal(401, "", "Invalid username or password.")
+        }
     })
 }
 
@@ -179,9 +182,12 @@ fn route(state: &Arc<HubState>, head: &Parts, body: &str) -> Option<Response> {
 
 impl RevisionCall<'_> {
     fn info(&self) -> Response {
-        let siblings = files_of(&self.files).map(|file| match self.is_set("blobs") {
-            true => json!({"rfilename": file.path, "size": file.size}),
-            false => json!({"rfilename": file.path}),
+        let siblings = files_of(&self.files).map(|file| {
+            if self.is_set("blobs") {
+                json!({"rfilename": file.path, "size": file.size})
+            } else {
+                json!({"rfilename": file.path})
+            }
         });
         let gated = if self.repository.is_gated {
             json!("manual")
@@ -290,9 +296,10 @@ impl RevisionCall<'_> {
         let (hub, storage) = (self.state.links.lock().clone(), &self.state.storage);
         let number = self.state.signed.fetch_add(1, Ordering::Relaxed);
         let path = utf8_percent_encode(path, NON_ALPHANUMERIC);
-        let location = match file.is_large() {
-            true => format!("{storage}/xet-bridge/{xet}?X-Amz-Signature={number}"),
-            false => format!("/api/resolve-cache/{kind}/{name}/{commit}/{path}"),
+        let location = if file.is_large() {
+            format!("{storage}/xet-bridge/{xet}?X-Amz-Signature={number}")
+        } else {
+            format!("/api/resolve-cache/{kind}/{name}/{commit}/{path}")
         };
         let links = format!(
             "<{hub}/api/{kind}/{name}/xet-read-token/{commit}>; rel=\"xet-auth\", \
@@ -307,9 +314,10 @@ impl RevisionCall<'_> {
             ("x-xet-hash", &xet),
             ("link", &links),
         ];
-        match file.is_large() {
-            true => answer(302, &headers, "Found"),
-            false => answer(307, &headers[..3], "Temporary Redirect"),
+        if file.is_large() {
+            answer(302, &headers, "Found")
+        } else {
+            answer(307, &headers[..3], "Temporary Redirect")
         }
     }
 

@@ -40,9 +40,10 @@ impl MockFile {
     pub fn new(path: &str, content: impl Into<Bytes>) -> Self {
         let content: Bytes = content.into();
         let size = content.len() as u64;
-        let hash = match size >= LARGE {
-            true => Digest::sha256(&content).hex(),
-            false => git_hash(&content),
+        let hash = if size >= LARGE {
+            Digest::sha256(&content).hex()
+        } else {
+            git_hash(&content)
         };
         Self {
             path: path.to_owned(),

@@ -133,9 +133,10 @@ impl HubState {
                 Some((Ok::<_, std::convert::Infallible>(chunk), left))
             }
         });
-        let body = match *method == Method::HEAD {
-            true => Body::empty(),
-            false => Body::from_stream(chunks.boxed()),
+        let body = if *method == Method::HEAD {
+            Body::empty()
+        } else {
+            Body::from_stream(chunks.boxed())
         };
         let mut response = answer(if part.is_some() { 206 } else { 200 }, headers, body);
         let response_headers = response.headers_mut();

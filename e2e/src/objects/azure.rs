@@ -163,10 +163,12 @@ fn signed_fields(request: &StorageRequest) -> String {
 
 /// The kind of resource that a request needs a signature for, and the parameter with the signed time of its version.
 fn resource(request: &StorageRequest) -> (&'static str, &'static str) {
-    match request.query.contains_key("snapshot") {
-        true => ("bs", "snapshot"),
-        false if request.query.contains_key("versionid") => ("bv", "versionid"),
-        false => ("b", "snapshot"),
+    if request.query.contains_key("snapshot") {
+        ("bs", "snapshot")
+    } else if request.query.contains_key("versionid") {
+        ("bv", "versionid")
+    } else {
+        ("b", "snapshot")
     }
 }
 

@@ -29,22 +29,27 @@ pub const GATES: &[Quirk] = &[
         _ => MockResponse::typed(302, "text/html", "").with("location", "/login"),
     }),
     // A proxy with a rule for `GET` only.
-    gate("open-head", |request, normal| match request.is_head() {
-        true => normal,
-        false => challenge(request, normal),
+    gate("open-head", |request, normal| {
+        if request.is_head() {
+            normal
+        } else {
+            challenge(request, normal)
+        }
     }),
     // A manifest can list the layers of a private image.
     gate("open-manifests", |request, normal| {
-        match request.is_manifest() {
-            true => normal,
-            false => challenge(request, normal),
+        if request.is_manifest() {
+            normal
+        } else {
+            challenge(request, normal)
         }
     }),
     // The rate limit is checked before access.
     gate("limits-first", |request, normal| {
-        match request.is_blob() && !request.is_head() && request.authorization().is_some() {
-            true => MockResponse::refusal(429),
-            false => challenge(request, normal),
+        if request.is_blob() && !request.is_head() && request.authorization().is_some() {
+            MockResponse::refusal(429)
+        } else {
+            challenge(request, normal)
         }
     }),
 ];

@@ -128,32 +128,36 @@ const fn slow(quirk: Quirk) -> Quirk {
 
 /// Refuses `HEAD` for manifests: Nexus (404), registry.centos.org (403), others (405).
 fn no_head(request: &QuirkRequest, normal: MockResponse, status: u16) -> MockResponse {
-    match request.is_head() && request.is_manifest() {
-        true => MockResponse::refusal(status),
-        false => normal,
+    if request.is_head() && request.is_manifest() {
+        MockResponse::refusal(status)
+    } else {
+        normal
     }
 }
 
 /// Answers `HEAD` for a manifest with `application/json` (Katello).
 fn head_json(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_head() && request.is_manifest() {
-        true => normal.with("content-type", "application/json"),
-        false => normal,
+    if request.is_head() && request.is_manifest() {
+        normal.with("content-type", "application/json")
+    } else {
+        normal
     }
 }
 
 fn head_typeless(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_head() && request.is_manifest() {
-        true => normal.without("content-type"),
-        false => normal,
+    if request.is_head() && request.is_manifest() {
+        normal.without("content-type")
+    } else {
+        normal
     }
 }
 
 /// A file server derives the media type from the end of the tag.
 fn type_of_files(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_manifest() {
-        true => normal.with("content-type", "text/plain; charset=utf-8"),
-        false => normal,
+    if request.is_manifest() {
+        normal.with("content-type", "text/plain; charset=utf-8")
+    } else {
+        normal
     }
 }
 
@@ -163,25 +167,28 @@ fn no_digest(_: &QuirkRequest, normal: MockResponse) -> MockResponse {
 
 /// Answers `HEAD` with the digest of another form of the manifest, which cannot be requested.
 fn head_other_digest(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_head() && request.is_manifest() {
-        true => normal.with("docker-content-digest", Digest::sha256(b"").to_string()),
-        false => normal,
+    if request.is_head() && request.is_manifest() {
+        normal.with("docker-content-digest", Digest::sha256(b"").to_string())
+    } else {
+        normal
     }
 }
 
 /// Names the digest that the manifest had before the registry converted it.
 fn other_digest(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_manifest() {
-        true => normal.with("docker-content-digest", Digest::sha256(b"").to_string()),
-        false => normal,
+    if request.is_manifest() {
+        normal.with("docker-content-digest", Digest::sha256(b"").to_string())
+    } else {
+        normal
     }
 }
 
 /// Refuses `Range` (Artifactory).
 fn no_ranges(request: &QuirkRequest, normal: MockResponse, status: u16) -> MockResponse {
-    match request.has_range() {
-        true => MockResponse::refusal(status),
-        false => normal,
+    if request.has_range() {
+        MockResponse::refusal(status)
+    } else {
+        normal
     }
 }
 
@@ -229,9 +236,10 @@ fn many_headers(_: &QuirkRequest, mut normal: MockResponse) -> MockResponse {
 
 /// An object store returns the encoding with which a blob was uploaded.
 fn odd_encoding(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_blob() {
-        true => normal.with("content-encoding", "aws-chunked"),
-        false => normal,
+    if request.is_blob() {
+        normal.with("content-encoding", "aws-chunked")
+    } else {
+        normal
     }
 }
 
@@ -287,9 +295,10 @@ fn non_ascii_redirect(request: &QuirkRequest, normal: MockResponse) -> MockRespo
 
 /// The first request of every client gets 429 with `Retry-After`.
 fn limited_once(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_blob() && !request.is_head() && !request.is_repeated {
-        true => MockResponse::refusal(429).with("retry-after", "1"),
-        false => normal,
+    if request.is_blob() && !request.is_head() && !request.is_repeated {
+        MockResponse::refusal(429).with("retry-after", "1")
+    } else {
+        normal
     }
 }
 
@@ -307,9 +316,10 @@ fn storage(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
 
 /// A company's own host name, which redirects to a registry with anonymous tokens.
 fn other_registry(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
-    match request.is_other {
-        false => redirect_to_other_host(request, ""),
-        true => tokens(request, normal, r#"Bearer realm="{}/token",service="r""#),
+    if request.is_other {
+        tokens(request, normal, r#"Bearer realm="{}/token",service="r""#)
+    } else {
+        redirect_to_other_host(request, "")
     }
 }
 
@@ -336,9 +346,10 @@ fn moved_tokens(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
 /// Only the answer for `/v2/` has a challenge.
 fn ping_tokens(request: &QuirkRequest, normal: MockResponse) -> MockResponse {
     let answer = tokens(request, normal, r#"Bearer realm="{}/token",service="r""#);
-    match request.path == "/v2/" {
-        true => answer,
-        false => answer.without("www-authenticate"),
+    if request.path == "/v2/" {
+        answer
+    } else {
+        answer.without("www-authenticate")
     }
 }
 

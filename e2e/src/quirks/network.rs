@@ -131,9 +131,10 @@ impl QuirkyNetwork {
         std::fs::write(scene.path("resolv.conf"), servers)?;
         let mut script = "ip link set lo up\nmount --bind \"$1\" /etc/resolv.conf\n".to_owned();
         for (position, address) in quirk.addresses.iter().enumerate() {
-            let (flag, firewall) = match address.contains(':') {
-                true => ("nodad", "ip6tables"),
-                false => ("", "iptables"),
+            let (flag, firewall) = if address.contains(':') {
+                ("nodad", "ip6tables")
+            } else {
+                ("", "iptables")
             };
             script += &format!("ip address add {address} dev lo {flag}\n");
             if position < quirk.silent_addresses {

@@ -108,11 +108,12 @@ fn check_csrf(headers: &HeaderMap, caller: &ApiCaller) -> Result<(), Problem> {
         return Ok(());
     };
     let given = headers.get(CSRF).map(|value| value.as_bytes());
-    match is_same_site(headers) && is_same_token(given, csrf) {
-        true => Ok(()),
-        false => Err(Problem::forbidden(
+    if is_same_site(headers) && is_same_token(given, csrf) {
+        Ok(())
+    } else {
+        Err(Problem::forbidden(
             "a change in a session needs the session's X-CSRF-Token, from a page of this site",
-        )),
+        ))
     }
 }
 

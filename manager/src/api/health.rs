@@ -188,15 +188,16 @@ fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
     let NodeCount { up, away, down, .. } = facts.nodes;
     let mut problems = Vec::new();
     if *up == 0 {
-        let (what, next) = match facts.nodes.all() == 0 {
-            true => (
+        let (what, next) = if facts.nodes.all() == 0 {
+            (
                 "no node has joined the cluster",
                 "create a join token, and start a mirror with it on each node",
-            ),
-            false => (
+            )
+        } else {
+            (
                 "no node is up",
                 "start the mirrors, and see their logs if they do not stay up",
-            ),
+            )
         };
         problems.push(problem(Severity::Down, what).next(next).page("/nodes"));
     }

@@ -283,9 +283,10 @@ fn describe_holder(holder: &CatalogHolderView, image: &CatalogImageView) -> Imag
 
 /// Private images are shown only to operators and administrators.
 pub(crate) fn visibility_of(caller: &ApiCaller) -> Visibility {
-    match caller.role >= UserRole::Operator {
-        true => Visibility::All,
-        false => Visibility::Public,
+    if caller.role >= UserRole::Operator {
+        Visibility::All
+    } else {
+        Visibility::Public
     }
 }
 

@@ -143,9 +143,10 @@ pub(crate) async fn revoke(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, Problem> {
-    match authority(&api)?.remove_token(&id, &caller.actor()).await? {
-        true => Ok(StatusCode::NO_CONTENT),
-        false => Err(Problem::not_found(&id)),
+    if authority(&api)?.remove_token(&id, &caller.actor()).await? {
+        Ok(StatusCode::NO_CONTENT)
+    } else {
+        Err(Problem::not_found(&id))
     }
 }
 

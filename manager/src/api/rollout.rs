@@ -73,9 +73,10 @@ pub(crate) async fn check_tag(
         || api
             .images
             .with_state(|it| it.holds_any_of(visibility, &name.repository));
-    Ok(Some(match may_ask {
-        true => api.jobs.check_tag(name).await,
-        false => TagMeaning::Unknown("that needs an operator's rights".to_owned()),
+    Ok(Some(if may_ask {
+        api.jobs.check_tag(name).await
+    } else {
+        TagMeaning::Unknown("that needs an operator's rights".to_owned())
     }))
 }
 

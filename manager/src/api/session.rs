@@ -116,11 +116,10 @@ pub(crate) async fn log_in(
         }
         None => {
             tracing::warn!(user = %name, "a login failed");
-            let why = match accounts::any(&api.database).await? {
-                true => "the name or the password is wrong",
-                false => {
-                    "no account exists yet: open the link that Darner printed at its start, or run darner login --setup LINK"
-                }
+            let why = if accounts::any(&api.database).await? {
+                "the name or the password is wrong"
+            } else {
+                "no account exists yet: open the link that Darner printed at its start, or run darner login --setup LINK"
             };
             Err(Problem::new(StatusCode::UNAUTHORIZED, why))
         }

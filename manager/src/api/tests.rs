@@ -170,9 +170,10 @@ impl ApiFixture {
         let response = routes(self.api.clone()).oneshot(request).await.unwrap();
         let (head, body) = response.into_parts();
         let kind = head.headers.get(header::CONTENT_TYPE);
-        let body = match kind.is_some_and(|kind| kind == "text/event-stream") {
-            true => axum::body::Bytes::new(),
-            false => to_bytes(body, 1 << 20).await.unwrap(),
+        let body = if kind.is_some_and(|kind| kind == "text/event-stream") {
+            axum::body::Bytes::new()
+        } else {
+            to_bytes(body, 1 << 20).await.unwrap()
         };
         let text = String::from_utf8(body.to_vec()).unwrap();
         (Response::from_parts(head, ()), text)

@@ -105,8 +105,9 @@ pub(crate) async fn revoke(
     Path(id): Path<String>,
 ) -> Result<StatusCode, Problem> {
     // The response does not reveal whether another account has the token.
-    match credentials::revoke(&api.database, &caller, &id).await? {
-        true => Ok(StatusCode::NO_CONTENT),
-        false => Err(Problem::not_found(&id)),
+    if credentials::revoke(&api.database, &caller, &id).await? {
+        Ok(StatusCode::NO_CONTENT)
+    } else {
+        Err(Problem::not_found(&id))
     }
 }

@@ -63,9 +63,10 @@ impl Authority {
                 return Err(AuthorityRefusal::NeverJoined(id.clone()).into());
             }
             state.revoke(now_seconds(), id)?;
-            Ok(match known {
-                true => RevokeOutcome::Known,
-                false => RevokeOutcome::Unlisted,
+            Ok(if known {
+                RevokeOutcome::Known
+            } else {
+                RevokeOutcome::Unlisted
             })
         };
         let revoked = self.change(Some(entry), revoke).await?;

@@ -201,9 +201,10 @@ fn login(rule: &RegistryRule) -> String {
 }
 
 fn or_dash(parts: Vec<String>) -> String {
-    match parts.is_empty() {
-        true => "–".to_owned(),
-        false => parts.join(", "),
+    if parts.is_empty() {
+        "–".to_owned()
+    } else {
+        parts.join(", ")
     }
 }
 
@@ -331,9 +332,10 @@ fn rate(
     name: &str,
     before: Option<u64>,
 ) -> Result<Option<u64>, Problem> {
-    match submitted.get(name) == shown_rate(before) {
-        true => Ok(before),
-        false => submitted.typed(name, values::rate),
+    if submitted.get(name) == shown_rate(before) {
+        Ok(before)
+    } else {
+        submitted.typed(name, values::rate)
     }
 }
 

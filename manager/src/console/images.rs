@@ -87,11 +87,10 @@ fn image_table(
         ConsoleColumn::Number("Complete on"),
         ConsoleColumn::Text("Digest"),
     ];
-    let empty = match listing.is_filtered() {
-        true => html! { "No image matches these filters. " a href="/images" { "Show all" } },
-        false => {
-            html! { "No node holds an image yet. Pull one through a mirror, or " a href="/new/job" { "preheat one" } "." }
-        }
+    let empty = if listing.is_filtered() {
+        html! { "No image matches these filters. " a href="/images" { "Show all" } }
+    } else {
+        html! { "No node holds an image yet. Pull one through a mirror, or " a href="/new/job" { "preheat one" } "." }
     };
     html! {
         @if left_off > 0 {
@@ -121,9 +120,10 @@ fn image_row(image: &ImageSummary) -> [Markup; 6] {
 
 /// `repository:tag`, followed by other tags.
 fn display_name(repository: &str, tags: &[String]) -> String {
-    match tags.is_empty() {
-        true => format!("{repository} (no tag)"),
-        false => format!("{repository}:{}", tags.join(", ")),
+    if tags.is_empty() {
+        format!("{repository} (no tag)")
+    } else {
+        format!("{repository}:{}", tags.join(", "))
     }
 }
 
@@ -226,9 +226,10 @@ fn image_details(image: &ShownImage, holders: &List<ImageHolder>) -> Markup {
 fn map(image: &ShownImage, holders: &[ImageHolder]) -> Markup {
     let columns: Vec<_> = image.blobs.iter().map(|blob| blob.digest.clone()).collect();
     let rows = holders.iter().map(|holder| HeatRow {
-        name: match holder.seed {
-            true => format!("{} (seed)", holder.node),
-            false => holder.node.clone(),
+        name: if holder.seed {
+            format!("{} (seed)", holder.node)
+        } else {
+            holder.node.clone()
         },
         has: holder.blobs.clone(),
     });

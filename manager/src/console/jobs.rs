@@ -64,9 +64,10 @@ pub(super) async fn list(
         .search(&api, listing, move |api, visit, listing| async move {
             let read = |query| async { Ok(api_jobs::list(State(api.clone()), visit.extension(), query).await?.0) };
             let jobs = listing.load(SORTS, read).await?;
-            let empty = match listing.is_filtered() {
-                true => html! { "No job matches these filters. " a href="/jobs" { "Show all" } },
-                false => html! { "A job loads images and files onto nodes before any client pulls them. " a href="/new/job" { "Create the first one" } "." },
+            let empty = if listing.is_filtered() {
+                html! { "No job matches these filters. " a href="/jobs" { "Show all" } }
+            } else {
+                html! { "A job loads images and files onto nodes before any client pulls them. " a href="/new/job" { "Create the first one" } "." }
             };
             Ok(ConsolePage {
                 title: "Jobs".to_owned(),

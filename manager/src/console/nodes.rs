@@ -46,9 +46,10 @@ pub(super) async fn list(
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let nodes = listing.page(SORTS, all_rows(&api, &listing).await?)?;
-            let empty = match listing.is_filtered() {
-                true => html! { "No node matches these filters. " a href="/nodes" { "Show all" } },
-                false => html! { "No node has joined yet. " a href="/new/join-token" { "Create a join token" } " for the command that adds one." },
+            let empty = if listing.is_filtered() {
+                html! { "No node matches these filters. " a href="/nodes" { "Show all" } }
+            } else {
+                html! { "No node has joined yet. " a href="/new/join-token" { "Create a join token" } " for the command that adds one." }
             };
             Ok(ConsolePage {
                 title: "Nodes".to_owned(),
@@ -188,9 +189,10 @@ fn labels(node: &MemberInfo) -> String {
     let labels: Vec<_> = labels
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    match labels.is_empty() {
-        true => "–".to_owned(),
-        false => labels.join(", "),
+    if labels.is_empty() {
+        "–".to_owned()
+    } else {
+        labels.join(", ")
     }
 }
 

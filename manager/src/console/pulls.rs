@@ -68,11 +68,10 @@ async fn list_page(
     let found = pulls::list(State(api), visit.extension(), Query(listing.query.clone()))
         .await?
         .0;
-    let empty = match listing.is_filtered() {
-        true => html! { "No pull matches." },
-        false => {
-            html! { "No node has reported a pull. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
-        }
+    let empty = if listing.is_filtered() {
+        html! { "No pull matches." }
+    } else {
+        html! { "No node has reported a pull. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
     };
     let caption = if visit.has_role(UserRole::Operator) {
         "Pulls on all nodes"

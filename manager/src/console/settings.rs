@@ -18,9 +18,10 @@ pub(super) async fn show(
     let visit = PageVisit::new(caller, "/settings", &HeaderMap::new());
     let database = api.database.name();
     let published = members::configuration(State(api)).await.0;
-    let between = match published.insecure {
-        true => "plain text: [identity] insecure = true",
-        false => "mutual TLS 1.3",
+    let between = if published.insecure {
+        "plain text: [identity] insecure = true"
+    } else {
+        "mutual TLS 1.3"
     };
     visit.page(&ConsolePage {
         title: "Settings".to_owned(),

@@ -190,9 +190,10 @@ fn participant(node: &TaskNode) -> [Markup; 4] {
 }
 
 fn named(node: &TaskNode) -> String {
-    match node.seed {
-        true => format!("{} (seed)", node.node),
-        false => node.node.clone(),
+    if node.seed {
+        format!("{} (seed)", node.node)
+    } else {
+        node.node.clone()
     }
 }
 

@@ -79,9 +79,10 @@ pub(super) fn short(digest: &str) -> &str {
 pub(super) fn time(ms: u64) -> Markup {
     let now = crate::users::now().unsigned_abs();
     let seconds = now.abs_diff(ms) / 1000;
-    let relative = match ms > now {
-        true => format!("in {}", duration(seconds)),
-        false => format!("{} ago", duration(seconds)),
+    let relative = if ms > now {
+        format!("in {}", duration(seconds))
+    } else {
+        format!("{} ago", duration(seconds))
     };
     let (written, exact) = exactly(ms);
     html! { time datetime=(written) title=(exact) { (relative) } }

@@ -87,9 +87,10 @@ impl SqlConditions {
         limit: i64,
     ) -> Result<Vec<AnyRow>, sqlx::Error> {
         let limit = self.bind(limit);
-        let terms = match self.terms.is_empty() {
-            true => String::new(),
-            false => format!("WHERE {}", self.terms.join(" AND ")),
+        let terms = if self.terms.is_empty() {
+            String::new()
+        } else {
+            format!("WHERE {}", self.terms.join(" AND "))
         };
         let sql = format!("{select} {terms} {order} LIMIT {limit}");
         fetch(connection, sql, self.bound).await

@@ -107,9 +107,10 @@ fn github(notification: &Value) -> Result<Vec<Push>, Invalid> {
         .find(|package| package.is_object());
     let Some(package) = package else {
         // GitHub's "ping" event, which tests the connection.
-        return match notification["zen"].is_string() {
-            true => Ok(Vec::new()),
-            false => Err(Invalid::new("body", "has no package")),
+        return if notification["zen"].is_string() {
+            Ok(Vec::new())
+        } else {
+            Err(Invalid::new("body", "has no package"))
         };
     };
     let published = ["published", "updated"].contains(&text(notification, "/action"));

@@ -262,9 +262,10 @@ impl RolloutTarget {
             (Some(TagMeaning::Unknown(why)), _) => {
                 rollout.tag = Some(RolloutTag::Unconfirmed);
                 rollout.certain &= !std::mem::take(&mut rollout.done);
-                let advice = match self.is_repository_held {
-                    true => "name its digest instead",
-                    false => "no node holds any image of this repository, so check the name",
+                let advice = if self.is_repository_held {
+                    "name its digest instead"
+                } else {
+                    "no node holds any image of this repository, so check the name"
                 };
                 rollout.summary += &format!("; the tag cannot be checked ({why}): {advice}");
             }

@@ -333,10 +333,11 @@ fn an_index_is_known_by_the_images_it_lists() {
     let listed = |image: &str, private, by_tag: bool| {
         let mut held = (*held(image, "a/b", private, &[true])).clone();
         let name = &mut held.names[0];
-        match by_tag {
+        if by_tag {
             // As reported by nodes of an earlier version.
-            true => name.tags[0].named = index,
-            false => name.indexes = vec![index],
+            name.tags[0].named = index
+        } else {
+            name.indexes = vec![index]
         }
         Arc::new(held)
     };

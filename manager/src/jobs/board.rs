@@ -237,9 +237,12 @@ impl JobBoard {
         let without = WithoutUnpacker::of(before.seed, known.is_for_mirrors(), self.has_kubelets);
         let item = &mut known.job.items[at];
         let id = report.id.job.clone();
-        known.index.change(item, |item| match digest_matches {
-            true => item.node_reported(now, report, without),
-            false => item.fail(now, TAG_MOVED.to_owned(), false),
+        known.index.change(item, |item| {
+            if digest_matches {
+                item.node_reported(now, report, without)
+            } else {
+                item.fail(now, TAG_MOVED.to_owned(), false)
+            }
         });
         if *item != before {
             changed.insert(id);

@@ -34,9 +34,10 @@ pub fn parse(text: &str) -> Result<Vec<String>, String> {
         }
         names.extend(words.into_iter().map(str::to_owned));
     }
-    match names.is_empty() {
-        true => Err("has no names: write one on each line".to_owned()),
-        false => Ok(names),
+    if names.is_empty() {
+        Err("has no names: write one on each line".to_owned())
+    } else {
+        Ok(names)
     }
 }
 
@@ -81,9 +82,10 @@ fn check(word: &str, in_line: usize) -> Result<(), String> {
                 .to_owned(),
         );
     }
-    let parsed = match is_file_url(word) {
-        true => word.parse::<FileUrl>().map(drop),
-        false => word.parse::<ImageName>().map(drop),
+    let parsed = if is_file_url(word) {
+        word.parse::<FileUrl>().map(drop)
+    } else {
+        word.parse::<ImageName>().map(drop)
     };
     parsed.map_err(|invalid| invalid.to_string())
 }

@@ -56,10 +56,12 @@ pub(super) enum WithoutUnpacker {
 impl WithoutUnpacker {
     /// Seeds take part in every job, mostly to serve mirrors. They must unpack only if they are all that it is for.
     pub(super) fn of(seed: bool, is_for_mirrors: bool, has_kubelets: bool) -> Self {
-        match seed {
-            true if is_for_mirrors => Self::Skip,
-            false if has_kubelets => Self::Kubelet,
-            _ => Self::Fail,
+        if seed && is_for_mirrors {
+            Self::Skip
+        } else if !seed && has_kubelets {
+            Self::Kubelet
+        } else {
+            Self::Fail
         }
     }
 }

@@ -57,9 +57,10 @@ impl ImageSeeder {
     ) {
         self.progress.retain(|image, _| wanted.contains(image));
         for (image, id) in std::mem::take(&mut self.running) {
-            let job = match wanted.contains(&image) || is_in_use(&image.image) {
-                true => self.jobs.get(&id).await.map_err(JobError::from),
-                false => self.jobs.cancel(&id, &actor(&image)).await.map(Some),
+            let job = if wanted.contains(&image) || is_in_use(&image.image) {
+                self.jobs.get(&id).await.map_err(JobError::from)
+            } else {
+                self.jobs.cancel(&id, &actor(&image)).await.map(Some)
             };
             match job {
                 Ok(job) => self.note(image, job),

@@ -76,9 +76,10 @@ impl Roster {
     /// Each departed node with its presence; `None` if it has left for good.
     pub(super) fn departed(&self) -> impl Iterator<Item = (&MemberRecord, Option<NodePresence>)> {
         self.departures.values().map(|departure| {
-            let presence = match self.now < departure.since_ms {
-                true => NodePresence::Away,
-                false => NodePresence::Down,
+            let presence = if self.now < departure.since_ms {
+                NodePresence::Away
+            } else {
+                NodePresence::Down
             };
             (&departure.record, (!departure.has_left).then_some(presence))
         })

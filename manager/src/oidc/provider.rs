@@ -159,13 +159,12 @@ impl Provider {
             ("client_id", &self.client_id),
         ];
         if let Some(secret) = &self.client_secret {
-            match endpoints.secret_in_form {
-                true => fields.push(("client_secret", secret.reveal())),
+            if endpoints.secret_in_form {
+                fields.push(("client_secret", secret.reveal()))
+            } else {
                 // Both parts are form-encoded first (RFC 6749, section 2.3.1).
-                false => {
-                    let (id, secret) = (encoded(&self.client_id), encoded(secret.reveal()));
-                    request = request.basic_auth(id, Some(secret));
-                }
+                let (id, secret) = (encoded(&self.client_id), encoded(secret.reveal()));
+                request = request.basic_auth(id, Some(secret));
             }
         }
         let kind = "application/x-www-form-urlencoded";

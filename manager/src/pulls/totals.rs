@@ -274,9 +274,10 @@ impl TotalsPeriod {
 
     fn text(self) -> String {
         let since = utc_text(self.first_hour * HOUR_MS);
-        match self.is_open {
-            true => format!("since {since} UTC"),
-            false => format!("from {since} to {} UTC", utc_text(self.end_hour * HOUR_MS)),
+        if self.is_open {
+            format!("since {since} UTC")
+        } else {
+            format!("from {since} to {} UTC", utc_text(self.end_hour * HOUR_MS))
         }
     }
 }

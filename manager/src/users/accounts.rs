@@ -263,9 +263,10 @@ async fn check(
     let admins: i64 = sqlx::query_scalar("SELECT count(*) FROM account WHERE role = 'admin'")
         .fetch_one(&mut **tx)
         .await?;
-    Ok(match loses && admins <= 1 {
-        true => AccountOutcome::LastAdmin,
-        false => AccountOutcome::Applied,
+    Ok(if loses && admins <= 1 {
+        AccountOutcome::LastAdmin
+    } else {
+        AccountOutcome::Applied
     })
 }
 

@@ -181,9 +181,10 @@ impl Prefetcher {
         if layers.is_empty() {
             return;
         }
-        let (kind, headers) = match blob.is_private() {
-            true => (caller.kind, caller.headers.await),
-            false => (CallerKind::Anonymous, HeaderMap::new()),
+        let (kind, headers) = if blob.is_private() {
+            (caller.kind, caller.headers.await)
+        } else {
+            (CallerKind::Anonymous, HeaderMap::new())
         };
         let prefetch = ImagePrefetch {
             content: self.content.clone(),

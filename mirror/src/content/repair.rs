@@ -155,9 +155,10 @@ impl Repair {
         link: &LinkRecord,
     ) -> Result<(), ResolveError> {
         let DamagedContent { digest, size, .. } = *damaged;
-        let target = match link.manifest {
-            true => ResolveTarget::Manifest(Reference::Digest(digest)),
-            false => ResolveTarget::Blob(digest),
+        let target = if link.manifest {
+            ResolveTarget::Manifest(Reference::Digest(digest))
+        } else {
+            ResolveTarget::Blob(digest)
         };
         let mut content = Descriptor::public(digest, size, Some(repository.clone().into()));
         self.content

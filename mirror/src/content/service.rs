@@ -327,9 +327,10 @@ impl ContentService {
 
     /// The downloads of the store that has the content, or would get it.
     fn downloads_of(&self, content: &Descriptor) -> &Downloads {
-        match content.is_private && self.has_public_copy(content) {
-            true => &self.0.public,
-            false => self.own_downloads(content),
+        if content.is_private && self.has_public_copy(content) {
+            &self.0.public
+        } else {
+            self.own_downloads(content)
         }
     }
 

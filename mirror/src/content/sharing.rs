@@ -249,9 +249,10 @@ impl PrivateSharing {
         }
         let mut body =
             read::open_blob(&parts.upstreams, credentials, repository, digest, part).await?;
-        let length = match body.ranged {
-            true => window.end - window.start,
-            false => SEARCHED_START,
+        let length = if body.ranged {
+            window.end - window.start
+        } else {
+            SEARCHED_START
         } as usize;
         let mut bytes = Vec::new();
         while bytes.len() < length {

@@ -199,9 +199,10 @@ impl FileFront {
         if to != RouteTo::Swarm || !reads {
             return self.pass(request, body).await;
         }
-        let found = match has_credentials {
-            false => self.version(request).await?,
-            true => self.version_with_credentials(request).await,
+        let found = if has_credentials {
+            self.version_with_credentials(request).await
+        } else {
+            self.version(request).await?
         };
         match found {
             Some(version) => self.shared(request, version, outlet).await,

@@ -435,9 +435,10 @@ impl ModelCall<'_> {
             registry: self.hub.name().clone(),
             name: revision.name().ok_or(NotShared::Unknown)?,
         };
-        match self.models.content.is_repository_blocked(&repository) {
-            true => Err(NotShared::Blocked),
-            false => Ok(repository),
+        if self.models.content.is_repository_blocked(&repository) {
+            Err(NotShared::Blocked)
+        } else {
+            Ok(repository)
         }
     }
 
@@ -476,14 +477,14 @@ impl ModelCall<'_> {
         }
         // A file of a revision without a manifest, or the target of a redirect to one.
         let is_file = self.head.method == Method::GET && self.url.path().contains("/resolve");
-        let answer = match is_file && body.is_none() {
-            true => {
-                files
-                    .answer(&outgoing, RouteTo::Swarm, None, self.outlet)
-                    .await
-            }
-            false if self.expects_repository_url() => self.forward_write(body).await,
-            false => files.forward(&outgoing, body).await,
+        let answer = if is_file && body.is_none() {
+            files
+                .answer(&outgoing, RouteTo::Swarm, None, self.outlet)
+                .await
+        } else if self.expects_repository_url() {
+            self.forward_write(body).await
+        } else {
+            files.forward(&outgoing, body).await
         };
         if self.url.path().contains("/resolve") && answer.status().as_u16() < 400 {
             self.record_problem(PullProblem::PassedOn, "");

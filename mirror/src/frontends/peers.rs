@@ -453,17 +453,19 @@ enum ServedContent {
 impl PeerServerState {
     /// Refuses blocked content as if it were not held, which nodes of every version understand.
     fn check_not_blocked(&self, digest: &Digest) -> Result<(), PieceRefusal> {
-        match self.content.is_blocked(digest) {
-            true => Err(PieceRefusal::NotHeld),
-            false => Ok(()),
+        if self.content.is_blocked(digest) {
+            Err(PieceRefusal::NotHeld)
+        } else {
+            Ok(())
         }
     }
 
     /// Refuses a look-up in a blocked repository. Tags are answered: the node that asks needs their digests to refuse them.
     fn check_repository(&self, repository: &Repository) -> Result<(), PieceRefusal> {
-        match self.content.is_repository_blocked(repository) {
-            true => Err(PieceRefusal::NotHeld),
-            false => Ok(()),
+        if self.content.is_repository_blocked(repository) {
+            Err(PieceRefusal::NotHeld)
+        } else {
+            Ok(())
         }
     }
 

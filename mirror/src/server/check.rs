@@ -35,9 +35,10 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
         &MetricsRegistry::default(),
         &ProcessShutdown::default(),
     );
-    let local = match registry.tls {
-        true => LocalTlsServer::check(&data_dir.join(DIRECTORY), registry.listen.ip()),
-        false => Ok(()),
+    let local = if registry.tls {
+        LocalTlsServer::check(&data_dir.join(DIRECTORY), registry.listen.ip())
+    } else {
+        Ok(())
     };
     let faults = stores.chain([
         StartFault::of("data_dir", signer),

@@ -301,9 +301,10 @@ impl SwarmDriver {
     fn update_unreachable(&self) {
         let any_connected = self.links.values().any(|link| link.session.is_some());
         let urls = self.links.values().map(|link| link.url.clone());
-        *self.swarm.unreachable_urls.lock() = match any_connected {
-            true => Vec::new(),
-            false => urls.collect(),
+        *self.swarm.unreachable_urls.lock() = if any_connected {
+            Vec::new()
+        } else {
+            urls.collect()
         };
     }
 

@@ -35,9 +35,10 @@ pub(super) fn name_of(component: &str) -> Option<String> {
     let Some((lowercase, mask)) = component.split_once(CAPITALS) else {
         return Some(component.to_owned());
     };
-    let mut bytes = match mask.starts_with('0') {
-        true => unspelled(lowercase)?,
-        false => lowercase.into(),
+    let mut bytes = if mask.starts_with('0') {
+        unspelled(lowercase)?
+    } else {
+        lowercase.into()
     };
     let bits = u128::from_str_radix(mask, 16).ok()?;
     for (index, byte) in bytes.iter_mut().enumerate().take(MAX_NAME) {
@@ -52,9 +53,10 @@ pub(super) fn name_of(component: &str) -> Option<String> {
 pub(super) fn revision_of(component: &str) -> Option<String> {
     let text = name_of(component)?;
     // A spelled component has no underscore, so those of its text stand for themselves.
-    Some(match component.contains(SLASH) {
-        true => text.replace(SLASH, "/"),
-        false => text,
+    Some(if component.contains(SLASH) {
+        text.replace(SLASH, "/")
+    } else {
+        text
     })
 }
 

@@ -52,9 +52,10 @@ impl FromStr for HubUri {
         let path = decoded(&path);
         let is_path =
             path.is_empty() || !path.split('/').any(|name| ["", ".", ".."].contains(&name));
-        match is_path && revision.name().is_some() {
-            true => Ok(Self { revision, path }),
-            false => Err(invalid()),
+        if is_path && revision.name().is_some() {
+            Ok(Self { revision, path })
+        } else {
+            Err(invalid())
         }
     }
 }

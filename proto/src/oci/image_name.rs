@@ -78,9 +78,10 @@ impl<'a> NameParts<'a> {
             Ok(name) => name.without_alias().to_string(),
             Err(_) => registry,
         };
-        let repository = match registry == DOCKER_HUB && !repository.contains(['/', '*']) {
-            true => format!("{DOCKER_HUB_LIBRARY}{repository}"),
-            false => repository.to_owned(),
+        let repository = if registry == DOCKER_HUB && !repository.contains(['/', '*']) {
+            format!("{DOCKER_HUB_LIBRARY}{repository}")
+        } else {
+            repository.to_owned()
         };
         Ok(Self {
             registry,

@@ -209,9 +209,10 @@ impl fmt::Display for Platform {
             letters.collect()
         };
         write!(f, "{}/{}", visible(&self.os), visible(&self.architecture))?;
-        match self.variant.is_empty() {
-            true => Ok(()),
-            false => write!(f, "/{}", visible(&self.variant)),
+        if self.variant.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "/{}", visible(&self.variant))
         }
     }
 }

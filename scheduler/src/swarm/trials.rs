@@ -115,9 +115,12 @@ impl Trials {
     }
 
     fn may_challenge(&self, now: Duration, lease: &GrantedLease) -> bool {
-        let pause = |past: &PastTrials| match lease.pace.is_silent(now) {
-            true => PAUSE_IF_SILENT,
-            false => PAUSE * (1 << past.duplicates.min(MAX_DOUBLINGS)),
+        let pause = |past: &PastTrials| {
+            if lease.pace.is_silent(now) {
+                PAUSE_IF_SILENT
+            } else {
+                PAUSE * (1 << past.duplicates.min(MAX_DOUBLINGS))
+            }
         };
         let past = self.past.get(&lease.holder);
         past.is_none_or(|past| now >= past.ended_at + pause(past))

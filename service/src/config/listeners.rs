@@ -53,9 +53,10 @@ pub(super) fn check(
             continue;
         };
         // If only one of them was set, it is the one to report.
-        let (wrong, wanted, other, taken) = match reader.is_given(setting) {
-            true => (setting, address, other, taken),
-            false => (other, taken, setting, address),
+        let (wrong, wanted, other, taken) = if reader.is_given(setting) {
+            (setting, address, other, taken)
+        } else {
+            (other, taken, setting, address)
         };
         let other = title(other);
         let message =

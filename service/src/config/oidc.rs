@@ -94,9 +94,10 @@ fn name(item: &SettingItem) -> Result<String, String> {
 }
 
 fn named(text: &str) -> Result<String, String> {
-    match !text.is_empty() && text.len() <= MAX_NAME && !text.chars().any(char::is_control) {
-        true => Ok(text.to_owned()),
-        false => Err(format!("{text:?} is not 1 to {MAX_NAME} letters")),
+    if !text.is_empty() && text.len() <= MAX_NAME && !text.chars().any(char::is_control) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("{text:?} is not 1 to {MAX_NAME} letters"))
     }
 }
 

@@ -139,9 +139,10 @@ fn quantity(item: &SettingItem, expected: &str) -> Result<String, String> {
 }
 
 fn nonzero<T: Default + PartialEq>(reading: Reading<T>) -> Result<Reading<T>, String> {
-    match reading.value == T::default() {
-        true => Err("must be more than zero".to_owned()),
-        false => Ok(reading),
+    if reading.value == T::default() {
+        Err("must be more than zero".to_owned())
+    } else {
+        Ok(reading)
     }
 }
 
@@ -208,9 +209,12 @@ pub(super) fn kubernetes_secret(item: &SettingItem) -> Result<String, String> {
 }
 
 pub(super) fn kubernetes_namespaces(item: &SettingItem) -> Result<Vec<String>, String> {
-    let namespace = |word: &str| match is_dns_label(word) {
-        true => Ok(word.to_owned()),
-        false => Err(format!("{word:?} is not a namespace such as \"darner\"")),
+    let namespace = |word: &str| {
+        if is_dns_label(word) {
+            Ok(word.to_owned())
+        } else {
+            Err(format!("{word:?} is not a namespace such as \"darner\""))
+        }
     };
     words(item)?.into_iter().map(namespace).collect()
 }
@@ -218,11 +222,12 @@ pub(super) fn kubernetes_namespaces(item: &SettingItem) -> Result<Vec<String>, S
 pub(super) fn taint_key(item: &SettingItem) -> Result<String, String> {
     let text = text(item)?;
     let fits = |letter: char| letter.is_ascii_alphanumeric() || "-_./".contains(letter);
-    match !text.is_empty() && text.chars().all(fits) {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if !text.is_empty() && text.chars().all(fits) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "{text:?} is not a taint's key such as \"example.com/darner\", without value and effect"
-        )),
+        ))
     }
 }
 
@@ -241,11 +246,12 @@ pub(super) fn kubernetes_account(item: &SettingItem) -> Result<KubernetesAccount
 pub(super) fn kubernetes_role(item: &SettingItem) -> Result<String, String> {
     let text = text(item)?;
     let fits = |letter: char| letter.is_ascii_alphanumeric() || "-_.:".contains(letter);
-    match text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.chars().all(fits) {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.chars().all(fits) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "{text:?} is not the name of a role, such as \"darner-unpack\""
-        )),
+        ))
     }
 }
 
@@ -253,11 +259,12 @@ pub(super) fn kubernetes_quantity(item: &SettingItem) -> Result<String, String> 
     let text = text(item)?;
     let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let is_unit = ["", "m", "k", "M", "G", "Ki", "Mi", "Gi"].contains(&&text[number.len()..]);
-    match is_unit && number.parse().is_ok_and(|number: f64| number >= 0.0) {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if is_unit && number.parse().is_ok_and(|number: f64| number >= 0.0) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "{text:?} is not a quantity such as \"10m\" or \"32Mi\""
-        )),
+        ))
     }
 }
 
@@ -553,12 +560,13 @@ pub(super) fn secret(item: &SettingItem) -> Result<Secret, String> {
 /// An encryption key in a file.
 pub(super) fn seal_key(item: &SettingItem) -> Result<Secret, String> {
     let secret = secret(item)?;
-    match is_key(secret.reveal()) {
-        true => Ok(secret),
-        false => Err(
+    if is_key(secret.reveal()) {
+        Ok(secret)
+    } else {
+        Err(
             "is a file that does not hold 64 hexadecimal digits, as `openssl rand -hex 32` prints"
                 .to_owned(),
-        ),
+        )
     }
 }
 

@@ -292,9 +292,10 @@ fn gossip(mut section: Section<'_>, sources: &Sources) -> GossipSettings {
 fn pod_api(sources: &Sources) -> Option<String> {
     let host = sources.variable("KUBERNETES_SERVICE_HOST")?.to_str()?;
     let port = sources.variable("KUBERNETES_SERVICE_PORT")?.to_str()?;
-    let address = match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    let address = if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     };
     Some(format!("https://{}", parse_address(address).ok()?))
 }

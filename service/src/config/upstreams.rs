@@ -169,21 +169,28 @@ fn upstream(
         .is_some_and(|name| name.single_registry().is_none());
     let url = section.read("url", |item| {
         has_url = true;
-        match is_pattern {
-            true => Err(NOT_FOR_PATTERNS.to_owned()),
-            false => parse::registry_url(item),
+        if is_pattern {
+            Err(NOT_FOR_PATTERNS.to_owned())
+        } else {
+            parse::registry_url(item)
         }
     });
-    let private = section.read("private", |item| match is_pattern {
-        true => parse::boolean(item),
-        false => Err(ONLY_FOR_PATTERNS.to_owned()),
+    let private = section.read("private", |item| {
+        if is_pattern {
+            parse::boolean(item)
+        } else {
+            Err(ONLY_FOR_PATTERNS.to_owned())
+        }
     });
     let known_url = name.as_ref().and_then(known_url);
     required("upstream.name", has_name);
     required("upstream.url", has_url || known_url.is_some() || !needs_url);
-    let mirrors = section.read("mirrors", |item| match is_pattern {
-        true => Err(NOT_FOR_PATTERNS.to_owned()),
-        false => mirrors(item),
+    let mirrors = section.read("mirrors", |item| {
+        if is_pattern {
+            Err(NOT_FOR_PATTERNS.to_owned())
+        } else {
+            mirrors(item)
+        }
     });
     let token_service = section.read("token_service", parse::registry_url);
     let ca_file = section.read("ca_file", authorities);

@@ -180,9 +180,10 @@ async fn keep_alive(
 ) -> bool {
     let mut any = false;
     loop {
-        sleep(match orders.any() {
-            true => interval.min(BUSY_INTERVAL),
-            false => interval,
+        sleep(if orders.any() {
+            interval.min(BUSY_INTERVAL)
+        } else {
+            interval
         })
         .await;
         let request = wire::KeepAliveRequest {

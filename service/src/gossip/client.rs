@@ -149,13 +149,17 @@ impl GossipClient {
             .body(Full::new(body))
             .map_err(|_| ExchangeError::Response)?;
         let sent = self.client.request(request).await;
-        let response = sent.map_err(|error| match is_refused(&error) {
-            true => ExchangeError::Unreachable,
-            false => ExchangeError::Connect(error),
+        let response = sent.map_err(|error| {
+            if is_refused(&error) {
+                ExchangeError::Unreachable
+            } else {
+                ExchangeError::Connect(error)
+            }
         })?;
-        match response.status().is_success() {
-            true => Ok(response),
-            false => Err(ExchangeError::Response),
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(ExchangeError::Response)
         }
     }
 }

@@ -58,9 +58,10 @@ impl MemberDiscovery {
         let mut alone = AloneSince::default();
         loop {
             let round = self.round().await;
-            wait = match round.has_members {
-                true => CONNECTED_PAUSE,
-                false => ALONE_PAUSE.after(wait),
+            wait = if round.has_members {
+                CONNECTED_PAUSE
+            } else {
+                ALONE_PAUSE.after(wait)
             };
             self.gossip.set_problem(alone.after(Instant::now(), round));
             pause(wait / 2).await;

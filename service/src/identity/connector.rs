@@ -151,9 +151,10 @@ impl Connector {
             return Err(ConnectError::Another(peer.id));
         }
         let stream = PeerStream::secured(tls.into(), Some(peer), Some(entry));
-        match self.protocol == Protocol::AnyHttp && !stream.is_http2() {
-            true => Err(ConnectError::NoHttp2),
-            false => Ok(stream),
+        if self.protocol == Protocol::AnyHttp && !stream.is_http2() {
+            Err(ConnectError::NoHttp2)
+        } else {
+            Ok(stream)
         }
     }
 }

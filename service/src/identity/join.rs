@@ -312,12 +312,13 @@ impl ClusterJoin {
         let reply = reply.map_err(refused)?.into_inner();
         let authorities = trust::authorities(reply.authorities)
             .map_err(|invalid| JoinError::Unreachable(invalid.to_string()))?;
-        match token::is_proved(&self.token.hash(), &nonce, &authorities, &reply.proof) {
-            true => Ok(Trust {
+        if token::is_proved(&self.token.hash(), &nonce, &authorities, &reply.proof) {
+            Ok(Trust {
                 authorities,
                 ..Trust::default()
-            }),
-            false => Err(JoinError::PlainText),
+            })
+        } else {
+            Err(JoinError::PlainText)
         }
     }
 

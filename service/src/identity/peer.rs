@@ -101,9 +101,10 @@ impl Peer {
             _ => None,
         };
         let (role, id) = parsed.ok_or_else(|| PeerNameError::Name {
-            found: match names.is_empty() {
-                true => "none".to_owned(),
-                false => names.join(", "),
+            found: if names.is_empty() {
+                "none".to_owned()
+            } else {
+                names.join(", ")
             },
         })?;
         let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp());

@@ -150,9 +150,10 @@ async fn reach(
     let mut connector = client.connector(Protocol::Grpc, roles);
     let connected = connector.call(to.clone()).await;
     let mut stream = connected.map_err(|error| error.to_string())?.into_inner();
-    match echo(&mut stream).await {
-        true => Ok(stream),
-        false => Err("sent away".to_owned()),
+    if echo(&mut stream).await {
+        Ok(stream)
+    } else {
+        Err("sent away".to_owned())
     }
 }
 

@@ -50,9 +50,10 @@ pub(super) fn provider() -> CryptoProvider {
     };
     let mut suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384];
     let chacha = TLS13_CHACHA20_POLY1305_SHA256;
-    match has_aes() {
-        true => suites.push(chacha),
-        false => suites.insert(0, chacha),
+    if has_aes() {
+        suites.push(chacha)
+    } else {
+        suites.insert(0, chacha)
     }
     CryptoProvider {
         cipher_suites: suites,

@@ -176,13 +176,14 @@ impl FromStr for JoinToken {
             "scheduler" => Role::Scheduler,
             _ => return Err(NotAToken),
         };
-        match fits {
-            true => Ok(Self {
+        if fits {
+            Ok(Self {
                 role,
                 number: number.to_owned(),
                 secret: Secret::new(secret),
-            }),
-            false => Err(NotAToken),
+            })
+        } else {
+            Err(NotAToken)
         }
     }
 }

@@ -72,9 +72,10 @@ impl DaemonSet {
                 tracing::warn!(error, name, "the DaemonSet cannot be watched; retrying");
             }
             last_error = error;
-            pause = match Instant::now() < next {
-                true => RETRY.after(pause),
-                false => RETRY.first,
+            pause = if Instant::now() < next {
+                RETRY.after(pause)
+            } else {
+                RETRY.first
             };
             sleep_until(next).await;
         }

@@ -91,9 +91,10 @@ impl NodeEvents {
             lasting.published = Some(now);
             if let Err(error) = self.send(part, reason).await {
                 let error = with_causes(&error);
-                match std::mem::replace(&mut self.refused, true) {
-                    true => tracing::debug!(error, "the Kubernetes event could not be created"),
-                    false => tracing::warn!(error, "the Kubernetes event could not be created"),
+                if std::mem::replace(&mut self.refused, true) {
+                    tracing::debug!(error, "the Kubernetes event could not be created")
+                } else {
+                    tracing::warn!(error, "the Kubernetes event could not be created")
                 }
             }
         }

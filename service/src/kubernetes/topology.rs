@@ -79,9 +79,10 @@ mod tests {
         let fake = serve(move |_| {
             let labels = json!({ "topology.kubernetes.io/zone": "a", "topology.kubernetes.io/region": "b", "c": "d" });
             let taint = json!({ "key": UNINITIALIZED, "effect": "NoSchedule" });
-            let node = match is_labelled.swap(true, Ordering::Relaxed) {
-                true => json!({ "metadata": { "labels": labels } }),
-                false => json!({ "spec": { "taints": [taint] } }),
+            let node = if is_labelled.swap(true, Ordering::Relaxed) {
+                json!({ "metadata": { "labels": labels } })
+            } else {
+                json!({ "spec": { "taints": [taint] } })
             };
             (200, node.to_string())
         })

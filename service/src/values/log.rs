@@ -76,9 +76,10 @@ fn level(word: &str) -> Option<String> {
 
 /// Writes `darner-mirror` and `mirror` as `darner_mirror`.
 fn module(name: &str) -> String {
-    match CRATES.contains(&crate_of(name)) {
-        true => format!("darner_{name}"),
-        false => name.replace('-', "_"),
+    if CRATES.contains(&crate_of(name)) {
+        format!("darner_{name}")
+    } else {
+        name.replace('-', "_")
     }
 }
 

@@ -104,11 +104,10 @@ impl RecordingHttpClient {
         }
         let media_type = response.headers().get(CONTENT_TYPE);
         let media_type = media_type.and_then(|value| value.to_str().ok());
-        match response.status().is_success()
-            && media_type.is_some_and(|media| media.contains("xml"))
-        {
-            true => self.listing(response).await,
-            false => Ok(response),
+        if response.status().is_success() && media_type.is_some_and(|media| media.contains("xml")) {
+            self.listing(response).await
+        } else {
+            Ok(response)
         }
     }
 

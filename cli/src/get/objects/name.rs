@@ -136,9 +136,10 @@ fn split_version<'a>(
         return Ok((name, None));
     };
     let id = percent_decode_str(id).decode_utf8_lossy().into_owned();
-    let is_valid = match *kind == GENERATION {
-        true => is_generation(&id),
-        false => !id.is_empty() && id.bytes().all(|it| it.is_ascii_graphic()),
+    let is_valid = if *kind == GENERATION {
+        is_generation(&id)
+    } else {
+        !id.is_empty() && id.bytes().all(|it| it.is_ascii_graphic())
     };
     if !is_valid || query.contains('&') {
         return Err(format!(

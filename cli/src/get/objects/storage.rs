@@ -234,9 +234,10 @@ fn entry(directory: &Url, prefix: &Path, path: &Path, is_directory: bool) -> Opt
         }
     }
     let relative_path = names.iter().map(AsRef::as_ref).collect();
-    Some(match is_directory {
-        true => ListingEntry::Directory(url, relative_path),
-        false => ListingEntry::File(url, relative_path),
+    Some(if is_directory {
+        ListingEntry::Directory(url, relative_path)
+    } else {
+        ListingEntry::File(url, relative_path)
     })
 }
 

@@ -239,13 +239,14 @@ async fn a_pipe_gets_each_byte_once_or_the_command_fails() {
 async fn a_single_file_of_the_hub_is_checked_against_the_hash_in_its_redirect() {
     for (sent, is_right) in [(OLD, true), (NEW, false)] {
         let fixture = GetFixture::new();
-        let mirror = MockServer::start(move |request| match request.path.starts_with("/hf/") {
-            true => {
+        let mirror = MockServer::start(move |request| {
+            if request.path.starts_with("/hf/") {
                 let hash = Digest::sha256(OLD.as_bytes()).hex();
                 let redirect = MockResponse::new(302, "").with("location", "https://cdn.test/x");
                 redirect.with("x-linked-etag", format!("\"{hash}\""))
+            } else {
+                MockResponse::new(200, sent)
             }
-            false => MockResponse::new(200, sent),
         });
         let url = "https://huggingface.co/team/model/resolve/main/weights";
         let flags = ["--only-mirror", "--via", &mirror.url()];

@@ -19,10 +19,7 @@ pub(crate) fn saved_as(text: &str, edited: &str) -> String {
     let body = without_mark(text);
     let mark = &text[..text.len() - body.len()];
     let (with_crlf, all) = (body.matches(CRLF).count(), body.matches('\n').count());
-    let end = match 2 * with_crlf > all {
-        true => CRLF,
-        false => "\n",
-    };
+    let end = if 2 * with_crlf > all { CRLF } else { "\n" };
     let old: Vec<_> = body.split_inclusive('\n').collect();
     let new: Vec<_> = edited.split_inclusive('\n').collect();
     let before = old.iter().zip(&new).take_while(is_same).count();

@@ -100,9 +100,10 @@ fn config() -> impl Strategy<Value = String> {
 
 /// The table in which a text from [`config`] has the key.
 fn registry_of(text: &str) -> [&'static str; 3] {
-    let plugin = match text.contains("version = 2") {
-        true => "io.containerd.grpc.v1.cri",
-        false => "io.containerd.cri.v1.images",
+    let plugin = if text.contains("version = 2") {
+        "io.containerd.grpc.v1.cri"
+    } else {
+        "io.containerd.cri.v1.images"
     };
     ["plugins", plugin, "registry"]
 }
@@ -140,9 +141,12 @@ fn registries() -> impl Strategy<Value = String> {
     });
     let mirrors = prop_oneof![Just(String::new()), mirrors];
     (filler(), configs, mirrors, filler(), any::<bool>()).prop_map(
-        |(gap, configs, mirrors, last, first)| match first {
-            true => format!("{gap}{configs}{mirrors}{last}"),
-            false => format!("{gap}{mirrors}{configs}{last}"),
+        |(gap, configs, mirrors, last, first)| {
+            if first {
+                format!("{gap}{configs}{mirrors}{last}")
+            } else {
+                format!("{gap}{mirrors}{configs}{last}")
+            }
         },
     )
 }

@@ -126,9 +126,10 @@ fn value_of(key: &str, line: &str) -> Option<Value> {
 }
 
 fn quoted(name: &str) -> String {
-    match name.contains('.') {
-        true => format!("\"{name}\""),
-        false => name.to_owned(),
+    if name.contains('.') {
+        format!("\"{name}\"")
+    } else {
+        name.to_owned()
     }
 }
 

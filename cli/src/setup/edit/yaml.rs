@@ -169,9 +169,10 @@ fn lines(entries: &Map<String, Value>) -> String {
     let mut text = String::new();
     for (name, value) in entries {
         // A host named `on` would be read as a truth value without quotes.
-        let name = match OUR_KEYS.contains(&name.as_str()) {
-            true => name.clone(),
-            false => Value::from(name.as_str()).to_string(),
+        let name = if OUR_KEYS.contains(&name.as_str()) {
+            name.clone()
+        } else {
+            Value::from(name.as_str()).to_string()
         };
         let inner = match value {
             Value::Object(inner) => lines(inner),

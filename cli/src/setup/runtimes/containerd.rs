@@ -130,12 +130,11 @@ fn choose_hosts_dir(
         (Some(directory), _) => {
             let names = foreign(view, directory).into_iter();
             let names: Vec<_> = names.map(|foreign| foreign.registry).collect();
-            let why = match is_set {
-                true => {
-                    "its `config_path` names several directories, which containerd 2.1 and later read as one path that \
+            let why = if is_set {
+                "its `config_path` names several directories, which containerd 2.1 and later read as one path that \
                      does not exist"
-                }
-                false => "its `config_path` is not set",
+            } else {
+                "its `config_path` is not set"
             };
             Err(refused(format!(
                 "{why}. The mirror needs a single directory, with which other host files would apply than now: there are \
@@ -155,9 +154,10 @@ fn reads_lists(version: Option<&ProgramVersion>) -> bool {
 }
 
 fn or_default(directories: Vec<PathBuf>) -> Vec<PathBuf> {
-    match directories.is_empty() {
-        true => vec![CERTS_DIR.into(), DOCKER_CERTS_DIR.into()],
-        false => directories,
+    if directories.is_empty() {
+        vec![CERTS_DIR.into(), DOCKER_CERTS_DIR.into()]
+    } else {
+        directories
     }
 }
 
@@ -294,9 +294,10 @@ fn foreign(view: HostView<'_>, hosts_dir: &Path) -> Vec<ForeignDirectory> {
 /// The directory in which containerd looks for the host file of a registry.
 fn directory_of(host: &HostRoot, hosts_dir: &Path, registry: &str) -> PathBuf {
     let preferred = hosts_dir.join(underscored(registry));
-    match host.exists(&preferred) {
-        true => preferred,
-        false => hosts_dir.join(registry),
+    if host.exists(&preferred) {
+        preferred
+    } else {
+        hosts_dir.join(registry)
     }
 }
 

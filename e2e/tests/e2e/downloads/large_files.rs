@@ -22,11 +22,12 @@ const SIZE: usize = 6 * MIB;
 
 /// The response of a storage that refuses a `GET` without a range.
 fn in_ranges_only(request: &MockRequest, content: &Bytes) -> MockResponse {
-    match request.is_head() || request.range().is_some() {
-        true => MockResponse::new(200, content.clone())
+    if request.is_head() || request.range().is_some() {
+        MockResponse::new(200, content.clone())
             .with("etag", "\"1\"")
-            .ranged(request),
-        false => MockResponse::new(400, ""),
+            .ranged(request)
+    } else {
+        MockResponse::new(400, "")
     }
 }
 
@@ -91,9 +92,10 @@ fn a_wrong_header_is_not_continued_with_right_bytes() {
         let (served, is_first) = (content.clone(), AtomicBool::new(true));
         let server = MockServer::start(move |request| {
             let response = in_ranges_only(request, &served);
-            match !request.is_head() && is_first.swap(false, Ordering::Relaxed) {
-                true => response.corrupted(),
-                false => response,
+            if !request.is_head() && is_first.swap(false, Ordering::Relaxed) {
+                response.corrupted()
+            } else {
+                response
             }
         });
         let upstream = TestUpstream::start(scene).await?;

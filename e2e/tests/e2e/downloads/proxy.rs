@@ -168,9 +168,10 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
 async fn check_version_change(web: &Web, client: &reqwest::Client, path: &str) -> Result<()> {
     let range_request = |range: &'static str| {
         let request = client.get(web.url(path)).header("range", range);
-        match path.starts_with("mine/") {
-            true => request.header("authorization", "Bearer right"),
-            false => request,
+        if path.starts_with("mine/") {
+            request.header("authorization", "Bearer right")
+        } else {
+            request
         }
     };
     web.put(path, MIB, 1, 200)?;

@@ -188,9 +188,10 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
         )?;
         let job: Value = serde_json::from_slice(&finished.stdout)?;
         for item in preheating::items(&job)? {
-            let (state, expected) = match item["node"] == "stranger" {
-                true => ("failed", "has no credentials"),
-                false => ("done", ""),
+            let (state, expected) = if item["node"] == "stranger" {
+                ("failed", "has no credentials")
+            } else {
+                ("done", "")
             };
             let why = item["why"].as_str().unwrap_or_default();
             ensure!(item["state"] == state && why.contains(expected), "{job}");

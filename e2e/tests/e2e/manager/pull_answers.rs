@@ -58,9 +58,10 @@ async fn start(
     let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
     for name in names {
         let settings = change(name, mirror_settings(scene, upstream, name)?);
-        let (role, nodes) = match name.starts_with("seed") {
-            true => ("seed", &mut cluster.seeds),
-            false => ("mirror", &mut cluster.mirrors),
+        let (role, nodes) = if name.starts_with("seed") {
+            ("seed", &mut cluster.seeds)
+        } else {
+            ("mirror", &mut cluster.mirrors)
         };
         nodes.push(join_with(scene, &cluster.manager, settings, role, name).await?);
     }

@@ -200,9 +200,12 @@ fn a_limit_is_named_wherever_it_is_set() {
             let upstream = TestUpstream::start(scene).await?;
             let (image, layer) = (&upstream.images.multi, upstream.images.multi.largest()?);
             let rate = i64::try_from(layer.size / (DELAY.as_secs() + 1))?;
-            let limit = |name: &str, settings: TestSettings| match name == limited {
-                true => settings.set(setting, rate),
-                false => settings,
+            let limit = |name: &str, settings: TestSettings| {
+                if name == limited {
+                    settings.set(setting, rate)
+                } else {
+                    settings
+                }
             };
             let (_cluster, [_seed, node]) =
                 cluster_of(scene, &upstream, ["seed", "node"], limit).await?;

@@ -623,12 +623,11 @@ async fn discards(
     };
     let (before, mirror) = (tree::read(&host.etc())?, node.url("registry")?);
     let setup = ["setup", "containerd", "--no-proof", "--mirror", &mirror];
-    match arguments[0].starts_with("--") {
-        true => darner(&[&setup, arguments].concat()).await?,
-        false => {
-            darner(&setup).await?;
-            darner(&[&["setup"], arguments].concat()).await?
-        }
+    if arguments[0].starts_with("--") {
+        darner(&[&setup, arguments].concat()).await?
+    } else {
+        darner(&setup).await?;
+        darner(&[&["setup"], arguments].concat()).await?
     };
     let containerd = host.start().await?;
     let (image, other) = (&rig.upstream.images.tiny, &rig.upstream.images.multi);

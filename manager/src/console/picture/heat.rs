@@ -78,15 +78,17 @@ pub(in crate::console) fn heat(name: &str, columns: &[String], rows: &[HeatRow])
 fn lacks(row: &HeatRow) -> String {
     let lacking = row.has.iter().enumerate().filter(|(_, has)| !**has);
     let lacking: Vec<_> = lacking.map(|(at, _)| at.to_string()).collect();
-    match lacking.is_empty() {
-        true => "nothing".to_owned(),
-        false => lacking.join(", "),
+    if lacking.is_empty() {
+        "nothing".to_owned()
+    } else {
+        lacking.join(", ")
     }
 }
 
 fn shortened(name: &str) -> String {
-    match name.chars().count() > LETTERS {
-        true => name.chars().take(LETTERS - 1).chain(['…']).collect(),
-        false => name.to_owned(),
+    if name.chars().count() > LETTERS {
+        name.chars().take(LETTERS - 1).chain(['…']).collect()
+    } else {
+        name.to_owned()
     }
 }

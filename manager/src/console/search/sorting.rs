@@ -162,9 +162,10 @@ impl<Q: DeserializeOwned + Clone> ListQuery<Q> {
     where
         F: Future<Output = Result<List<T>, Problem>>,
     {
-        match self.is_sorted() {
-            true => self.page(keys, self.load_all(read).await?),
-            false => read(Query(self.query.clone())).await,
+        if self.is_sorted() {
+            self.page(keys, self.load_all(read).await?)
+        } else {
+            read(Query(self.query.clone())).await
         }
     }
 

@@ -110,9 +110,10 @@ impl PinBoard {
         }
         let mut busy = 0;
         for pin in self.pins.values_mut() {
-            match is_selected(&pin.request.to) {
-                true => busy += pin.heard(now, node),
-                false => drop(pin.nodes.remove(node)),
+            if is_selected(&pin.request.to) {
+                busy += pin.heard(now, node)
+            } else {
+                drop(pin.nodes.remove(node))
             }
         }
         let mut orders = Vec::new();

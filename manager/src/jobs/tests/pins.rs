@@ -42,9 +42,10 @@ impl PinnedCluster {
             for order in self.board.keep_alive(now, &node, |_| true, vec![]) {
                 let mut report = report(&order.id, 10, OrderOutcome::Done);
                 report.progress.stage = OrderStage::NoUnpacker;
-                match self.is_private {
-                    true => report.outcome = refused(),
-                    false => report.progress.manifest = Some(self.pushed),
+                if self.is_private {
+                    report.outcome = refused()
+                } else {
+                    report.progress.manifest = Some(self.pushed)
                 }
                 assert_eq!(
                     self.board.keep_alive(now, &node, |_| true, vec![report]),
@@ -53,14 +54,15 @@ impl PinnedCluster {
                 orders += 1;
             }
             for pull in self.board.kubelet_pulls() {
-                let outcome = match self.kubelets_fail {
-                    true => KubeletOutcome::Failed {
+                let outcome = if self.kubelets_fail {
+                    KubeletOutcome::Failed {
                         why: "disk pressure".to_owned(),
                         permanent: true,
-                    },
-                    false => KubeletOutcome::Unpacked {
+                    }
+                } else {
+                    KubeletOutcome::Unpacked {
                         digest: Some(self.pushed.to_string()),
-                    },
+                    }
                 };
                 self.board.kubelet_ended(now, &pull, &outcome);
                 pods += 1;

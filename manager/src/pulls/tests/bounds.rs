@@ -22,9 +22,10 @@ async fn number(database: &ManagerDatabase, sql: &'static str) -> u64 {
 }
 
 async fn size(database: &ManagerDatabase) -> u64 {
-    let sql = match database.is_shared() {
-        true => "SELECT pg_database_size(current_database())",
-        false => "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size",
+    let sql = if database.is_shared() {
+        "SELECT pg_database_size(current_database())"
+    } else {
+        "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
     };
     number(database, sql).await
 }

@@ -63,9 +63,10 @@ impl Buffers {
     pub(crate) async fn take(&self, length: usize) -> Buffer {
         let units = (length as u64).div_ceil(UNIT).clamp(1, MAX_MEMORY / UNIT);
         let count = u32::try_from(units).unwrap_or(u32::MAX);
-        let counted = match length as u64 > MAX_POOLED_BUFFER {
-            true => &self.0.large_units,
-            false => &self.0.units,
+        let counted = if length as u64 > MAX_POOLED_BUFFER {
+            &self.0.large_units
+        } else {
+            &self.0.units
         };
         let permit = counted.clone().acquire_many_owned(count).await;
         let held = i64::try_from(units * UNIT).unwrap_or(i64::MAX);

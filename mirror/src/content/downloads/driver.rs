@@ -327,9 +327,10 @@ async fn download(
     let join = Join {
         task: context.task,
         size: shared.geometry.size(),
-        repositories: match context.scope.is_public() {
-            true => repositories(&start_params.origins),
-            false => Vec::new(),
+        repositories: if context.scope.is_public() {
+            repositories(&start_params.origins)
+        } else {
+            Vec::new()
         },
         held: on_disk,
         lease: start_params.lease.as_ref().map(|(_, lease)| LeaseClaim {
@@ -527,9 +528,10 @@ impl DownloadDriver {
                 let stop = self.new_cancel_token(|driver| &mut driver.links, parent.id.clone());
                 let origins = self.state.origins().to_vec();
                 let trace = self.span_of(&parent);
-                let priority = match self.state.awaits_all() {
-                    true => Priority::Awaited,
-                    false => Priority::Background,
+                let priority = if self.state.awaits_all() {
+                    Priority::Awaited
+                } else {
+                    Priority::Background
                 };
                 self.spawn(
                     stop,

@@ -189,9 +189,10 @@ async fn receive_pieces(
             .get(&index)
             .ok_or(PieceWriteError::WrongBytes)?;
         let hash = run.hashes.get((index - run.first) as usize);
-        match hash == Some(&piece_map::hash(piece)) {
-            true => Ok(run.clone()),
-            false => Err(PieceWriteError::WrongBytes),
+        if hash == Some(&piece_map::hash(piece)) {
+            Ok(run.clone())
+        } else {
+            Err(PieceWriteError::WrongBytes)
         }
     });
     let received = incoming.take_all(pieces, &write_queue).await;

@@ -243,10 +243,10 @@ impl DownloadFollower {
                     || is_at_risk
                     || view.follows_mismatch
                     || self.shared.partial.holds_all();
-                match self.shared.digest.is_of_content() && may_complete && range.start <= held_back
-                {
-                    true => held_back,
-                    false => size,
+                if self.shared.digest.is_of_content() && may_complete && range.start <= held_back {
+                    held_back
+                } else {
+                    size
                 }
             }
         };

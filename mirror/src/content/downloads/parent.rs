@@ -67,9 +67,10 @@ impl ParentClient<'_> {
             .await?;
         let Range { start, end } = body.pieces;
         let bytes = self.geometry.bytes_of_run(start, end - start);
-        match (body.size, body.left()) == (self.geometry.size(), bytes.end - bytes.start) {
-            true => Ok(body),
-            false => Err(FetchError::WrongLength),
+        if (body.size, body.left()) == (self.geometry.size(), bytes.end - bytes.start) {
+            Ok(body)
+        } else {
+            Err(FetchError::WrongLength)
         }
     }
 }

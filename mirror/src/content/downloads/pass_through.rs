@@ -147,10 +147,11 @@ impl Downloads {
             .min(MAX_PIECE_LENGTH)
             .div_ceil(PIECE_BYTES_PER_TRANSFER);
         let permit = self.inner.passing.clone().acquire_many_owned(weight as u32);
-        let permit = match hosts.is_empty() {
-            true => None,
+        let permit = if hosts.is_empty() {
+            None
+        } else {
             // Never closed.
-            false => permit.await.ok(),
+            permit.await.ok()
         };
         let mut peers = scope.client(&self.parts().peers);
         if let Some(repository) = origin.and_then(ContentOrigin::repository) {
@@ -319,9 +320,10 @@ impl PeerPassThrough {
                     .read(&mut body, (&mut piece).limit(left), limit)
                     .await?;
             }
-            match piece_map::hash(&piece) == hash {
-                true => Ok(piece.freeze()),
-                false => Err(FetchError::WrongBytes),
+            if piece_map::hash(&piece) == hash {
+                Ok(piece.freeze())
+            } else {
+                Err(FetchError::WrongBytes)
             }
         });
         self.requested

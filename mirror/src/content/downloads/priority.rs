@@ -55,9 +55,10 @@ impl ClientActivity {
         let has_turn = phase >= (PERIOD - TURN).as_millis();
         // Small content costs round trips and hardly any bandwidth. Prefetch exists to overlap those with a pull.
         let is_cheap = size <= SMALL_CONTENT && now >= busy.quiet_until;
-        match has_turn || is_cheap {
-            true => Leeway::OneTransfer,
-            false => Leeway::Paused,
+        if has_turn || is_cheap {
+            Leeway::OneTransfer
+        } else {
+            Leeway::Paused
         }
     }
 }

@@ -457,9 +457,10 @@ impl UpstreamRangeReader {
         loop {
             // A read that has got its slot waits for the registry.
             is_queued &= !upstreams.has_room(origin);
-            let limit = match upstream.as_ref().is_some_and(|it| it.limits_downloads()) {
-                true => Some(self.rate_limit()),
-                false => is_queued.then_some(Bottleneck::CONNECTION_LIMIT),
+            let limit = if upstream.as_ref().is_some_and(|it| it.limits_downloads()) {
+                Some(self.rate_limit())
+            } else {
+                is_queued.then_some(Bottleneck::CONNECTION_LIMIT)
             };
             let _limited = limit.map(|limit| self.context.meter.block(limit));
             if let Ok(opened) = tokio::time::timeout(LIMIT_CHECK_INTERVAL, &mut opening).await {

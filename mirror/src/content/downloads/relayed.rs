@@ -233,9 +233,10 @@ impl RelayedRead {
             return;
         }
         let is_fast = relay.speeds().patch_pays(Instant::now(), 0.0) == Some(false);
-        let bases = match is_fast {
-            true => &[][..],
-            false => self.download.bases.get_or_init(|| self.find_bases()).await,
+        let bases = if is_fast {
+            &[][..]
+        } else {
+            self.download.bases.get_or_init(|| self.find_bases()).await
         };
         if bases.is_empty() {
             state.lock().patch = PatchOffer::Never;
@@ -259,9 +260,10 @@ impl RelayedRead {
         let target = (&shared.digest, shared.geometry.size());
         let mut bases = Vec::new();
         for blob in earlier_layers(store, &self.repository, target) {
-            let key = match self.context.scope.is_public() {
-                true => None,
-                false => key_of_stored(store, &self.repository, &blob).await,
+            let key = if self.context.scope.is_public() {
+                None
+            } else {
+                key_of_stored(store, &self.repository, &blob).await
             };
             bases.push(PatchBase { blob, key });
         }

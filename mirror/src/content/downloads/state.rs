@@ -544,9 +544,10 @@ impl DownloadState {
     /// has its first byte from upstream. Files have no digest that would catch wrong hashes.
     fn untrusted_hashes_are_due(&self) -> bool {
         let is_small = self.core.geometry.size() <= SMALL_CONTENT;
-        let timeout = match is_small && self.exchange.all_parents_announced() {
-            true => TRUSTED_HASHES_OF_SMALL,
-            false => timeouts::TRUSTED_HASHES,
+        let timeout = if is_small && self.exchange.all_parents_announced() {
+            TRUSTED_HASHES_OF_SMALL
+        } else {
+            timeouts::TRUSTED_HASHES
         };
         self.core.id.is_of_content()
             && self.is_idle()

@@ -39,9 +39,10 @@ impl HeldManifest {
             platform: String::new(),
             blobs: blobs.take(MAX_BLOBS).collect(),
         };
-        match facts.blobs.is_empty() {
-            true => Self::Other,
-            false => Self::Image(Arc::new(facts)),
+        if facts.blobs.is_empty() {
+            Self::Other
+        } else {
+            Self::Image(Arc::new(facts))
         }
     }
 }

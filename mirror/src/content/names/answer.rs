@@ -179,9 +179,10 @@ pub(super) fn accept(
         media_type: written.unwrap_or(found.media_type),
         size: found.size,
         content: found.content.into(),
-        from: match is_seed {
-            true => ServedFrom::Seed,
-            false => ServedFrom::Peer,
+        from: if is_seed {
+            ServedFrom::Seed
+        } else {
+            ServedFrom::Peer
         },
         age_ms: found.age_ms,
         public_ms: found.public_ms,

@@ -35,9 +35,10 @@ pub(super) fn classify(
     let Some(age_ms) = now_ms.checked_sub(answered_ms) else {
         return RecordAge {
             age_ms: millis(stretched_for),
-            state: match known_for < stretched_for {
-                true => RecordFreshness::Stretched,
-                false => RecordFreshness::Expired,
+            state: if known_for < stretched_for {
+                RecordFreshness::Stretched
+            } else {
+                RecordFreshness::Expired
             },
         };
     };

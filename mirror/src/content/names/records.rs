@@ -231,9 +231,10 @@ impl Records {
             return None;
         }
         let content = self.bytes(digest).await?;
-        let media_type = match link.media_type.is_empty() {
-            true => declared_media_type(&content)?,
-            false => link.media_type,
+        let media_type = if link.media_type.is_empty() {
+            declared_media_type(&content)?
+        } else {
+            link.media_type
         };
         Some(found(*digest, 0, record_age, public).with_manifest(media_type, content))
     }

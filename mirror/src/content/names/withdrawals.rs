@@ -184,9 +184,10 @@ impl Records {
         withdrawal: Withdrawal,
     ) {
         let at_ms = now_ms().saturating_sub(withdrawal.age_ms);
-        match withdrawal.whole_repository {
-            true => self.withdraw_repository(repository, at_ms).await,
-            false => self.withdraw(repository, target, at_ms).await,
+        if withdrawal.whole_repository {
+            self.withdraw_repository(repository, at_ms).await
+        } else {
+            self.withdraw(repository, target, at_ms).await
         };
     }
 

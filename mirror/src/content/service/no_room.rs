@@ -131,9 +131,10 @@ impl ContentService {
         let checked = async {
             let (first, from) = first?;
             let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
-            let mut bytes = match ranges == [0..content.size] && digest.is_of_content() {
-                true => pass_through::checked(bytes, digest, sent_wrong_bytes).boxed(),
-                false => bytes.boxed(),
+            let mut bytes = if ranges == [0..content.size] && digest.is_of_content() {
+                pass_through::checked(bytes, digest, sent_wrong_bytes).boxed()
+            } else {
+                bytes.boxed()
             };
             let first = bytes.next().await.transpose()?;
             Ok::<_, io::Error>((stream::iter(first.map(Ok)).chain(bytes), from))

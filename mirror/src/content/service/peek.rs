@@ -102,9 +102,10 @@ impl ContentService {
         if range.end - range.start > MAX_SHORT_RANGE {
             sleep(WAIT_FOR_OTHERS).await;
         }
-        let peeks = match digest.is_of_content() {
-            true => self.0.peeks.0.get_or_default(digest).await,
-            false => Arc::default(),
+        let peeks = if digest.is_of_content() {
+            self.0.peeks.0.get_or_default(digest).await
+        } else {
+            Arc::default()
         };
         if is_here() || peeks.sent.lock().len() >= MAX_PEEKS {
             return None;

@@ -103,9 +103,10 @@ impl RelayService {
         let (repository, proofs) = (&call.request.repository, &call.request.proofs);
         let upstreams = &self.content.0.public.parts().upstreams;
         upstreams.is_named(&repository.registry).then_some(())?;
-        let caller = match proofs.is_empty() {
-            true => Caller::anonymous(call.deadline),
-            false => Caller::operator(),
+        let caller = if proofs.is_empty() {
+            Caller::anonymous(call.deadline)
+        } else {
+            Caller::operator()
         };
         let target = ResolveTarget::Blob(*digest);
         let blob = Box::pin(self.content.resolve(repository, &target, caller)).await;

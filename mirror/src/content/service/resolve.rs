@@ -87,9 +87,10 @@ impl ResolveError {
 impl CallerKind {
     /// The kind of a client that sends these headers.
     pub(crate) fn of_client(headers: &HeaderMap) -> Self {
-        match headers.contains_key(header::AUTHORIZATION) {
-            true => Self::WithCredentials,
-            false => Self::Anonymous,
+        if headers.contains_key(header::AUTHORIZATION) {
+            Self::WithCredentials
+        } else {
+            Self::Anonymous
         }
     }
 }
@@ -322,9 +323,10 @@ impl ContentService {
             }
             ResolveTarget::Blob(_) => self.is_blocked(digest),
         };
-        match is_blocked {
-            true => Err(ResolveError::Blocked),
-            false => Ok(()),
+        if is_blocked {
+            Err(ResolveError::Blocked)
+        } else {
+            Ok(())
         }
     }
 

@@ -319,9 +319,10 @@ impl PartialContent {
 
     pub fn readable(&self, index: u32) -> ReadablePiece {
         let state = self.shared.state();
-        match state.held.contains(index) {
-            true => ReadablePiece::Whole,
-            false => ReadablePiece::Start(state.early.get(&index).copied().unwrap_or(0)),
+        if state.held.contains(index) {
+            ReadablePiece::Whole
+        } else {
+            ReadablePiece::Start(state.early.get(&index).copied().unwrap_or(0))
         }
     }
 

@@ -110,12 +110,11 @@ impl RetentionTerms {
     pub(super) fn load(loaded: &LoadedIndex, last_use_ms: u64, now: TermClock) -> Self {
         let terms = loaded.terms.iter().filter_map(|(key, value)| {
             let term = RetentionTerm::decode(value)?;
-            let lasts = match term.until_ms <= now.unix_ms {
-                true => CLOCK_SETTLING,
-                false => {
-                    let from_ms = now.unix_ms.max(last_use_ms);
-                    Duration::from_millis(term.until_ms.saturating_sub(from_ms))
-                }
+            let lasts = if term.until_ms <= now.unix_ms {
+                CLOCK_SETTLING
+            } else {
+                let from_ms = now.unix_ms.max(last_use_ms);
+                Duration::from_millis(term.until_ms.saturating_sub(from_ms))
             };
             let since = now.instant;
             let digest = Digest::from_wire(key).ok()?;

@@ -13,9 +13,10 @@ impl StoredContent {
         let content = self.clone();
         blocking(move || {
             let bytes = content.read_now(0..content.size())?;
-            match content.digest().matches(&bytes) {
-                true => Ok(bytes),
-                false => Err(content.corrupt()),
+            if content.digest().matches(&bytes) {
+                Ok(bytes)
+            } else {
+                Err(content.corrupt())
             }
         })
         .await?

@@ -32,9 +32,10 @@ pub(super) struct PreheatContent {
 impl Preheater {
     fn require_registry(&self, image: &ImageName) -> Result<(), PreheatError> {
         let registry = &image.repository.registry;
-        match self.upstreams.has(registry) || self.content.has_imports_of(registry) {
-            true => Ok(()),
-            false => Err(PreheatError::Unknown(registry.to_string())),
+        if self.upstreams.has(registry) || self.content.has_imports_of(registry) {
+            Ok(())
+        } else {
+            Err(PreheatError::Unknown(registry.to_string()))
         }
     }
 
@@ -165,12 +166,11 @@ impl Preheater {
             .check_url(&Method::GET, url, &HeaderMap::new())?;
         if !matches!(hosts.route(url), None | Some(RouteTo::Swarm)) {
             let host = url.authority().parse();
-            return Err(
-                match host.is_ok_and(|host| self.upstreams.is_named(&host)) {
-                    true => PreheatError::RegistryUrl,
-                    false => PreheatError::Route,
-                },
-            );
+            return Err(if host.is_ok_and(|host| self.upstreams.is_named(&host)) {
+                PreheatError::RegistryUrl
+            } else {
+                PreheatError::Route
+            });
         }
         self.content.check_redirect(url).await?;
         let head = hosts.head(url, true).await?;

@@ -44,9 +44,10 @@ impl FileFront {
             .hosts()
             .pass(request.method.clone(), request.url, headers, body);
         // There is no time limit on the client's own upload.
-        let passed = match has_body {
-            true => Ok(passed.await),
-            false => timeout_at(request.deadline, passed).await,
+        let passed = if has_body {
+            Ok(passed.await)
+        } else {
+            timeout_at(request.deadline, passed).await
         };
         let answer = match passed {
             Ok(Ok(answer)) => answer,

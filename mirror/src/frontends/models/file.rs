@@ -138,9 +138,10 @@ impl ModelFileCall<'_> {
         loop {
             let mut accounted = accounting.begin(self.call.outlet, self.call.pull);
             let deadline = accounted.deadline();
-            let sent = match accounted.admit().await {
-                true => self.attempt(deadline).await,
-                false => Err(OpenError::TimedOut),
+            let sent = if accounted.admit().await {
+                self.attempt(deadline).await
+            } else {
+                Err(OpenError::TimedOut)
             };
             let reply = match sent {
                 Ok(reply) => reply,

@@ -411,9 +411,10 @@ impl Uploads {
             if copies > 0 && !self.is_idle() {
                 continue;
             }
-            let order = match waited < MAX_DEFERRAL {
-                true => (one.rank, copies),
-                false => (one.rank.min(UploadRank::AWAITED), copies),
+            let order = if waited < MAX_DEFERRAL {
+                (one.rank, copies)
+            } else {
+                (one.rank.min(UploadRank::AWAITED), copies)
             };
             if best.as_ref().is_none_or(|(least, ..)| order < *least) {
                 best = Some((order, at, choice));

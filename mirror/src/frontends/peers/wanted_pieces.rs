@@ -33,9 +33,10 @@ pub(super) fn parse_awaited(query: &str) -> Result<AwaitedPieces, Invalid> {
     let urgent = value(query, "urgent")?;
     Ok(AwaitedPieces {
         all: parse(&value(query, "want")?)?,
-        urgent: match urgent.is_empty() {
-            true => Vec::new(),
-            false => parse(&urgent)?,
+        urgent: if urgent.is_empty() {
+            Vec::new()
+        } else {
+            parse(&urgent)?
         },
     })
 }

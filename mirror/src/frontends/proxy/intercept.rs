@@ -143,9 +143,10 @@ fn permitted(authority: &CertificateDer<'_>) -> Result<Vec<String>, InterceptErr
         })
         .filter(|name| !name.is_empty())
         .collect();
-    match names.is_empty() {
-        true => Err(InterceptError::Unlimited),
-        false => Ok(names),
+    if names.is_empty() {
+        Err(InterceptError::Unlimited)
+    } else {
+        Ok(names)
     }
 }
 

@@ -17,9 +17,10 @@ pub(super) fn absolute(uri: &Uri) -> Result<Url, FileRefusal> {
         return Err(bad(message));
     }
     let url = Url::parse(&uri.to_string()).map_err(|_| bad("the target is not a URL"))?;
-    match url.has_host() {
-        true => Ok(url),
-        false => Err(bad("the target has no host")),
+    if url.has_host() {
+        Ok(url)
+    } else {
+        Err(bad("the target has no host"))
     }
 }
 
@@ -37,9 +38,10 @@ pub(super) fn authority(uri: &Uri) -> Result<Url, FileRefusal> {
         return Err(bad(expected));
     }
     let url = Url::parse(&format!("https://{authority}/")).map_err(|_| bad(expected))?;
-    match url.has_host() {
-        true => Ok(url),
-        false => Err(bad(expected)),
+    if url.has_host() {
+        Ok(url)
+    } else {
+        Err(bad(expected))
     }
 }
 

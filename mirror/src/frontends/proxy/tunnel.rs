@@ -64,9 +64,10 @@ async fn until_idle(copied_bytes: &AtomicU64, shutdown: &ProcessShutdown) {
         if now != seen {
             (seen, since) = (now, Instant::now());
         }
-        let idle_timeout = match shutdown.is_draining() {
-            true => DRAIN_IDLE_TIMEOUT,
-            false => IDLE_TIMEOUT,
+        let idle_timeout = if shutdown.is_draining() {
+            DRAIN_IDLE_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
         };
         if since.elapsed() >= idle_timeout {
             return;

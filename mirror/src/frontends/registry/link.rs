@@ -18,9 +18,10 @@ pub(super) fn next_parameters(header: &str) -> Result<Option<Vec<(String, String
         .into_owned()
         .collect();
     parameters.retain(|(name, _)| name != "ns");
-    match parameters.is_empty() {
-        true => Err(UnusableLink),
-        false => Ok(Some(parameters)),
+    if parameters.is_empty() {
+        Err(UnusableLink)
+    } else {
+        Ok(Some(parameters))
     }
 }
 

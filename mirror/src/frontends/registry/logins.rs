@@ -284,9 +284,10 @@ impl Logins {
             let named = first.and_then(|(first, _)| request::of_path(first));
             let named = named.filter(|name| self.upstreams.is_named(name));
             let registry = named.unwrap_or_else(|| self.default.clone());
-            match repository.is_some() && self.registries.contains(&registry) {
-                true => return TokenScope::Registry(registry),
-                false => token_scope = TokenScope::OtherRegistry,
+            if repository.is_some() && self.registries.contains(&registry) {
+                return TokenScope::Registry(registry);
+            } else {
+                token_scope = TokenScope::OtherRegistry
             }
         }
         token_scope

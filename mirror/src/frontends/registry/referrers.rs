@@ -132,9 +132,10 @@ impl RegistryCall<'_> {
 
 /// GitLab resolves the tag to the manifest itself, whose entries are not referrers.
 fn without_subject(list: Bytes, subject: &Digest) -> Bytes {
-    match subject.matches(&list) {
-        true => Bytes::from_static(NO_REFERRERS),
-        false => list,
+    if subject.matches(&list) {
+        Bytes::from_static(NO_REFERRERS)
+    } else {
+        list
     }
 }
 

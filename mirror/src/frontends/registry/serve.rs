@@ -92,12 +92,11 @@ impl RegistryFront {
             outlet,
             pull: pull.as_ref(),
         };
-        let reply = match accounted.admit().await {
-            true => self.serve_content(&call).await,
-            false => {
-                call.record_problem(PullProblem::Busy, BUSY);
-                Err(call.unavailable(BUSY))
-            }
+        let reply = if accounted.admit().await {
+            self.serve_content(&call).await
+        } else {
+            call.record_problem(PullProblem::Busy, BUSY);
+            Err(call.unavailable(BUSY))
         };
         let mut reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
         if let Some(problem) = pulls::problem_of(reply.response.status(), &parts.headers) {

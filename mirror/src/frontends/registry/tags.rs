@@ -109,11 +109,12 @@ impl RegistryFront {
         let link = link.and_then(|parameters| call.link_to(&parameters));
         let list = call.read_list(relayed, MAX_LIST).await?;
         let (list, link) = call.page(&list, link).map_err(|error| {
-            call.unavailable(&match error.to_string().starts_with(TOO_MANY) {
-                true => format!(
+            call.unavailable(&if error.to_string().starts_with(TOO_MANY) {
+                format!(
                     "the registry's list has more than {MAX_TAGS} tags, the most that is passed on"
-                ),
-                false => "the registry's list of tags is not valid".to_owned(),
+                )
+            } else {
+                "the registry's list of tags is not valid".to_owned()
             })
         })?;
         let mut response = Response::new(Body::empty());
@@ -187,9 +188,10 @@ impl RegistryCall<'_> {
         let page = TagPage::of(self.request.query.as_deref());
         let tags = list.tags.map(|Tags(tags)| tags).unwrap_or_default();
         let (tags, more) = page.cut(tags, link.is_some());
-        let link = match more {
-            true => tags.last().and_then(|last| self.next_page(&page, last)),
-            false => link.filter(|_| page.count != Some(0)),
+        let link = if more {
+            tags.last().and_then(|last| self.next_page(&page, last))
+        } else {
+            link.filter(|_| page.count != Some(0))
         };
         let list = TagList {
             // Upstream may use a longer name.

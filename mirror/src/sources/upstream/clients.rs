@@ -83,9 +83,10 @@ impl Clients {
         let identity = identity(&state.setup.settings)?;
         let home = client(state, ExtraTrustRoots::ListedOnly, identity.as_deref())?;
         let is_plain = identity.is_none() && state.setup.authorities() == Authorities::System;
-        let other_hosts = match is_plain {
-            true => home.clone(),
-            false => client(state, ExtraTrustRoots::System, None)?,
+        let other_hosts = if is_plain {
+            home.clone()
+        } else {
+            client(state, ExtraTrustRoots::System, None)?
         };
         Ok(Self { home, other_hosts })
     }

@@ -142,9 +142,12 @@ impl DialGuard {
     ) -> Result<Vec<SocketAddr>, UpstreamFault> {
         let refused = "none of its addresses is one that may be reached from here: give it a [[route]] with private = true if it is to be";
         let found = self.look_up(name, port).await;
-        found.map_err(|error| match error.is::<AddressRefused>() {
-            true => UpstreamFault::NotAllowed(refused),
-            false => UpstreamFault::NotAllowed("its name is not found"),
+        found.map_err(|error| {
+            if error.is::<AddressRefused>() {
+                UpstreamFault::NotAllowed(refused)
+            } else {
+                UpstreamFault::NotAllowed("its name is not found")
+            }
         })
     }
 

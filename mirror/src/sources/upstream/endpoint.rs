@@ -371,9 +371,10 @@ impl Endpoint {
                 retry_policy,
             )
         };
-        match *range == (0..size) {
-            true => Ok(outgoing),
-            false => Ok(outgoing.with_header(RANGE, range_header(range, size)?)),
+        if *range == (0..size) {
+            Ok(outgoing)
+        } else {
+            Ok(outgoing.with_header(RANGE, range_header(range, size)?))
         }
     }
 

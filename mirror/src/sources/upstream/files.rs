@@ -426,13 +426,13 @@ impl RoutedFileClients {
         *request.body_mut() = body;
         let sent = self.exchange(request);
         // No timeout if there is a request body: a client's upload can take any time.
-        match has_body {
-            true => self
-                .stop
+        if has_body {
+            self.stop
                 .run_until_cancelled(sent)
                 .await
-                .unwrap_or(Err(UpstreamFault::Stopping)),
-            false => with_headers_timeout(sent).await,
+                .unwrap_or(Err(UpstreamFault::Stopping))
+        } else {
+            with_headers_timeout(sent).await
         }
     }
 

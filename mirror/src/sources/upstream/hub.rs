@@ -241,9 +241,10 @@ impl Hub {
                 .await;
         }
         // A successful `HEAD` grants access to the whole repository, but some files of a gated one are public.
-        let limit = match is_head {
-            true => MANIFEST_FRESH_FOR,
-            false => revisions::MAX_AGE,
+        let limit = if is_head {
+            MANIFEST_FRESH_FOR
+        } else {
+            revisions::MAX_AGE
         };
         self.known(caller, &revision, limit).await?;
         let tree = self.tree(caller, &revision).await?;
@@ -405,9 +406,10 @@ fn manifest_response(known: &HubManifest, method: &Method) -> Response {
         (CONTENT_LENGTH, HeaderValue::from(known.bytes.len())),
         (CONTENT_DIGEST, digest),
     ];
-    let body = match *method == Method::HEAD {
-        true => Bytes::new(),
-        false => known.bytes.clone(),
+    let body = if *method == Method::HEAD {
+        Bytes::new()
+    } else {
+        known.bytes.clone()
     };
     made(StatusCode::OK, &headers, body)
 }

@@ -34,9 +34,10 @@ impl Upstream {
         request: Relay,
         deadline: Instant,
     ) -> Result<RelayedList, UpstreamError> {
-        let (head_start, wait) = match self.is_unreachable() {
-            true => (Duration::ZERO, Duration::ZERO),
-            false => (HEAD_START, WAIT_WITHOUT_COPY),
+        let (head_start, wait) = if self.is_unreachable() {
+            (Duration::ZERO, Duration::ZERO)
+        } else {
+            (HEAD_START, WAIT_WITHOUT_COPY)
         };
         let started = Instant::now();
         let mut own = pin!(self.relay_opened(repository, request.clone(), deadline));
@@ -65,9 +66,10 @@ impl Upstream {
         mirrors.sort_by_cached_key(|mirror| !mirror.is_up());
         let mut answer = None;
         for (place, mirror) in mirrors.iter().enumerate() {
-            let policy = match answer.is_none() && place + 1 == mirrors.len() {
-                true => UpstreamRetryPolicy::LAST,
-                false => UpstreamRetryPolicy::FIRST,
+            let policy = if answer.is_none() && place + 1 == mirrors.len() {
+                UpstreamRetryPolicy::LAST
+            } else {
+                UpstreamRetryPolicy::FIRST
             };
             let list = relay::anonymously(&mirror.requester, request.clone(), policy);
             let list = Box::pin(list).await;

@@ -536,9 +536,10 @@ impl RegistryRequester {
 /// For this node's own requests, any status but 2xx is an error.
 fn granted(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
     let status = hop.response.status();
-    match status.is_success() {
-        true => Ok(hop),
-        false => Err(refusal(&hop, status)),
+    if status.is_success() {
+        Ok(hop)
+    } else {
+        Err(refusal(&hop, status))
     }
 }
 
@@ -546,9 +547,10 @@ fn granted(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
 /// because the storage knows nothing about the client.
 fn passable(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
     let status = hop.response.status();
-    match status.is_server_error() || (is_denied(&hop) && !hop.home) {
-        true => Err(refusal(&hop, status)),
-        false => Ok(hop),
+    if status.is_server_error() || (is_denied(&hop) && !hop.home) {
+        Err(refusal(&hop, status))
+    } else {
+        Ok(hop)
     }
 }
 

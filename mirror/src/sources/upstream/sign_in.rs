@@ -124,9 +124,10 @@ impl RegistryRequester {
         let challenge = Challenge::of(&self.transport.origin, &answer.headers)?;
         let refused = answer.status == StatusCode::UNAUTHORIZED;
         let Some(challenge) = challenge.filter(|_| refused) else {
-            return match refused || answer.status == StatusCode::FORBIDDEN {
-                true => Err(UpstreamFault::Status(answer.status)),
-                false => Ok(None),
+            return if refused || answer.status == StatusCode::FORBIDDEN {
+                Err(UpstreamFault::Status(answer.status))
+            } else {
+                Ok(None)
             };
         };
         // Release the connection slot for the next request.

@@ -100,9 +100,10 @@ impl Tokens {
 
     /// The cache key for `repository`. Without credentials every access is anonymous.
     pub(super) fn key(&self, repository: &str, access: Access) -> TokenCacheKey {
-        let access = match self.keyring.is_empty() {
-            false => access,
-            true => Access::Anonymous,
+        let access = if self.keyring.is_empty() {
+            Access::Anonymous
+        } else {
+            access
         };
         TokenCacheKey {
             repository: repository.to_owned(),

@@ -67,16 +67,18 @@ impl Wildcard {
     }
 
     pub(super) fn covers(&self, name: &RegistryName) -> bool {
-        match self.is_built_in {
-            true => cloud::is_registry(name.as_str()),
-            false => self.setup.settings.name.covers(name),
+        if self.is_built_in {
+            cloud::is_registry(name.as_str())
+        } else {
+            self.setup.settings.name.covers(name)
         }
     }
 
     fn pool_for(&self, name: &RegistryName) -> &GuardedConnectionPool {
-        match cloud::is_registry(name.as_str()) {
-            true => &self.cloud_pool,
-            false => &self.pool,
+        if cloud::is_registry(name.as_str()) {
+            &self.cloud_pool
+        } else {
+            &self.pool
         }
     }
 
@@ -104,9 +106,10 @@ impl Wildcard {
         name: &RegistryName,
         factory: &RegistryClientFactory,
     ) -> Option<Arc<RegistryClient>> {
-        let counts = match self.is_built_in {
-            true => factory.metrics.of(&cloud::counted_as(name.as_str())?),
-            false => factory.metrics.of(&self.setup.settings.name),
+        let counts = if self.is_built_in {
+            factory.metrics.of(&cloud::counted_as(name.as_str())?)
+        } else {
+            factory.metrics.of(&self.setup.settings.name)
         };
         let create_client =
             factory.inner(name, self.setup.of(name), Some(self.pool_for(name)), counts);

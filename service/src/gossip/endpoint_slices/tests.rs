@@ -23,9 +23,10 @@ fn answer(request: FakeApiRequest) -> (u16, String) {
     };
     let selector = "kubernetes.io/service-name=darner";
     assert!(has("labelSelector", selector), "{request:?}");
-    let page = match has("continue", "more=&") {
-        true => SECOND,
-        false => FIRST,
+    let page = if has("continue", "more=&") {
+        SECOND
+    } else {
+        FIRST
     };
     (200, page.to_owned())
 }

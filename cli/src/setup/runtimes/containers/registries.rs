@@ -98,9 +98,10 @@ impl RegistryTables {
         let mut tables = BTreeMap::new();
         for path in paths {
             let is_of_user = ![SYSTEM, VENDOR].iter().any(|base| path.starts_with(base));
-            let text = match is_of_user {
-                true => view.host.text(&path),
-                false => view.base_text(&path)?,
+            let text = if is_of_user {
+                view.host.text(&path)
+            } else {
+                view.base_text(&path)?
             };
             let found = match text.unwrap_or_default().parse() {
                 Ok(parsed) => of_file(&parsed, &path),

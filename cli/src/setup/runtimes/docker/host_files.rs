@@ -73,9 +73,10 @@ pub(super) fn plan(
     let Some(theirs) = view.base_text(&path)? else {
         let certificates = certificates(view.host, &directory);
         let edit = Edit::Own(text(settings, name, options, fields, &certificates));
-        let path = match directory.ends_with(DEFAULT_DIRECTORY) {
-            true => own,
-            false => path,
+        let path = if directory.ends_with(DEFAULT_DIRECTORY) {
+            own
+        } else {
+            path
         };
         return Ok(HostFile::Write(TargetFile { path, edit }));
     };

@@ -94,9 +94,10 @@ impl RegistryChange {
                 to_private_member,
             } => {
                 let repository = state.repository(repository);
-                match to_private_member {
-                    true => repository.private_member.push(tag, image),
-                    false => repository.main.push(tag, image),
+                if *to_private_member {
+                    repository.private_member.push(tag, image)
+                } else {
+                    repository.main.push(tag, image)
                 }
             }
             Self::DeleteImage(repository, image) => state.repository(repository).delete(image),
@@ -129,9 +130,10 @@ impl fmt::Display for RegistryChange {
                 to_private_member,
             } => {
                 write!(out, "push {} as {repository}:{tag}", image.label)?;
-                match to_private_member {
-                    true => write!(out, " to the private member"),
-                    false => Ok(()),
+                if *to_private_member {
+                    write!(out, " to the private member")
+                } else {
+                    Ok(())
                 }
             }
             Self::DeleteImage(name, image) => write!(out, "delete {} from {name}", image.label),
@@ -222,10 +224,12 @@ impl DrawnHistory {
     pub(super) fn describe_registry(&self) -> String {
         let state = &self.state;
         let repositories = state.repositories.iter().map(|(name, repository)| {
-            let kind = match repository.is_public {
-                true if name == VIRTUAL => "virtual",
-                true => "public",
-                false => "private",
+            let kind = if !repository.is_public {
+                "private"
+            } else if name == VIRTUAL {
+                "virtual"
+            } else {
+                "public"
             };
             format!("\n  {name}: {kind}, readers {:?}", repository.readers)
         });
@@ -388,9 +392,10 @@ impl HistoryDrawing {
     }
 
     fn repository(&mut self, focus_percent: usize) -> &'static str {
-        match self.random.percent(focus_percent) {
-            true => self.focus,
-            false => self.random.pick(&self.repositories),
+        if self.random.percent(focus_percent) {
+            self.focus
+        } else {
+            self.random.pick(&self.repositories)
         }
     }
 
@@ -471,18 +476,20 @@ impl HistoryDrawing {
             self.is_failing = false;
             return HistoryEvent::Change(RegistryChange::Recover);
         }
-        match self.random.percent(66) {
-            true => HistoryEvent::Pull(self.pull()),
-            false => HistoryEvent::Change(self.change()),
+        if self.random.percent(66) {
+            HistoryEvent::Pull(self.pull())
+        } else {
+            HistoryEvent::Change(self.change())
         }
     }
 
     fn pull(&mut self) -> DrawnPull {
         use RuntimeStyle::{Containerd, GetsName, KeepsCredential};
         let mut pull = DrawnPull {
-            mirror: match self.random.percent(40) {
-                true => 0,
-                false => self.random.below(self.mirrors),
+            mirror: if self.random.percent(40) {
+                0
+            } else {
+                self.random.below(self.mirrors)
             },
             account: self.random.pick(&[
                 None,

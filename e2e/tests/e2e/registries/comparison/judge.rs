@@ -440,12 +440,13 @@ fn check_cost(pull: &ComparedPull<'_>, counted: usize, may_learn: bool) -> Vec<V
         (None, _) => ("a refused or missing name", 2),
         (Some(_), None) => ("a refusal after the check of a name", 3),
         (Some(digest), Some(_)) => {
-            match pull
+            if pull
                 .state
                 .is_public(pull.repository, &Wanted::Manifest(digest), digest)
             {
-                true => ("a public image", 1),
-                false => ("a private image", 1),
+                ("a public image", 1)
+            } else {
+                ("a private image", 1)
             }
         }
     };

@@ -66,9 +66,10 @@ fn the_check_of_a_held_private_layer_costs_no_byte() {
 
 fn check_delivery(name: &str, head: HeadVerdict, delivery: BlobDelivery) {
     scene::run(&format!("decides_shared_{name}"), async |scene| {
-        let (kib, limit) = match delivery.ignores_range {
-            true => (8 << 10, ONCE_WITH_CUT_SAMPLES),
-            false => (1 << 10, ONCE),
+        let (kib, limit) = if delivery.ignores_range {
+            (8 << 10, ONCE_WITH_CUT_SAMPLES)
+        } else {
+            (1 << 10, ONCE)
         };
         let image = image(1, kib);
         let registry = registry(|state| {

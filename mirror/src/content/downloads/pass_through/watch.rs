@@ -112,9 +112,10 @@ impl ClusterWatch {
             let condition = parts.swarm.condition(&parts.peers, registry);
             let step = self.note(|wait, now| {
                 wait.condition = condition;
-                match wait.gives_up(now, false) {
-                    true => LastStep::Read,
-                    false => wait.next_step(now, NODE),
+                if wait.gives_up(now, false) {
+                    LastStep::Read
+                } else {
+                    wait.next_step(now, NODE)
                 }
             });
             match step {

@@ -136,9 +136,10 @@ impl DownloadDemand {
     }
 
     fn update(&mut self, held: &PieceSet) {
-        let mut awaited = match self.awaits_all() {
-            true => PieceSet::full(held.pieces()),
-            false => PieceSet::empty(held.pieces()),
+        let mut awaited = if self.awaits_all() {
+            PieceSet::full(held.pieces())
+        } else {
+            PieceSet::empty(held.pieces())
         };
         let mut urgent = PieceSet::empty(held.pieces());
         let stretches = self.requested.runs();

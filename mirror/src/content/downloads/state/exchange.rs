@@ -395,11 +395,10 @@ impl PeerExchange {
         useful.intersect(self.expected.known());
         // With few useful pieces, one request must not name them all. A source gets a wide choice: no other parent has
         // its new pieces, and only it knows which are still unsent.
-        let width = match link.is_source {
-            true => REQUEST_WIDTH,
-            false => {
-                (useful.len() / (self.links.len() as u32 * PER_PARENT)).clamp(1, REQUEST_WIDTH)
-            }
+        let width = if link.is_source {
+            REQUEST_WIDTH
+        } else {
+            (useful.len() / (self.links.len() as u32 * PER_PARENT)).clamp(1, REQUEST_WIDTH)
         } as usize;
         // The offset counts useful pieces: they are often a narrow range, which most offsets into the content miss.
         let offset = self.offset.checked_rem(u64::from(useful.len()))? as usize;
@@ -617,9 +616,10 @@ impl PeerExchange {
 
 /// The download's share of the node's concurrent requests.
 fn request_limit(core: &DownloadCore) -> usize {
-    match core.demand.is_low_priority(core.now) {
-        true => 1,
-        false => (MAX_REQUESTS / core.demand.downloads.max(1)).max(PER_PARENT) as usize,
+    if core.demand.is_low_priority(core.now) {
+        1
+    } else {
+        (MAX_REQUESTS / core.demand.downloads.max(1)).max(PER_PARENT) as usize
     }
 }
 

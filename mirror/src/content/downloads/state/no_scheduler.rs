@@ -28,9 +28,10 @@ pub(super) enum FallbackStep {
 impl NoSchedulerFallback {
     /// `expected` says that a scheduler may return soon.
     pub(super) fn new(core: &DownloadCore, owners: Vec<Host>, expected: bool) -> Self {
-        let grace = match expected {
-            true => core.now + timeouts::NO_SCHEDULER,
-            false => core.now,
+        let grace = if expected {
+            core.now + timeouts::NO_SCHEDULER
+        } else {
+            core.now
         };
         let is_owner = owners.iter().any(|owner| owner.id == core.me);
         let owners = owners.into_iter().take_while(|owner| owner.id != core.me);
@@ -60,17 +61,19 @@ impl NoSchedulerFallback {
         has_failed: impl Fn(&HostId) -> bool,
     ) -> FallbackStep {
         self.owners.retain(|owner| !has_failed(&owner.id));
-        let delay = match self.owners.is_empty() && !self.is_owner {
-            true => turn.delay(),
-            false => Duration::ZERO,
+        let delay = if self.owners.is_empty() && !self.is_owner {
+            turn.delay()
+        } else {
+            Duration::ZERO
         };
         if now < self.next_step_at + delay {
             return FallbackStep::Wait;
         }
         self.next_step_at = now + timeouts::OWNER_PROGRESS;
-        match self.owners.is_empty() {
-            true => FallbackStep::ReadUpstream,
-            false => FallbackStep::AskOwner(self.owners.remove(0)),
+        if self.owners.is_empty() {
+            FallbackStep::ReadUpstream
+        } else {
+            FallbackStep::AskOwner(self.owners.remove(0))
         }
     }
 }

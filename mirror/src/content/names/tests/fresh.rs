@@ -6,9 +6,12 @@ use super::*;
 
 /// A registry that decides a response when the request arrives, and sends the one to a `HEAD` later.
 fn slow_registry(after: Duration) -> MockRegistry {
-    MockRegistry::with_quirk(move |request, normal| match request.is_head() {
-        true => MockResponse { after, ..normal },
-        false => normal,
+    MockRegistry::with_quirk(move |request, normal| {
+        if request.is_head() {
+            MockResponse { after, ..normal }
+        } else {
+            normal
+        }
     })
 }
 

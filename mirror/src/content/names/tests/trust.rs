@@ -91,9 +91,10 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
         });
     }
     let first = owners::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
-    let (owner, next) = match first.id == one.host.id {
-        true => (one, two),
-        false => (two, one),
+    let (owner, next) = if first.id == one.host.id {
+        (one, two)
+    } else {
+        (two, one)
     };
     found(owner.tag("a", "v1").await);
     let known = async {

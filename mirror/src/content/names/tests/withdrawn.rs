@@ -117,9 +117,10 @@ async fn a_mirror_that_missed_the_refusal_hears_of_it_from_the_owner() {
             found(node.tag("a", "v1").await);
         }
         age(&other);
-        match turns_private {
-            true => fake.make_private("a"),
-            false => fake.remove("a"),
+        if turns_private {
+            fake.make_private("a")
+        } else {
+            fake.remove("a")
         }
         let refusal = witness.tag("a", "v1").await;
         assert!(matches!(
@@ -146,9 +147,10 @@ async fn an_older_answer_of_another_node_is_not_taken() {
         let image = fake.image("a", 10);
         let holder = ResolverTestNode::start("holder", &fake, MINUTE, &[]).await;
         found(holder.tag("a", "v1").await);
-        match turns_private {
-            true => fake.make_private("a"),
-            false => fake.remove("a"),
+        if turns_private {
+            fake.make_private("a")
+        } else {
+            fake.remove("a")
         }
         // This node never held the image.
         let node = node("me", Role::Seed, &fake, &[]).await;
@@ -188,9 +190,10 @@ async fn the_next_seed_drops_its_fresh_copy() {
         }
     }
     let first = owners::owners(&repository_named("a"), &seeds, &"me".parse().unwrap()).remove(0);
-    let (owner, next) = match first.id == one.host.id {
-        true => (one, two),
-        false => (two, one),
+    let (owner, next) = if first.id == one.host.id {
+        (one, two)
+    } else {
+        (two, one)
     };
     fake.remove("a");
     let (repository, tag) = (repository_named("a"), "v1".parse().unwrap());

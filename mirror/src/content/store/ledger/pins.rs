@@ -66,9 +66,10 @@ impl Ledger {
         size: u64,
         limit: u64,
     ) -> bool {
-        let more = match self.terms.is_pinned(digest) && self.size_of(digest).is_some() {
-            true => 0,
-            false => footprint(size),
+        let more = if self.terms.is_pinned(digest) && self.size_of(digest).is_some() {
+            0
+        } else {
+            footprint(size)
         };
         self.pinned_bytes() + more <= limit
     }

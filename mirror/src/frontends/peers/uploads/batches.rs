@@ -40,9 +40,10 @@ impl AnnouncementBatches {
         position: usize,
         missing: u32,
     ) -> impl Iterator<Item = (u32, Duration)> {
-        let length = match self.count.min(missing) as usize > 2 * BATCH {
-            true => (self.count as usize + position) % BATCH,
-            false => 0,
+        let length = if self.count.min(missing) as usize > 2 * BATCH {
+            (self.count as usize + position) % BATCH
+        } else {
+            0
         };
         let usual = (self.last_at - self.first_at) * BATCH as u32 / self.count.max(1);
         let due = self.last_at + usual.min(MAX_DELAY);

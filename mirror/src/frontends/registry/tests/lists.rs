@@ -131,9 +131,10 @@ fn referrers_path() -> String {
 /// A registry that sends `list` for referrers.
 fn with_referrers(list: MockResponse) -> MockRegistry {
     MockRegistry::with_quirk(move |request, normal| {
-        match request.path.contains("/referrers/") && normal.status == 404 {
-            true => list.clone(),
-            false => normal,
+        if request.path.contains("/referrers/") && normal.status == 404 {
+            list.clone()
+        } else {
+            normal
         }
     })
 }

@@ -302,9 +302,10 @@ fn contents(directory: &Path) -> Option<BTreeMap<PathBuf, Vec<u8>>> {
 fn list(directory: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
-        match path.is_dir() {
-            true => list(&path, files),
-            false => files.push(path),
+        if path.is_dir() {
+            list(&path, files)
+        } else {
+            files.push(path)
         }
     }
 }

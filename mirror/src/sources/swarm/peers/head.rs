@@ -40,9 +40,10 @@ pub(super) fn take(received: &mut BytesMut) -> Result<Option<Head>, Invalid> {
         .parse(received)
         .map_err(|error| bad(error.to_string()))?;
     let httparse::Status::Complete(length) = parsed else {
-        return match received.len() < MAX_HEAD {
-            true => Ok(None),
-            false => Err(bad("is longer than 8 KiB".to_owned())),
+        return if received.len() < MAX_HEAD {
+            Ok(None)
+        } else {
+            Err(bad("is longer than 8 KiB".to_owned()))
         };
     };
     let head = head(&answer)?;

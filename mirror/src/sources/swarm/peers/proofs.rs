@@ -61,9 +61,10 @@ impl PrivateBlob {
             self.key
                 .is_proved(Prover::Parent, &session, response.headers())
         };
-        match session_of(response).is_some_and(is_proved) {
-            true => Ok(()),
-            false => Err(PeerError::NotHeld),
+        if session_of(response).is_some_and(is_proved) {
+            Ok(())
+        } else {
+            Err(PeerError::NotHeld)
         }
     }
 }

@@ -238,9 +238,10 @@ fn a_node_with_thousands_of_tasks_joins_a_new_scheduler_with_few_at_a_time() {
         let before = joined.len();
         joined.extend(joins);
         assert!(joined.len() - before <= MAX_JOINS_PER_TICK);
-        out = match sessions.waits() {
-            true => sessions.apply(SessionInput::Tick),
-            false => Vec::new(),
+        out = if sessions.waits() {
+            sessions.apply(SessionInput::Tick)
+        } else {
+            Vec::new()
         };
     }
     assert_eq!(joined, tasks);

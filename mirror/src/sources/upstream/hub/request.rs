@@ -175,9 +175,10 @@ impl ModelRequest {
                 _ => self.wants_more |= !is_off(&value),
             }
         }
-        self.object = match paths.is_empty() {
-            true => ModelObject::OtherRead,
-            false => ModelObject::Paths(paths),
+        self.object = if paths.is_empty() {
+            ModelObject::OtherRead
+        } else {
+            ModelObject::Paths(paths)
         };
     }
 }

@@ -161,12 +161,14 @@ impl Hub {
         let tree = self.tree(caller, revision).await?;
         if let Some((path, _)) = tree.largest.as_ref().filter(|(_, file)| file.is_large) {
             let answer = self.head(caller, revision, path).await?;
-            match answer.status().is_redirection() {
-                _ if offers_file(&answer) => {}
-                // Another host has the file, and the repository has no gate that it could hide.
-                true if !info.is_gated => {}
-                true => return Err(caller.denied()),
-                false => return Err(answer.into()),
+            if !offers_file(&answer) {
+                if !answer.status().is_redirection() {
+                    return Err(answer.into());
+                }
+                // Another host has the file. Only a gate could be hidden behind the redirect.
+                if info.is_gated {
+                    return Err(caller.denied());
+                }
             }
         } else if let Some(answer) = unchecked {
             return Err(answer.into());

@@ -141,9 +141,10 @@ impl Hub {
         // Only the query counts: the links of some proxies name the hub itself.
         let mut next = answer.url().clone();
         next.set_query(link.split_once('?').map(|(_, query)| query));
-        match next == *answer.url() {
-            true => Err(invalid()),
-            false => Ok((page, Some(next))),
+        if next == *answer.url() {
+            Err(invalid())
+        } else {
+            Ok((page, Some(next)))
         }
     }
 }

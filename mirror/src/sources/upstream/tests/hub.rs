@@ -152,9 +152,10 @@ async fn the_redirect_of_an_old_name_gives_no_access_to_a_gated_model() {
 async fn a_manifest_never_lacks_files_whose_hashes_the_hub_hides() {
     let registry = MockServer::start(|seen| {
         let lfs = json!({"oid": "*".repeat(64), "size": 7});
-        let body = match seen.path.contains("/tree/") {
-            true => json!([{"type": "file", "path": "a", "size": 7, "oid": "1", "lfs": lfs}]),
-            false => json!({"sha": COMMIT}),
+        let body = if seen.path.contains("/tree/") {
+            json!([{"type": "file", "path": "a", "size": 7, "oid": "1", "lfs": lfs}])
+        } else {
+            json!({"sha": COMMIT})
         };
         answer(200, &[], body.to_string())
     });

@@ -115,9 +115,10 @@ async fn an_identity_token_is_traded_for_tokens() {
         let host = seen.header("host");
         if seen.path == "/token" {
             let good = seen.method == http::Method::POST && seen.query.is_empty();
-            return match good {
-                true => answer(200, &[], r#"{"access_token":"t1"}"#),
-                false => answer(401, &[], ""),
+            return if good {
+                answer(200, &[], r#"{"access_token":"t1"}"#)
+            } else {
+                answer(401, &[], "")
             };
         }
         if seen.header("authorization") == "Bearer t1" {

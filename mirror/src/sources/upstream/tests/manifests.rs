@@ -122,9 +122,10 @@ async fn a_manifest_is_at_most_four_mebibytes() {
     for sent in [true, false] {
         let error = fails(move || {
             let body = vec![b' '; MAX_MANIFEST + 1];
-            match sent {
-                true => answer(200, &[("content-type", INDEX)], body),
-                false => answer(200, &[("content-type", INDEX)], body).chunked(),
+            if sent {
+                answer(200, &[("content-type", INDEX)], body)
+            } else {
+                answer(200, &[("content-type", INDEX)], body).chunked()
             }
         })
         .await;

@@ -187,9 +187,10 @@ impl Network {
     }
 
     pub(super) fn cut_off(&mut self, name: u32, is: bool) {
-        match is {
-            true => self.cut_off.insert(name),
-            false => self.cut_off.remove(&name),
+        if is {
+            self.cut_off.insert(name)
+        } else {
+            self.cut_off.remove(&name)
         };
     }
 

@@ -106,9 +106,10 @@ impl PeerExchange {
         };
         for link in self.links.values_mut().filter(|link| is_due(link)) {
             (link.told.version, link.told.at) = (demand.version(), now);
-            let news = match link.told.awaits_all {
-                true => &pieces.urgent,
-                false => &pieces.all,
+            let news = if link.told.awaits_all {
+                &pieces.urgent
+            } else {
+                &pieces.all
             };
             if !news.is_empty() {
                 core.out.push(DownloadAction::TellAwaited {

@@ -40,9 +40,10 @@ impl ExpectedHashes {
         let better = trusted && self.untrusted.contains(index);
         if self.known.insert(index) || better {
             *expected = Some(run.clone());
-            match trusted {
-                true => self.untrusted.remove(index),
-                false => self.untrusted.insert(index),
+            if trusted {
+                self.untrusted.remove(index)
+            } else {
+                self.untrusted.insert(index)
             };
         }
     }

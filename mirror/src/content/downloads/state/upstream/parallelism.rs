@@ -99,9 +99,10 @@ impl ReadParallelism {
             let inconclusive = sample.reads <= before.reads;
             if inconclusive || !is_faster(before, sample) {
                 self.allowed -= 1;
-                return match inconclusive {
-                    true => self.measure(now, node),
-                    false => self.pause(now),
+                return if inconclusive {
+                    self.measure(now, node)
+                } else {
+                    self.pause(now)
                 };
             }
         }

@@ -48,15 +48,12 @@ async fn serve(identity: ProcessIdentity, tcp: TcpStream, protocol: Protocol) {
         let frames = stream::pending::<Result<Frame<Bytes>, Infallible>>();
         Ok::<_, Infallible>(Response::new(StreamBody::new(frames)))
     });
-    let _ = match stream.inner().is_http2() {
-        true => {
-            let server = http2::Builder::new(TokioExecutor::new());
-            server.serve_connection(stream, service).await
-        }
-        false => {
-            let server = http1::Builder::new();
-            server.serve_connection(stream, service).await
-        }
+    let _ = if stream.inner().is_http2() {
+        let server = http2::Builder::new(TokioExecutor::new());
+        server.serve_connection(stream, service).await
+    } else {
+        let server = http1::Builder::new();
+        server.serve_connection(stream, service).await
     };
 }
 

@@ -108,12 +108,13 @@ fn aws_services(request: &MockRequest) -> MockResponse {
                 && request.header("x-amz-target")
                     == "AmazonEC2ContainerRegistry_V20150921.GetAuthorizationToken";
             let data = json!({"authorizationToken": STANDARD.encode("AWS:canary-ecr"), "expiresAt": now_ms() / 1000 + 12 * 3600});
-            match is_call && is_signed(request) {
-                true => json(200, &json!({"authorizationData": [data]})),
-                false => json(
+            if is_call && is_signed(request) {
+                json(200, &json!({"authorizationData": [data]}))
+            } else {
+                json(
                     400,
                     &json!({"__type": "InvalidSignatureException", "message": SESSION_TOKEN}),
-                ),
+                )
             }
         }
         _ => MockResponse::new(403, ""),
@@ -122,12 +123,13 @@ fn aws_services(request: &MockRequest) -> MockResponse {
 
 fn google_services(request: &MockRequest) -> MockResponse {
     let path = "/computeMetadata/v1/instance/service-accounts/default/token";
-    match request.path == path && request.header("metadata-flavor") == "Google" {
-        true => json(
+    if request.path == path && request.header("metadata-flavor") == "Google" {
+        json(
             200,
             &json!({"access_token": "canary-google", "expires_in": 3599, "token_type": "Bearer"}),
-        ),
-        false => MockResponse::new(403, ""),
+        )
+    } else {
+        MockResponse::new(403, "")
     }
 }
 
@@ -157,15 +159,16 @@ fn azure_services(request: &MockRequest) -> MockResponse {
         }
         _ => false,
     };
-    match is_valid && has("client_id", "client") {
-        true => json(
+    if is_valid && has("client_id", "client") {
+        json(
             200,
             &json!({"access_token": "canary-entra", "expires_in": "3599"}),
-        ),
-        false => json(
+        )
+    } else {
+        json(
             400,
             &json!({"error": "invalid_request", "error_description": POD_TOKEN}),
-        ),
+        )
     }
 }
 
@@ -176,9 +179,10 @@ fn acr(request: &MockRequest) -> MockResponse {
         && has("grant_type", "access_token")
         && has("service", ACR)
         && has("access_token", "canary-entra");
-    match is_valid {
-        true => json(200, &json!({"refresh_token": "canary-refresh"})),
-        false => MockResponse::refusal(401),
+    if is_valid {
+        json(200, &json!({"refresh_token": "canary-refresh"}))
+    } else {
+        MockResponse::refusal(401)
     }
 }
 
@@ -404,9 +408,12 @@ fn failing_once(
     at: usize,
     (status, body): (u16, &'static str),
 ) -> MockServer {
-    MockServer::start(move |request| match request.before == at {
-        true => MockResponse::new(status, body),
-        false => script(request),
+    MockServer::start(move |request| {
+        if request.before == at {
+            MockResponse::new(status, body)
+        } else {
+            script(request)
+        }
     })
 }
 
