@@ -143,6 +143,8 @@ def install_released(*more):
     released.mkdir(exist_ok=True)
     run("git", "archive", f"--output={released}.tar", RELEASED, "charts/darner", cwd=REPOSITORY)
     run("tar", "--extract", f"--file={released}.tar", f"--directory={released}")
+    # The tag that this chart asks for.
+    push_darner(f"{IMAGE}:0.1.0", PROGRAM)
     return helm("install", "--create-namespace", *more, chart=released / "charts/darner", values=VALUES[:1])
 
 
