@@ -138,8 +138,28 @@ fn followed_pods(
 
 fn new_images(cluster: &ClusterObjects) -> impl Iterator<Item = NewImage<'_>> {
     let pods = followed_pods(cluster, WatchedPodState::is_active);
-    pods.filter_map(|(_, pod)| images_of_successor(cluster, pod))
-        .flatten()
+    let of_pulls = cluster.pods.values().filter(|pod| {
+        matches!(
+            pod.state,
+            WatchedPodState::Pulling | WatchedPodState::Pulled(_)
+        )
+    });
+    let pulled: BTreeSet<_> = of_pulls
+        .map(|pod| (&pod.node, pod.images.first()))
+        .collect();
+    let new = pods.filter_map(|(_, pod)| images_of_successor(cluster, pod));
+    // A node may list the image before the pull's pod shows its outcome, which the workload's event needs.
+    new.flatten().filter(
+        move |NewImage {
+                  pod,
+                  node,
+                  container,
+                  ..
+              }| {
+            node.image(ImageKey::of(&container.image)).is_none()
+                || pulled.contains(&(&pod.node, Some(&container.image)))
+        },
+    )
 }
 
 /// A pod's successor is expected on the same node. For a Deployment that is a guess, which the scheduler helps to come
@@ -159,10 +179,9 @@ fn images_of_successor<'a>(
     if !is_selected || (node.is_cordoned && *kind != WorkloadKind::DaemonSet) {
         return None;
     }
-    let is_lacking = move |it: &&ContainerFields| {
-        !pod.images.contains(&it.image) && node.image(ImageKey::of(&it.image)).is_none()
-    };
-    let new = template.pulled_containers().filter(is_lacking);
+    let new = template
+        .pulled_containers()
+        .filter(move |it| !pod.images.contains(&it.image));
     Some(new.map(move |container| NewImage {
         kind: *kind,
         key,

@@ -163,6 +163,23 @@ fn a_rollout_pulls_new_images_with_its_credentials_where_its_pods_can_return() {
 }
 
 #[test]
+fn a_pull_is_followed_to_its_end_although_its_node_lists_the_image() {
+    let mut cluster = rollout(None, Some("true"));
+    let wanted_on_a = |cluster: &ClusterObjects| {
+        let mut pulls = pulls_of(cluster, SeedProgress::Held(1), &["web:2"]).into_iter();
+        pulls.find(|pull| pull.node == "a")
+    };
+    let pull = wanted_on_a(&cluster).unwrap();
+    let names = vec![ImageKey::of("web:2")];
+    node(&mut cluster, "a").images = vec![ListedImage { names, bytes: 1 }];
+    assert_eq!(wanted_on_a(&cluster), None);
+    for status in [waiting("ContainerCreating", ""), unpacked()] {
+        show_pod(&mut cluster, &pull, status);
+        assert_eq!(wanted_on_a(&cluster).as_ref(), Some(&pull));
+    }
+}
+
+#[test]
 fn a_node_runs_one_pull_at_a_time_and_each_only_once() {
     let (mut cluster, mut queue) = (cluster(), PullQueue::default());
     let all = [
