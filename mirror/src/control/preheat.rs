@@ -1,7 +1,7 @@
 //! Carries out the manager's preheating orders: downloads images and files to this node before
 //! clients request them, and reports the progress.
 //!
-//! Private images are read with the node's own credentials, see [`ContentService::operator`].
+//! Private images are read with the node's own credentials, see `Caller::operator`.
 //!
 //! When an order is withdrawn, no new downloads start, but running ones continue. An order for an
 //! image is done when the store holds its manifest and all of its blobs, checked by digest; one for

@@ -1,6 +1,6 @@
 //! Checks access to a private blob with one `GET`, as a runtime would send it, but for few bytes.
 //!
-//! The request is for the blob's [sample](crate::content::sharing::sample), or for all of a small blob. What it brings is kept
+//! The request is for the blob's [sample], or for all of a small blob. What it brings is kept
 //! for a moment, so that neither the blob's key nor the download of a small blob needs another request. Of a blob that
 //! the node holds for that repository, the request names the range just behind the end, and so costs no byte.
 
