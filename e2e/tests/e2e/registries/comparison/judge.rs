@@ -4,7 +4,8 @@
 //! - **Answers.** While the registry answers, a client gets what the registry gives that client for that request: the same
 //!   digest, or the same refusal with its reason. Only silence, 5xx and 429 are outages.
 //! - **Requests.** A pull costs the registry no more requests than without Darner, apart from the cluster's one read of each
-//!   layer. A check of a name costs one more at most. A refusal costs two more at most, and no `GET` of a manifest.
+//!   layer. A check of a name costs one more at most. A refusal costs two more at most, and no `GET` of a manifest;
+//!   [`unavoidable_requests`] come on top.
 //!   A pull may exceed that by [`LEARNING_REQUESTS`] if the same pull keeps to it when it is repeated.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -19,6 +20,9 @@ use http::Method;
 
 /// What a node and the repository's owner may spend to learn its challenge and the anonymous answer, after a start or a change.
 const LEARNING_REQUESTS: usize = 10;
+
+/// What nodes may ask anonymously about a refused name that could be public.
+const ANONYMOUS_CHECKS: usize = 3;
 
 /// How the requests of a pull compare with those of the direct pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -198,7 +202,13 @@ impl PullJudge {
             }
         }
         violations.extend(self.check_availability(pull));
-        let counted = self.count_requests(pull);
+        let was_public = self
+            .public
+            .keys()
+            .any(|(repository, _)| repository == pull.repository);
+        let counted = self
+            .count_requests(pull)
+            .saturating_sub(unavoidable_requests(pull, was_public));
         let cost = if !violations.is_empty() || !is_comparable(pull) {
             PullCost::NotComparable
         } else if check_cost(pull, counted, false).is_empty() {
@@ -428,6 +438,29 @@ fn is_comparable(pull: &ComparedPull<'_>) -> bool {
     pull.is_ordinary
         && pull.steps.iter().all(is_regular)
         && !requests.any(RegistryLogEntry::is_outage)
+}
+
+/// The requests of a refused pull that the rule about answers needs.
+fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> usize {
+    let Some(last) = pull
+        .steps
+        .last()
+        .filter(|last| last.step.digest().is_none())
+    else {
+        return 0;
+    };
+    // A runtime repeats a request that gets 401, and the registry decides each time.
+    let repeats = last.step.reply.statuses.len().saturating_sub(2);
+    // Whether other clients still get the name, and whether the token service works, decides what an outage may serve.
+    let is_anonymous_check =
+        |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
+    let checks = pull.window().iter().filter(is_anonymous_check).count();
+    let allowed = if was_public || pull.public_registry {
+        ANONYMOUS_CHECKS
+    } else {
+        0
+    };
+    repeats + checks.min(allowed)
 }
 
 fn check_cost(pull: &ComparedPull<'_>, counted: usize, may_learn: bool) -> Vec<Violation> {
