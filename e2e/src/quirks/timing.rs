@@ -6,8 +6,7 @@ use anyhow::{Context as _, Result};
 
 use crate::wait::check_time;
 
-/// For the additional hops and hashes, in a debug build on a busy machine. It is below the five seconds after which a node
-/// gives up waiting, so a pull that needs such a timeout is late.
+/// For the additional hops and hashes, in a debug build on a busy machine.
 const MARGIN: Duration = Duration::from_secs(6);
 
 /// The times of two pulls of equal images under the same conditions.

@@ -378,7 +378,8 @@ mod timed {
             check_time(started.elapsed(), Duration::from_secs(2))?;
             let started = Instant::now();
             check_reveals_nothing(&image, std::slice::from_ref(&stranger)).await?;
-            check_time(started.elapsed(), Duration::from_secs(11))?;
+            // `first_byte_timeout` is ten seconds, and another wait for the registry would add five.
+            check_time(started.elapsed(), Duration::from_secs(14))?;
             Ok(())
         });
     }

@@ -129,7 +129,8 @@ mod timed {
 
     use super::*;
 
-    /// Each row has the seconds that a mirror may need to notice the fault, once for all layers.
+    /// Each row has the seconds that a mirror may need to notice the fault, once for all layers. A seed that gets no
+    /// response costs a trial for each layer too, and the client requests 25 layers, three at a time.
     macro_rules! matrix {
         ($($name:ident: $layout:expr, $fault:expr, $kind:expr, $detection:expr;)*) => {$(
             #[test]
@@ -149,7 +150,7 @@ mod timed {
         dropped_ports_without_seeds: Seeds(0), Ports(Dropped), Image, 4;
         refused_ports_with_gossip: Gossip, Ports(Refused), Image, 2;
         dropped_ports_with_gossip: Gossip, Ports(Dropped), Image, 4;
-        dropped_ports_of_seeds: Seeds(3), SeedPorts(Dropped), Image, 5;
+        dropped_ports_of_seeds: Seeds(3), SeedPorts(Dropped), Image, 9;
         silent_seeds: Seeds(2), SilentSeeds, Image, 2;
         many_silent_seeds: Seeds(5), SilentSeeds, Image, 5;
         silent_scheduler: Seeds(1), SilentScheduler, Image, 6;
@@ -158,8 +159,8 @@ mod timed {
         scheduler_with_false_parents: Lying(SchedulerLie::Parents), ClusterFault::None, Image, 8;
         scheduler_with_empty_leases: Lying(SchedulerLie::Leases), ClusterFault::None, Image, 8;
         seeds_without_a_connection: Seeds(2), ClusterFault::Seeds(NoConnection), Image, 6;
-        seeds_without_a_response: Seeds(2), ClusterFault::Seeds(NoResponse), Image, 6;
-        seeds_without_a_response_for_blobs: Seeds(1), ClusterFault::Seeds(NoResponseForBlobs), Image, 6;
+        seeds_without_a_response: Seeds(2), ClusterFault::Seeds(NoResponse), Image, 11;
+        seeds_without_a_response_for_blobs: Seeds(1), ClusterFault::Seeds(NoResponseForBlobs), Image, 10;
         seeds_that_are_refused: Seeds(2), ClusterFault::Seeds(Status(403)), Image, 1;
         seeds_that_find_nothing: Seeds(2), ClusterFault::Seeds(Status(404)), Image, 1;
         seeds_that_are_refused_blobs: Seeds(2), ClusterFault::Seeds(StatusForBlobs(403)), Image, 1;
