@@ -519,6 +519,8 @@ def disk_pressure(cluster):
         node.run("curl", "--silent", "--show-error", "--fail", "--max-time", "60", "--output", "/dev/null", url)
     wait_for("a stored layer", 30, lambda: stored() > layer_bytes)
     assert is_open(unused)
+    # Darner's own image is shared too.
+    shared_before = shared()
 
     node.fill(percent_free=17)
     wait_for("an empty store", 30, lambda: stored() == 0)
@@ -529,7 +531,7 @@ def disk_pressure(cluster):
     wait_for("15 % of free space", 30, lambda: node.space()[0] > node.space()[1] * 0.15)
     # With room for a copy, the mirror takes none.
     (node.data / "filler").unlink()
-    wait_for("the mirror to withdraw the layer", 30, lambda: shared() < layer_bytes)
+    wait_for("the mirror to withdraw the layer", 30, lambda: shared() <= shared_before - layer_bytes)
     assert stored() < layer_bytes, "the mirror has copied the layer"
     events = run("kubectl", "get", "events", "--all-namespaces", "--field-selector=reason=Evicted")
     assert "Evicted" not in events, events
