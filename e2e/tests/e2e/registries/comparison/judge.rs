@@ -21,8 +21,8 @@ use http::Method;
 /// What a node and the repository's owner may spend to learn its challenge and the anonymous answer, after a start or a change.
 const LEARNING_REQUESTS: usize = 10;
 
-/// What nodes may ask anonymously about a refused name that could be public.
-const ANONYMOUS_CHECKS: usize = 3;
+/// What nodes may ask anonymously about a refused name that could be public: three requests, and a token for the node and the owner.
+const ANONYMOUS_CHECKS: usize = 5;
 
 /// How the requests of a pull compare with those of the direct pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
