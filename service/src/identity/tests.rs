@@ -398,7 +398,10 @@ async fn bad_key_material_fails_the_start_without_falling_back_to_plain_text() {
         let text = crate::telemetry::with_causes(&error).to_string();
         assert!(text.contains(message), "{text} is not {message}");
         let checked = ProcessIdentity::check(&files.settings, Role::Mirror).unwrap_err();
-        assert_eq!(crate::telemetry::with_causes(&checked), text);
+        // Some messages quote the clock, which goes on between the two calls.
+        let words = |text: &str| text.replace(char::is_numeric, "");
+        let checked_text = crate::telemetry::with_causes(&checked);
+        assert_eq!(words(&checked_text), words(&text));
         let fault = StartFault::of("identity", Err::<(), _>(checked)).unwrap();
         let is_validity_error = chain == expired.0 || chain == early.0;
         assert_eq!(fault.is_temporary, is_validity_error, "{text}");
