@@ -22,9 +22,17 @@ impl ClockOffset {
         connection: &mut AnyConnection,
     ) -> Result<Self, sqlx::Error> {
         let sql = "SELECT CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)";
+        let asked = clock();
         let theirs: i64 = sqlx::query_scalar(sql).fetch_one(connection).await?;
-        let seconds = (clock() - theirs).saturating_add(500).div_euclid(1000);
-        Ok(Self(seconds * 1000))
+        Ok(Self::between(asked, theirs, clock()))
+    }
+
+    /// The database read its clock at some time between question and answer. The smallest offset that explains the
+    /// reading is taken, because a slow answer is no evidence of a wrong clock.
+    fn between(asked: i64, theirs: i64, answered: i64) -> Self {
+        let own = theirs.max(asked).min(answered);
+        let seconds = (own - theirs).saturating_add(500).div_euclid(1000);
+        Self(seconds * 1000)
     }
 
     fn to_database_time(self, own: u64) -> i64 {
@@ -176,4 +184,18 @@ fn parse_key(bytes: Vec<u8>) -> Result<SigningKey, Invalid> {
     bytes
         .map(SigningKey)
         .map_err(|_| Invalid::new("signing key", "is not 32 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_answer_is_no_offset_between_the_clocks() {
+        let offset = |asked, theirs, answered| ClockOffset::between(asked, theirs, answered).0;
+        assert_eq!(offset(10_000, 10_001, 13_000), 0);
+        assert_eq!(offset(10_000, 12_999, 13_000), 0);
+        assert_eq!(offset(70_000, 10_001, 70_002), 60_000);
+        assert_eq!(offset(10_000, 70_001, 10_002), -60_000);
+    }
 }
