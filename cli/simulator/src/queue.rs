@@ -1,6 +1,6 @@
 //! The event queue, ordered by time, and the seeded generator that is the only source of randomness.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ pub(crate) struct Queue<E> {
     spare: Vec<Vec<SimQueueEntry<E>>>,
     /// Events of the following slices, indexed by slice.
     wheel: Vec<Vec<SimQueueEntry<E>>>,
-    in_wheel: usize,
+    /// The slices of the wheel that have events. In a small cluster nearly all others are empty.
+    occupied: BinaryHeap<Reverse<u64>>,
     /// Events beyond the wheel.
     later: BinaryHeap<SimQueueEntry<E>>,
     next: u64,
@@ -57,7 +58,7 @@ impl<E> Queue<E> {
             slice: 0,
             spare: Vec::new(),
             wheel: (0..SLICES).map(|_| Vec::new()).collect(),
-            in_wheel: 0,
+            occupied: BinaryHeap::new(),
             later: BinaryHeap::new(),
             next: 0,
             now: 0,
@@ -80,14 +81,12 @@ impl<E> Queue<E> {
         if slice <= self.slice {
             self.inserted.push(entry);
         } else if slice - self.slice < SLICES {
-            let slice = &mut self.wheel[wheel_index(slice)];
-            if slice.capacity() == 0
-                && let Some(spare) = self.spare.pop()
-            {
-                *slice = spare;
+            let entries = &mut self.wheel[wheel_index(slice)];
+            if entries.is_empty() {
+                *entries = self.spare.pop().unwrap_or_default();
+                self.occupied.push(Reverse(slice));
             }
-            slice.push(entry);
-            self.in_wheel += 1;
+            entries.push(entry);
         } else {
             self.later.push(entry);
         }
@@ -114,16 +113,15 @@ impl<E> Queue<E> {
         }
     }
 
-    /// Goes on to the next slice, or to the first in which anything happens.
+    /// Goes on to the first slice in which anything happens.
     fn advance(&mut self) -> Option<()> {
+        let next_in_wheel = self.occupied.peek().map(|Reverse(slice)| *slice);
         let next_later = self.later.peek().map(|entry| entry.at >> SLICE);
-        self.slice = if self.in_wheel > 0 {
-            self.slice + 1
-        } else {
-            next_later?
-        };
+        self.slice = next_in_wheel.into_iter().chain(next_later).min()?;
+        if next_in_wheel == Some(self.slice) {
+            self.occupied.pop();
+        }
         let slice = std::mem::take(&mut self.wheel[wheel_index(self.slice)]);
-        self.in_wheel -= slice.len();
         let spare = std::mem::replace(&mut self.present, slice);
         if spare.capacity() > 0 {
             self.spare.push(spare);
