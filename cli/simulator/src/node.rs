@@ -44,8 +44,8 @@ pub(crate) struct SimContent {
 /// Availability frames that a host has received but not processed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
-    /// Its task would not act on a frame.
-    pub(crate) saturated: bool,
+    /// Its task would not act on a frame that arrives before this time.
+    pub(crate) saturated_until: Time,
     pub(crate) deferred: Vec<(Time, Rc<SimAvailabilityFrame>)>,
 }
 

@@ -247,7 +247,7 @@ impl World {
         let inboxes = &mut self.contents[usize::from(content)].inboxes;
         if !frame.complete
             && let Some(inbox) = inboxes.get_mut(child as usize)
-            && inbox.saturated
+            && now < inbox.saturated_until
         {
             inbox.deferred.push((now, frame));
             return;

@@ -67,6 +67,12 @@ fn a_cold_pull_reads_upstream_once_and_does_not_beat_the_limit() {
 /// The bound for the test above. Results for larger clusters are in `docs/reference/simulate.md`.
 const P99_SMALL: f64 = 1.7;
 
+/// In this run a frame reaches a node in the very nanosecond in which it may ask a busy parent again.
+#[test]
+fn a_frame_that_arrives_with_the_timer_is_not_deferred() {
+    assert!(run("--peers 100 --size 100MB").is_complete());
+}
+
 /// When the seed's uplink is the bottleneck, each piece that it sends twice delays all nodes.
 #[test]
 fn behind_slow_links_a_seed_sends_hardly_anything_twice() {

@@ -216,12 +216,17 @@ impl World {
                 self.queue.at(wake, SimEvent::Wake(host, content));
             }
         }
-        let saturated = download.task.is_saturated();
+        // When the timer is due, a busy parent can be asked again.
+        let saturated_until = if download.task.is_saturated() {
+            download.wake
+        } else {
+            0
+        };
         if let Some(inbox) = self.contents[usize::from(content)]
             .inboxes
             .get_mut(host as usize)
         {
-            inbox.saturated = saturated;
+            inbox.saturated_until = saturated_until;
         }
         let todo = actions.into_iter();
         self.todo
