@@ -33,6 +33,10 @@ const WORTH_A_DUPLICATE: Duration = Duration::from_secs(30);
 /// A trial has the bytes that the reader gets in this time, so that the challenger's latency hardly counts.
 const TRIAL_LENGTH: Duration = Duration::from_secs(8);
 const MAX_TRIAL_BYTES: u64 = 64 << 20;
+/// After this time a challenger is judged by the bytes that it has. A slow one would hold up all other trials of the task.
+const MAX_TRIAL_LENGTH: Duration = Duration::from_secs(30);
+/// Behind a full queue, a connection can stand still for this long after a lost packet.
+const STANDSTILL: Duration = Duration::from_secs(6);
 /// Without ranges, a trial has at most 1/N of the content.
 const DUPLICATED_SHARE: u64 = 8;
 /// The time between two trials of a reader that gets bytes, and of one that gets none. The first doubles with each trial that
@@ -80,6 +84,8 @@ struct TrialPlan {
     is_split: bool,
     /// The bytes of the content for each that the reader has yet to read. Without ranges, the challenger must read them all.
     whole_over_rest: f64,
+    /// The bytes that the reader had before the trial. Without ranges, a winner reads them again.
+    read_before: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,9 +104,12 @@ impl Trials {
         };
         if node == trial.reader {
             trial.reader_bytes = trial.reader_bytes.saturating_add(bytes);
-        } else if node == trial.challenger && trial.challenger_bytes < trial.plan.bytes {
+        } else if node == trial.challenger && !trial.is_finished() {
             trial.challenger_bytes = trial.challenger_bytes.saturating_add(bytes);
             trial.byte_at = now;
+            if now >= trial.began_at + MAX_TRIAL_LENGTH {
+                trial.plan.bytes = trial.plan.bytes.min(trial.challenger_bytes);
+            }
         }
     }
 
@@ -132,6 +141,27 @@ impl Trials {
 }
 
 impl Trial {
+    fn is_finished(&self) -> bool {
+        self.challenger_bytes >= self.plan.bytes
+    }
+
+    /// Whether a new reader would read more again than the trial has. The reader then gets time to recover from a lost packet.
+    fn is_change_costly(&self, task: &ScheduledTask) -> bool {
+        task.ranged == Some(false) && self.plan.read_before > self.plan.bytes
+    }
+
+    /// The bytes that the reader's are compared with. While a verdict is put off, they grow at the challenger's rate.
+    fn bytes_to_match(&self, now: Duration) -> f64 {
+        let seconds_until = |end: Duration| end.saturating_sub(self.began_at).as_secs_f64();
+        let due = self.byte_at + timeouts::TRIAL_VERDICT;
+        let until = if self.is_finished() {
+            now.max(due)
+        } else {
+            due
+        };
+        self.plan.bytes as f64 * seconds_until(until) / seconds_until(due)
+    }
+
     /// `None` while it is open.
     fn verdict(&self, now: Duration, task: &ScheduledTask) -> Option<Verdict> {
         let lease_of = |node| task.leases.iter().find(|lease| lease.holder == node);
@@ -141,16 +171,23 @@ impl Trial {
             Some(false) => ADVANTAGE * self.plan.whole_over_rest,
             _ => ADVANTAGE,
         };
-        if is_excused || of_reader * advantage > self.plan.bytes as f64 {
-            let keeps_up = self.plan.is_split && of_challenger * ADVANTAGE >= of_reader;
+        if is_excused || of_reader * advantage > self.bytes_to_match(now) {
+            // Before its first byte, the challenger may yet find that upstream ignores ranges.
+            let keeps_up =
+                self.plan.is_split && of_challenger > 0.0 && of_challenger * ADVANTAGE >= of_reader;
             Some(if keeps_up {
                 Verdict::Level
             } else {
                 Verdict::NoBetter
             })
-        } else if self.challenger_bytes >= self.plan.bytes {
-            // After a pause of the registry both get bytes at once, and the reader's report may come second.
-            (now >= self.byte_at + timeouts::TRIAL_VERDICT).then_some(Verdict::Faster)
+        } else if self.is_finished() {
+            let wait = if self.is_change_costly(task) {
+                STANDSTILL
+            } else {
+                // After a pause of the registry both get bytes at once, and the reader's report may come second.
+                timeouts::TRIAL_VERDICT
+            };
+            (now >= self.byte_at + wait).then_some(Verdict::Faster)
         } else {
             let has_failed = lease_of(self.challenger).is_none()
                 || now >= self.byte_at + timeouts::SILENT_CHALLENGER;
@@ -198,6 +235,7 @@ impl TrialPlan {
             bytes: length(&tail),
             is_split: !is_single && !is_whole,
             whole_over_rest: task.size as f64 / missing as f64,
+            read_before: task.size.saturating_sub(missing),
         })
     }
 }
@@ -293,6 +331,10 @@ impl SchedulerState {
         }
         let trial = self.trials.running.get(id);
         let verdict = trial.and_then(|trial| trial.verdict(now, task));
+        // This challenger has stopped reading, and its lease would expire before the verdict.
+        if let Some(trial) = trial.filter(|one| one.is_finished() && one.is_change_costly(task)) {
+            self.revoke(id, trial.challenger);
+        }
         let Some((verdict, trial)) =
             verdict.and_then(|verdict| Some((verdict, self.trials.running.remove(id)?)))
         else {

@@ -178,6 +178,43 @@ fn the_reader_gets_its_pieces_back_if_the_challenger_finds_that_upstream_ignores
 }
 
 #[test]
+fn without_ranges_a_reader_that_is_far_gets_time_to_recover() {
+    for (bytes, reader) in [(30 * SLOW, "s-1"), (0, "m-1")] {
+        let mut cluster = Cluster::reading(false);
+        let progress = Progress {
+            gained: vec![0..8],
+            ..report(1, Some(WaitCause::Registry), false)
+        };
+        cluster.send("s-1", NodeMessage::Progress(progress));
+        cluster.complain(1500, SLOW, Some(WaitCause::Registry));
+        cluster.challenger_reads(3 * PIECE, &[]);
+        cluster.complain(4500, 0, Some(WaitCause::Registry));
+        assert_eq!(cluster.readers(), [("s-1", vec![8..24])]);
+        cluster.complain(2000, bytes, Some(WaitCause::Registry));
+        assert_eq!(cluster.readers(), [(reader, vec![8..24])]);
+    }
+}
+
+#[test]
+fn a_challenger_without_a_byte_keeps_no_pieces() {
+    let mut cluster = Cluster::reading(true);
+    cluster.complain(1500, SLOW, Some(WaitCause::Registry));
+    cluster.complain(1000, 0, Some(WaitCause::Disk));
+    assert_eq!(cluster.readers(), [("s-1", vec![0..24])]);
+}
+
+#[test]
+fn a_slow_challenger_is_judged_after_half_a_minute() {
+    let mut cluster = Cluster::reading(true);
+    cluster.complain(1500, SLOW, Some(WaitCause::Registry));
+    for _ in 0..63 {
+        cluster.complain(500, 0, Some(WaitCause::Registry));
+        cluster.challenger_reads(100, &[]);
+    }
+    assert_eq!(cluster.readers(), [("m-1", vec![0..24])]);
+}
+
+#[test]
 fn a_reader_whose_disk_stalls_during_a_trial_stays() {
     let mut cluster = Cluster::reading(true);
     cluster.complain(1500, SLOW, Some(WaitCause::Registry));
