@@ -13,8 +13,9 @@ use crate::queue::SimRng;
 use crate::tests::{number, run};
 
 const DEFAULT_RUNS: u64 = 12;
-/// The pieces that may be read twice, for each layer and for each fault.
-const SPARE_PIECES: u64 = 2;
+/// The pieces that may be read twice. A trial cancels several parallel requests, and each loses a part of a piece.
+const SPARE_PIECES_PER_LAYER: u64 = 4;
+const SPARE_PIECES_PER_FAULT: u64 = 2;
 /// Without ranges a trial cannot split a layer, and 1/N of the image may be read twice.
 const SPARE_SHARE_WITHOUT_RANGES: u64 = 8;
 
@@ -118,8 +119,10 @@ fn while_contact_holds_upstream_sends_one_copy() {
         } else {
             0
         };
-        let allowed = (SPARE_PIECES * (schedule.layers + schedule.faults) + of_trials) as f64;
-        if report.is_complete() && extra <= allowed {
+        let allowed = SPARE_PIECES_PER_LAYER * schedule.layers
+            + SPARE_PIECES_PER_FAULT * schedule.faults
+            + of_trials;
+        if report.is_complete() && extra <= allowed as f64 {
             Ok(())
         } else {
             Err(format!(
