@@ -538,7 +538,9 @@ def disk_pressure(cluster):
 
     # Rollouts are followed without servers too, but not onto this node.
     pressure = run("kubectl", "wait", f"node/{node.name}", "--for=condition=DiskPressure", check=False)
-    run("kubectl", "set", "image", "daemonset/agent", "app=endless:1")
+    # An image that no earlier scene has left on a node.
+    cluster.push("registry-1.docker.io/library/agent:2")
+    run("kubectl", "set", "image", "daemonset/agent", "app=agent:2")
     starts.event("agent", "UnpackedAhead")
     if "condition met" in pressure:
         assert f"{node.name}: the node is under disk pressure" in starts.event("agent", "UnpackFailed")
