@@ -64,15 +64,19 @@ fn compare(remainder: usize) -> Result<()> {
     let runs = number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(DEFAULT_RUNS);
     let mut seeds: Vec<_> = replayed.map_or_else(|| (0..runs).collect(), |seed| vec![seed]);
     seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);
+    // A long run goes on after a failure, so that it shows all of them.
+    let mut failed = Vec::new();
     for seeds in seeds.chunks(SEEDS_PER_SCENE) {
-        scene::run(
-            &format!("comparison_from_seed_{}", seeds[0]),
-            async |scene| {
+        let name = format!("comparison_from_seed_{}", seeds[0]);
+        let outcome = std::panic::catch_unwind(|| {
+            scene::run(&name, async |scene| {
                 let runs = run_seeds(scene, SHAPES[remainder], seeds).await?;
                 report(scene, &runs, replayed.is_some())
-            },
-        );
+            });
+        });
+        failed.extend(outcome.err().map(|_| name));
     }
+    ensure!(failed.is_empty(), "these scenes have failed: {failed:?}");
     Ok(())
 }
 
