@@ -116,6 +116,13 @@ impl ComparedPull<'_> {
         self.state.requester(self.account, self.repository)
     }
 
+    /// The status with which the registry refuses this client a `GET` of that manifest.
+    fn refusal_of_get(&self, request: &ContentRequest) -> Option<u16> {
+        let get = ContentRequest::new(Method::GET, self.repository, request.wanted.clone());
+        let refusal = self.state.verdict(self.requester(), &get).err()?;
+        (!request.wanted.is_blob()).then_some(refusal.status)
+    }
+
     fn window(&self) -> &[RegistryLogEntry] {
         &self.log[self.start..]
     }
@@ -261,6 +268,7 @@ impl PullJudge {
                             "a tag has another digest than at the registry: {which}"
                         ))
                     }
+                    (Wanted::Tag(_), Err(_)) if self.may_serve_named(pull, step, *digest) => Ok(()),
                     (Wanted::Tag(_), Err(refusal)) => {
                         Err(format!("a refused tag is served: {}", refusal.reason))
                     }
@@ -270,6 +278,12 @@ impl PullJudge {
                         Err(format!("a refused digest is served: {}", refusal.reason))
                     }
                 }
+            }
+            // A node reads the manifest to answer a `HEAD`. The client's own `GET` would get the same refusal.
+            (HostAnswer::Refusal(got), HostAnswer::Content(_))
+                if pull.refusal_of_get(request) == Some(*got) =>
+            {
+                Ok(())
             }
             // After an error the runtime asks the registry, so an outage excuses any error.
             (_, HostAnswer::Outage(_)) => Ok(()),
@@ -286,6 +300,15 @@ impl PullJudge {
                 ))
             }
         }
+    }
+
+    /// A `GET` of a tag counts as a `HEAD` of it and a `GET` by digest, which is what containerd sends.
+    fn may_serve_named(&self, pull: &ComparedPull<'_>, step: &RuntimeStep, digest: Digest) -> bool {
+        let is_named = pull.verdicts(&step.request).any(|(at, entry)| {
+            at >= pull.start && entry.requester.is_anonymous() && entry.digest == Some(digest)
+        });
+        let by_digest = ContentRequest::new(Method::GET, pull.repository, Wanted::Manifest(digest));
+        step.request.method == Method::GET && is_named && self.was_public(pull, &by_digest, digest)
     }
 
     /// Whether content that the registry refuses now may be served by its digest.
@@ -306,8 +329,18 @@ impl PullJudge {
         let has_outage_grant = is_outage
             && pull.given(step).next().is_some()
             && pull.verdicts(request).any(|(_, entry)| has_content(entry));
+        has_grant || has_outage_grant || self.was_public(pull, request, digest)
+    }
+
+    /// Whether the content was public, and this node has not been refused it since.
+    fn was_public(
+        &self,
+        pull: &ComparedPull<'_>,
+        request: &ContentRequest,
+        digest: Digest,
+    ) -> bool {
         let since = self.public.get(&(request.repository.clone(), digest));
-        let was_public = since.is_some_and(|since| {
+        since.is_some_and(|since| {
             !pull.verdicts(request).any(|(at, entry)| {
                 // A refusal of this pull's `GET` comes after its `HEAD`.
                 let is_earlier = at < pull.start || method(entry) == Some(&request.method);
@@ -318,8 +351,7 @@ impl PullJudge {
                     && entry.sender == pull.node
                     && entry.digest.is_none()
             })
-        });
-        has_grant || has_outage_grant || was_public
+        })
     }
 
     /// In an outage, a node still serves the public images that it holds.
@@ -403,8 +435,14 @@ fn check_tag_in_outage(
     if current == Some(digest) {
         return Ok(());
     }
-    let known = verdicts()
-        .rfind(|(_, entry)| entry.digest == Some(digest) && (entry.is_public || is_own(entry)));
+    // In a repository without public content, a grant covers what the registry has named to any account.
+    let has_outage_grant = pull.given(step).next().is_some()
+        && !pull.log.iter().any(|entry| {
+            is_of_node(entry) && entry.repository == pull.repository && entry.is_public
+        });
+    let known = verdicts().rfind(|(_, entry)| {
+        entry.digest == Some(digest) && (entry.is_public || is_own(entry) || has_outage_grant)
+    });
     let Some((known_at, known)) = known else {
         return fail("with a digest that was neither public nor given to this client");
     };
