@@ -299,6 +299,26 @@ impl Resolver {
         reply
     }
 
+    /// Upstream has refused a manifest to an anonymous client, in a request that began at `since`. Withdraws it, unless
+    /// upstream has sent it since. A look-up cannot find that out while a rate limit stops `GET` and not `HEAD`.
+    pub(crate) async fn withdraw_unless_sent(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        since: Instant,
+    ) {
+        let ResolveTarget::Manifest(Reference::Digest(digest)) = target else {
+            return;
+        };
+        let records = &self.nodes.records;
+        let age = records.confirmed_for(repository, digest).await;
+        if age.is_none_or(|age| age > since.elapsed())
+            && records.withdraw(repository, target, now_ms()).await
+        {
+            self.nodes.announce_withdrawal(repository, target).await;
+        }
+    }
+
     /// When upstream withdrew `target`, or with `None` the repository, if that keeps it from being served.
     pub fn withdrawn_at(
         &self,

@@ -154,6 +154,19 @@ impl Resolution {
         }
     }
 
+    /// Whether the registry has refused the content itself to a client without credentials, while the look-up still finds it.
+    pub(super) fn contradicts_record(&self) -> bool {
+        let is_refused = matches!(
+            self.late_own.as_ref().or(self.own.as_ref()),
+            Some(OwnReply::Answer(OwnAnswer::Refused(refusal)))
+                if !matches!(refusal.status.as_u16(), 401 | 403)
+        );
+        let answer = self.shared.as_ref().map(|shared| &shared.answer);
+        self.facts.view == ClientView::BeforeChallenge
+            && is_refused
+            && matches!(answer, Some(LookupAnswer::Found(_)))
+    }
+
     /// Whether the anonymous answer is likely to stand for this client. Otherwise it would only add requests.
     fn looks_up_first(&self) -> bool {
         let facts = &self.facts;

@@ -73,6 +73,7 @@ impl<'a> ResolveCall<'a> {
     }
 
     pub(super) async fn run(&self) -> CallOutcome {
+        let began_at = Instant::now();
         let mut resolution = Resolution {
             facts: self.facts().await,
             ..Resolution::default()
@@ -139,6 +140,10 @@ impl<'a> ResolveCall<'a> {
             }
         };
         slow.inspect(|(_, sent_at)| self.upstream.record_abandoned(*sent_at));
+        if resolution.contradicts_record() {
+            let resolver = &self.service.0.resolver;
+            Box::pin(resolver.withdraw_unless_sent(self.repository, self.target, began_at)).await;
+        }
         CallOutcome::Resolved(resolved)
     }
 

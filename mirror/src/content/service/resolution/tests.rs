@@ -364,3 +364,28 @@ fn common_requests_take_these_steps() {
         );
     }
 }
+
+#[test]
+fn an_anonymous_refusal_of_the_content_contradicts_a_record() {
+    let contradicts = |view, status| {
+        let refusal = UpstreamRefusal::of_status(StatusCode::from_u16(status).unwrap());
+        let held = PublicContent::new(Digest::sha256(b""), 0, ServedFrom::Store, 0);
+        let resolution = Resolution {
+            facts: ResolutionFacts {
+                view,
+                ..ResolutionFacts::default()
+            },
+            own: Some(OwnReply::Answer(OwnAnswer::Refused(refusal))),
+            shared: Some(SharedAnswer {
+                answer: LookupAnswer::Found(held),
+                was_challenged: false,
+            }),
+            ..Resolution::default()
+        };
+        resolution.contradicts_record()
+    };
+    assert!(contradicts(ClientView::BeforeChallenge, 412));
+    assert!(contradicts(ClientView::BeforeChallenge, 404));
+    assert!(!contradicts(ClientView::BeforeChallenge, 401));
+    assert!(!contradicts(ClientView::Credentials, 412));
+}
