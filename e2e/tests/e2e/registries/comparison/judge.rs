@@ -386,7 +386,11 @@ impl PullJudge {
         let is_down =
             pull.state.outage.is_some() && matches!(failed.direct.answer, HostAnswer::Outage(_));
         let is_of_image = is_whole_pull || failed.step.request == first.request;
-        (is_down && is_of_image && self.held.contains(&key)).then(|| Violation {
+        // The public image may not be the one that this client would get.
+        let has_other_view = pull.verdicts(&first.request).any(|(_, entry)| {
+            entry.sender == pull.node && entry.digest.is_some() && !entry.is_public
+        });
+        (is_down && is_of_image && !has_other_view && self.held.contains(&key)).then(|| Violation {
             kind: "answer: a held public image is not served in an outage".to_owned(),
             detail: failed.step.request.to_string(),
         })
