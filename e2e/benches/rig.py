@@ -71,6 +71,25 @@ def start_registry(port: int, **more: dict) -> None:
     wait_until(lambda: answers(f"http://127.0.0.1:{port}/"), "the registry")
 
 
+def start_member(number: int, registry: str, more: str = "") -> subprocess.Popen:
+    """A node of a cluster without servers, whose key is in `cluster.key`."""
+    address = f"127.0.0.{number}"
+    settings = f"""data_dir = "{WORK}/node-{number}"
+        node.id = "node-{number}"
+        registry.listen = "{address}:7420"
+        pieces.listen = "{address}:7421"
+        scheduler.listen = "{address}:7422"
+        admin.listen = "{address}:7430"
+        identity.cluster_key_file = "{WORK}/cluster.key"
+        gossip = {{ enabled = true, join = ["127.0.0.1:7421"] }}
+        upstream = [{{ name = "registry.test", url = "{registry}" }}]
+        store.keep_free = 5
+        {more}"""
+    process = start(f"node-{number}", PROGRAM, "mirror", "--config", write(f"node-{number}.toml", settings))
+    wait_until(lambda: answers(f"http://{address}:7430/readyz"), "a mirror")
+    return process
+
+
 def start_containerd(*prefix: str) -> subprocess.Popen:
     socket = WORK / "containerd.sock"
     socket.unlink(missing_ok=True)
@@ -94,8 +113,8 @@ def ctr(*words: str, prefix: tuple[str, ...] = ()) -> None:
     run(*prefix, "ctr", f"--address={WORK}/containerd.sock", *words)
 
 
-def push(name: str, tag: str, layer: Path, can_unpack: bool = True) -> None:
-    """Pushes an image with this one layer to the registry at port 5000."""
+def push(name: str, tag: str, *layers: Path, can_unpack: bool = True) -> None:
+    """Pushes an image with these layers to the registry at port 5000."""
     base = f"http://127.0.0.1:5000/v2/{name}"
 
     def send(method: str, url: str, file: Path, kind: str = "application/octet-stream") -> str:
@@ -112,8 +131,8 @@ def push(name: str, tag: str, layer: Path, can_unpack: bool = True) -> None:
         send("PUT", f"{send('POST', f'{base}/blobs/uploads/', write('empty', ''))}&digest={digest}", file)
         return {"mediaType": f"{OCI}.{kind}", "digest": digest, "size": file.stat().st_size}
 
-    packed = blob(layer, "layer.v1.tar+gzip")
-    rootfs = {"type": "layers", "diff_ids": [digest_of(layer, gzip.open) if can_unpack else packed["digest"]]}
+    packed = [blob(layer, "layer.v1.tar+gzip") for layer in layers]
+    rootfs = {"type": "layers", "diff_ids": [digest_of(layer, gzip.open if can_unpack else open) for layer in layers]}
     config = write("config.json", json.dumps({"architecture": "amd64", "os": "linux", "rootfs": rootfs}))
-    manifest = {"schemaVersion": 2, "config": blob(config, "config.v1+json"), "layers": [packed]}
+    manifest = {"schemaVersion": 2, "config": blob(config, "config.v1+json"), "layers": packed}
     send("PUT", f"{base}/manifests/{tag}", write("manifest.json", json.dumps(manifest)), f"{OCI}.manifest.v1+json")

@@ -13,31 +13,13 @@ import time
 from pathlib import Path
 
 import rig
-from rig import PROGRAM, WORK, answers, run, start, wait_until, write
+from rig import WORK, run, write
 
 MEGABYTES = int(sys.argv[1]) if sys.argv[1:] else 200
 # The password is "secret".
 ACCOUNT = "robot:$2b$04$qtudNsjq6mo1S7YcNArenOOecTVH93exLHc.F0IpLhVBj3Kg5uamG"
 # By then a mirror has replaced a copy of its own with containerd's file.
 LATER_SECONDS = 40
-
-
-def mirror(number: int, registry_port: int, more: str = "") -> subprocess.Popen:
-    address = f"127.0.0.{number}"
-    settings = f"""data_dir = "{WORK}/node-{number}"
-        node.id = "node-{number}"
-        registry.listen = "{address}:7420"
-        pieces.listen = "{address}:7421"
-        scheduler.listen = "{address}:7422"
-        admin.listen = "{address}:7430"
-        identity.cluster_key_file = "{WORK}/cluster.key"
-        gossip = {{ enabled = true, join = ["127.0.0.1:7421"] }}
-        upstream = [{{ name = "registry.test", url = "http://127.0.0.1:{registry_port}" }}]
-        store.keep_free = 5
-        {more}"""
-    process = start(f"node-{number}", PROGRAM, "mirror", "--config", write(f"node-{number}.toml", settings))
-    wait_until(lambda: answers(f"http://{address}:7430/readyz"), "a mirror")
-    return process
 
 
 def written(process: subprocess.Popen) -> int:
@@ -52,7 +34,8 @@ def processor_seconds(processes: list[subprocess.Popen]) -> float:
 def measure(kind: str, registry_port: int, *login: str) -> None:
     containerd = rig.start_containerd()
     content = f'store.runtime_content = "{WORK}/containerd/io.containerd.content.v1.content"'
-    mirrors = [mirror(1, registry_port), mirror(2, registry_port), mirror(3, registry_port, content)]
+    registry = f"http://127.0.0.1:{registry_port}"
+    mirrors = [rig.start_member(1, registry), rig.start_member(2, registry), rig.start_member(3, registry, content)]
     time.sleep(5)
     digest = (WORK / "manifest.json").read_text().split('"digest": "')[-1].split('"')[0]
     for holder in (1, 2):

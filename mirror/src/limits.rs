@@ -8,6 +8,8 @@ pub mod requests {
     pub const MAX_HEADERS: usize = 64;
     /// Podman's partial pulls name a thousand ranges in one header of some 24 KiB, beside a token.
     pub const MAX_HEAD_BYTES: usize = 64 << 10;
+    /// The largest logins, keys of Google's service accounts, have 3 KiB. The token that contains one must fit into a header.
+    pub const MAX_LOGIN_FORM: usize = 24 << 10;
     /// Ranges in one response; requests for more get the whole content. Podman asks for up to 1,024.
     pub const MAX_PARTS: usize = 2048;
     /// Requests that may wait. Beyond this number, clients are served sooner by the registry itself.

@@ -188,6 +188,7 @@ impl MirrorServer {
             shutdown: shutdown.clone(),
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
+        health.add_check("upstreams", parts.upstreams.watch_connections());
         PortCheck::start(&swarm, &peers, health, shutdown);
         let private = PrivateContent::open(settings, &identity, &parts, offers, metrics).await?;
         let downloads = Downloads::new(parts.clone());

@@ -15,6 +15,7 @@ pub mod checker;
 pub mod credentials;
 pub mod grants;
 pub mod links;
+pub mod logins;
 mod manifests;
 
 use std::time::Duration;

@@ -196,18 +196,9 @@ impl Resolver {
                 .is_some()
     }
 
-    /// Whether this node or another could answer for `target` in an outage.
-    pub(crate) async fn could_answer_in_outage(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> bool {
-        self.has_record(repository, target) || self.nodes.have_record(repository, target).await
-    }
-
-    /// Whether the cluster has a seed, which may be this node.
-    pub(crate) fn has_seeds(&self) -> bool {
-        self.nodes.has_seeds()
+    /// Whether the registry or a public manifest has ever placed the digest in the repository.
+    pub(crate) fn is_linked(&self, repository: &Repository, digest: &Digest) -> bool {
+        self.nodes.records.store.link(repository, digest).is_some()
     }
 
     /// Asks upstream now. A refusal is recorded, so the next look-up sees it.
@@ -315,7 +306,7 @@ impl Resolver {
         if age.is_none_or(|age| age > since.elapsed())
             && records.withdraw(repository, target, now_ms()).await
         {
-            self.nodes.announce_withdrawal(repository, target).await;
+            self.nodes.have_owners_recheck(repository, target).await;
         }
     }
 

@@ -17,13 +17,12 @@ use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::ready;
-use futures_util::{FutureExt as _, StreamExt as _, stream};
-use http::HeaderMap;
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 
 use crate::content::downloads::{ClientKind, SMALL_CONTENT};
 use crate::content::names::links;
-use crate::content::service::{Caller, CallerKind, ContentService, Descriptor};
+use crate::content::service::{Caller, ContentService, Descriptor};
 
 /// The most bytes that are wasted for a client that cancels its pull.
 const MAX_BYTES: u64 = 64 << 20;
@@ -165,12 +164,7 @@ impl Prefetcher {
     }
 
     /// Called when `caller` requests all of a blob.
-    pub(crate) async fn blob_requested(
-        &self,
-        blob: &Descriptor,
-        caller: Caller<'_>,
-        client: ClientKind,
-    ) {
+    pub(crate) fn blob_requested(&self, blob: &Descriptor, caller: Caller, client: ClientKind) {
         let is_missing = !self.content.is_stored(blob);
         let Some(repository) = blob.repository().filter(|_| is_missing).cloned() else {
             return;
@@ -181,17 +175,15 @@ impl Prefetcher {
         if layers.is_empty() {
             return;
         }
-        let (kind, headers) = if blob.is_private() {
-            (caller.kind, caller.headers.await)
+        let caller = if blob.is_private() {
+            caller
         } else {
-            (CallerKind::Anonymous, HeaderMap::new())
+            Caller::anonymous(caller.deadline)
         };
         let prefetch = ImagePrefetch {
             content: self.content.clone(),
             repository,
-            kind,
-            headers,
-            may_send_passwords: caller.may_send_passwords,
+            caller,
             client,
         };
         let shutdown = self.shutdown.clone();
@@ -208,9 +200,7 @@ impl Prefetcher {
 struct ImagePrefetch {
     content: ContentService,
     repository: Repository,
-    kind: CallerKind,
-    headers: HeaderMap,
-    may_send_passwords: bool,
+    caller: Caller,
     client: ClientKind,
 }
 
@@ -232,11 +222,8 @@ impl ImagePrefetch {
 
     async fn resolve(&self, (digest, size): Layer) -> Option<Descriptor> {
         let caller = Caller {
-            kind: self.kind,
-            is_head: false,
-            headers: ready(self.headers.clone()).boxed(),
-            may_send_passwords: self.may_send_passwords,
             deadline: (Instant::now() + MANIFEST_LIFETIME).into(),
+            ..self.caller.clone()
         };
         let target = ResolveTarget::Blob(digest);
         let found = self.content.resolve(&self.repository, &target, caller);

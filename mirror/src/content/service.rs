@@ -18,6 +18,7 @@
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
 
 mod blocks;
+mod failed_names;
 pub(crate) mod files;
 mod imports;
 mod listed;
@@ -47,6 +48,7 @@ use darner_service::metrics::MetricsRegistry;
 use crate::cache::LazyCache;
 use crate::content::access::challenges::Challenges;
 use crate::content::access::checker::AccessRequest;
+use crate::content::access::logins::ClientLogins;
 use crate::content::blocked::Blocklist;
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
 use crate::content::imports::KnownImports;
@@ -55,6 +57,7 @@ use crate::content::pulls::PullRecorder;
 use crate::content::store::{ContentStore, StoreError};
 use crate::sources::bandwidth::BandwidthLimit;
 pub(crate) use blocks::ContentBlocked;
+use failed_names::FailedNames;
 pub(crate) use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub(crate) use private::PrivateContent;
@@ -84,6 +87,8 @@ struct ContentServiceInner {
     not_public: LazyCache<Repository, ()>,
     /// Repositories in which a runtime has just resolved a name to private content.
     private_heads: LazyCache<Repository, ()>,
+    failed_names: FailedNames,
+    logins: ClientLogins,
     peeks: SentPeeks,
     decisions: DecisionMetrics,
 }
@@ -199,6 +204,8 @@ impl ContentService {
         metrics: &MetricsRegistry,
     ) -> Self {
         Self(Arc::new(ContentServiceInner {
+            logins: ClientLogins::new(&public.parts().shutdown),
+            failed_names: FailedNames::default(),
             resolver,
             public,
             private,
@@ -268,6 +275,10 @@ impl ContentService {
     /// How registries have demanded credentials; `None` if this node keeps no private content.
     pub(crate) fn challenges(&self) -> Option<&Challenges> {
         Some(self.0.private.as_ref()?.checker.access().challenges())
+    }
+
+    pub(crate) fn logins(&self) -> &ClientLogins {
+        &self.0.logins
     }
 
     async fn find_or_download(

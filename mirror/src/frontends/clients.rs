@@ -122,8 +122,7 @@ impl Front for AllRoutes {
                     let (parts, body) = request.into_parts();
                     Box::pin(self.imports.serve(parts, Body::new(body))).await
                 }
-                // No request to a registry's mirror has a body.
-                _ => self.registry.serve(request.into_parts().0, &outlet).await,
+                _ => self.registry.serve(request.map(Body::new), &outlet).await,
             }
         })
     }

@@ -35,7 +35,6 @@ use darner_proto::name::Repository;
 use darner_proto::pulls::PullProblem;
 use darner_service::settings::RouteTo;
 use futures_util::FutureExt as _;
-use futures_util::future::ready;
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
@@ -538,14 +537,12 @@ fn repository_key(revision: &Revision) -> Revision {
 }
 
 /// A client with this token, if it has one.
-fn caller(authorization: Option<&HeaderValue>, deadline: Instant) -> Caller<'static> {
+fn caller(authorization: Option<&HeaderValue>, deadline: Instant) -> Caller {
     let token = authorization.map(|token| (header::AUTHORIZATION, token.clone()));
     let headers = HeaderMap::from_iter(token);
     Caller {
         kind: CallerKind::of_client(&headers),
-        is_head: false,
-        headers: ready(headers).boxed(),
-        may_send_passwords: false,
-        deadline,
+        headers,
+        ..Caller::anonymous(deadline)
     }
 }

@@ -183,7 +183,7 @@ impl ProxyFront {
         if let Some(registry) = registry.filter(|_| reads && target::is_image_content(&url)) {
             let (mut parts, _) = request.into_parts();
             parts.uri = target::registry_front_uri(&url, &registry)?;
-            return Ok(self.images.serve_api(parts, outlet).await);
+            return Ok(self.images.serve_proxied(parts, outlet).await);
         }
         let (parts, body) = request.into_parts();
         let has_body = !http_body::Body::is_end_stream(&body);

@@ -59,8 +59,7 @@ pub(crate) struct RegistryFront {
     takes_unnamed: bool,
     /// Whether connections cannot be read by other machines.
     is_confidential: bool,
-    /// Accepts credentials that clients store for this mirror's address.
-    logins: Option<Logins>,
+    logins: Logins,
 }
 
 /// For [`recording`], which tells a wait for other nodes from a wait for the registry.
@@ -79,7 +78,7 @@ pub enum RegistryError {
         source: io::Error,
     },
     /// No random key for clients' credentials.
-    #[error("credentials that clients store for this mirror cannot be encrypted")]
+    #[error("the logins that clients give this mirror cannot be encrypted")]
     Logins(#[source] RandomKeyError),
     /// Requests without a registry need one.
     #[error("the default upstream {0} is not configured; add an [[upstream]] of that name")]
@@ -101,7 +100,7 @@ impl RegistryFront {
         if !takes_unnamed && !upstreams.is_named(default_upstream) {
             return Err(RegistryError::DefaultUpstream(default_upstream.clone()));
         }
-        let logins = Logins::new(&settings.logins, default_upstream, upstreams);
+        let logins = Logins::new(&settings.logins);
         Ok(Self {
             content: content.clone(),
             prefetcher: Prefetcher::new(content.clone(), shutdown.clone()),

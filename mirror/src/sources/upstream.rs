@@ -15,6 +15,7 @@
 //!     '--> endpoint: requests and their fallbacks --> validate: response validation
 //!             '--> requester: slot, deadline, retries --> transport: redirects, limits --> clients --> connect
 //!                    |-- auth_steps: credential order            |-- origin: allowed hosts
+//!                    |                                           |-- contact: hosts that are cut off
 //!                    '-- token, challenge: tokens                '-- body: stalls, lengths
 //! ```
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates.
@@ -25,6 +26,7 @@ mod body;
 mod challenge;
 mod clients;
 mod connect;
+mod contact;
 mod credentials;
 mod dial;
 mod endpoint;
@@ -83,6 +85,8 @@ use crate::sources::bandwidth::Bandwidth;
 use account::PublicBlobs;
 pub use body::ByteStream;
 pub(crate) use connect::first_to_accept;
+pub use contact::ConnectProblem;
+use contact::ReportedHosts;
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
 use endpoint::Endpoint;
@@ -100,7 +104,7 @@ pub(crate) use referrers::{
 pub use refusal::UpstreamRefusal;
 pub use relay::{Relay, Relayed};
 pub use setup::UpstreamSetup;
-pub use sign_in::{RegistryAccount, SignedIn};
+pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
 use table::{RegistryClientFactory, UpstreamTable};
 use timeouts::UpstreamRetryPolicy;
 pub(crate) use validate::declared_media_type;
@@ -115,6 +119,7 @@ pub struct Upstreams {
     bandwidth: Bandwidth,
     files: Files,
     factory: RegistryClientFactory,
+    reported: ReportedHosts,
 }
 
 /// One configured registry. Clones share its connections, tokens and limits.
@@ -218,6 +223,7 @@ impl Upstreams {
             bandwidth: Bandwidth::default(),
             files: Files::new(&[], factory.metrics.of_files(), shutdown)?,
             factory,
+            reported: ReportedHosts::default(),
         })
     }
 

@@ -205,7 +205,7 @@ fn the_operators_credentials_do_not_open_private_content_to_callers() {
 }
 
 #[test]
-fn a_token_challenge_reaches_the_client_as_upstream_sent_it() {
+fn a_token_challenge_names_the_mirror_and_the_registry() {
     scene::run("private_bearer", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(BASIC.to_owned())));
@@ -215,7 +215,7 @@ fn a_token_challenge_reaches_the_client_as_upstream_sent_it() {
         let refused = TestClient::new(&up, NAME)?.get(&path).await?;
         ensure!(refused.status == 401, "{}", refused.describe());
         let challenge = refused.header("www-authenticate")?;
-        let realm = format!("Bearer realm=\"{}/token\"", upstream.url());
+        let realm = format!("Bearer realm=\"{}/token/{NAME}\"", up.url("registry")?);
         ensure!(challenge.starts_with(&realm), "{challenge}");
         Ok(())
     });

@@ -253,7 +253,7 @@ fn tenants_read_only_their_own_images_until_access_is_revoked() {
                 ensure!(refused.status == 401, "{}", refused.describe());
                 let challenge = refused.header("www-authenticate")?.to_owned();
                 ensure!(
-                    challenge.contains(&rig.auth.address.to_string()),
+                    challenge.contains(&rig.auth.address.to_string()) == token.is_some(),
                     "{challenge}"
                 );
                 before.push((challenge, refused.body));

@@ -18,7 +18,7 @@ const MAX_REGISTRIES: usize = 1000;
 pub struct Challenges(Mutex<HashMap<RegistryName, HeaderValue>>);
 
 impl Challenges {
-    /// Remembers a registry's challenge if it demands a password. Token challenges are not
+    /// Remembers a registry's challenge if it demands a password. Its token challenges are not
     /// repeated, since clients would come with a new token, for which there is no grant.
     pub fn record(&self, registry: &RegistryName, challenge: &HeaderValue) {
         if is_basic(challenge) {

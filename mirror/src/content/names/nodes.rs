@@ -62,33 +62,8 @@ impl OtherNodes {
         }
     }
 
-    /// Whether another node says that it could answer in an outage. Its answer is not used.
-    pub(super) async fn have_record(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> bool {
-        let mut hosts = self.owners(repository, target);
-        // Schedulers get the hash of a name only if it is public.
-        if !self.has_seeds() && self.records.store.public_since(repository).is_some() {
-            let of_records = self.swarm.find(&repository_key(repository)).await;
-            hosts = owners::holders(Vec::new(), of_records, &self.swarm.me().id);
-        }
-        let request = self.request(repository, target, ResolveMode::Held);
-        let replies = hosts
-            .iter()
-            .map(|host| self.exchange(host, &request, timeouts::HELD_RECORD));
-        let mut replies: FuturesUnordered<_> = replies.collect();
-        while let Some(reply) = replies.next().await {
-            if let Some(ResolveReply::Found(_)) = reply {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Has the other owners look `target` up again, because upstream has withdrawn it.
-    pub(super) async fn announce_withdrawal(
+    /// Has the other owners look `target` up again, because upstream has withdrawn it or cannot be reached.
+    pub(super) async fn have_owners_recheck(
         &self,
         repository: &Repository,
         target: &ResolveTarget,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_proto::digest::Digest;
+use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::clock::now_ms;
@@ -128,7 +129,14 @@ impl RegistryChecks {
             requested_ms: now_ms(),
             media_type: String::new(),
         };
-        Box::pin(check.run(method)).await
+        let (upstream, nodes) = (check.upstream.clone(), &self.0.nodes);
+        let was_cut_off = upstream.is_cut_off();
+        let answer = Box::pin(check.run(method)).await;
+        // The next seed owns other repositories, and would make their first client wait too.
+        if !was_cut_off && upstream.is_cut_off() && nodes.swarm.me().role == Role::Seed {
+            nodes.have_owners_recheck(&key.0, &key.1).await;
+        }
+        answer
     }
 
     /// Sends a `HEAD` for the target. Returns whether upstream gives a verdict.
@@ -397,7 +405,7 @@ impl RunningCheck {
             .record_refusal(repository, target, kind, self.requested_ms)
             .await
         {
-            nodes.announce_withdrawal(repository, target).await;
+            nodes.have_owners_recheck(repository, target).await;
         }
         LookupAnswer::Refused(LookupRefusal { kind, response })
     }

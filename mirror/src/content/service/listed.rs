@@ -27,7 +27,7 @@ impl ContentService {
         &self,
         manifest: &Descriptor,
         target: &ResolveTarget,
-        caller: Caller<'_>,
+        caller: Caller,
     ) -> Result<Descriptor, ResolveError> {
         let private = manifest.clone().into_private();
         self.resolve_listed(&private, target, caller).await

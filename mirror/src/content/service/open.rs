@@ -196,10 +196,19 @@ impl ContentService {
             .private_of(&blob)
             .ok_or(io::ErrorKind::PermissionDenied)?;
         let give_up_at = Instant::now() + timeouts::SILENT_REGISTRY;
+        let upstream = self
+            .0
+            .resolver
+            .upstreams()
+            .get(&request.repository.registry);
+        let is_cut_off = || upstream.as_ref().is_some_and(|it| it.is_cut_off());
         loop {
             match private.checker.ask(request.clone()).await {
                 OwnAnswer::Granted(granted) if granted.known.link.size == blob.size => break,
-                OwnAnswer::Outage(FailureCause::TimedOut) if Instant::now() < give_up_at => {
+                OwnAnswer::Outage(cause)
+                    if (cause == FailureCause::TimedOut || is_cut_off())
+                        && Instant::now() < give_up_at =>
+                {
                     sleep(RETRY_CHECK_AFTER).await;
                 }
                 _ => {

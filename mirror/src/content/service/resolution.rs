@@ -4,12 +4,13 @@
 //! While the registry answers, a client gets what the registry gives that client. So the anonymous answer stands for a
 //! client only in these cases:
 //!
+//! - The client has shown the mirror's token service that it has no login.
 //! - The client would send the mirror no credentials: it reads with `GET`, or the registry does not challenge it.
 //! - The registry is known to give all accounts the same, or `tag_ttl` caches the tag.
 //! - The client reads public content by digest with `GET`.
 //!
-//! Otherwise a runtime gets the registry's challenge, and the registry gets the runtime's credentials. Whether the content is
-//! public then decides only how it is shared, and which clients get it in an outage.
+//! Otherwise a runtime gets a challenge, and the registry gets the runtime's credentials. Whether the content is
+//! public then decides only how it is shared, and which clients get it in an outage. A login that fails or is slow is no outage.
 //!
 //! [`Resolution::decide`] reads like the sequence of requests. It stops at the first answer that it lacks, and the driver
 //! supplies that one. No answer is needed twice, so a request takes at most the steps of [`Need`].
@@ -23,7 +24,7 @@ use super::ResolveError;
 use crate::content::access::checker::{GrantedContent, OwnAnswer};
 use crate::content::access::is_basic;
 use crate::content::names::{LookupAnswer, PublicContent, RefusalKind};
-use crate::sources::upstream::UpstreamRefusal;
+use crate::sources::upstream::{LoginFailure, UpstreamRefusal};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum ClientView {
@@ -32,6 +33,8 @@ pub(super) enum ClientView {
     Anonymous,
     /// A runtime that resolves a name with `HEAD`, or goes on with a private image. It sends credentials only after a challenge.
     BeforeChallenge,
+    /// A client that has followed the mirror's challenge without a login. Its own request has an anonymous token.
+    WithoutLogin,
     Credentials,
     /// This node on the operator's order. It takes no stale tag.
     Operator,
@@ -45,6 +48,8 @@ pub(super) struct ResolutionFacts {
     pub(super) resolves_name: bool,
     /// The client's connection cannot be read by other machines.
     pub(super) may_send_passwords: bool,
+    /// A challenge sends the client to the mirror's token service.
+    pub(super) issues_tokens: bool,
     pub(super) is_same_for_all: bool,
     /// The caller asks the registry itself before it uses a stale answer.
     pub(super) confirms_stale: bool,
@@ -53,8 +58,6 @@ pub(super) struct ResolutionFacts {
     /// The registry has failed a moment ago.
     pub(super) is_unreachable: bool,
     pub(super) keeps_removed: bool,
-    /// No other node asks the registry for this one.
-    pub(super) asks_itself: bool,
     pub(super) has_public_record: bool,
     pub(super) is_cached_tag: bool,
     /// Anonymous clients were refused the repository a moment ago.
@@ -80,9 +83,7 @@ pub(super) enum Need {
     LateOwn,
     /// What a grant gives the client in an outage.
     Grant,
-    /// Whether a node could answer in an outage.
-    OutageRecord,
-    /// Whether the token service works.
+    /// Whether the token service works for anonymous clients.
     TokenService,
 }
 
@@ -93,6 +94,7 @@ pub(super) enum OwnReply {
     KnownChallenge(UpstreamRefusal),
     /// There are no credentials to send, or none that may be sent.
     NoCredentials(Option<ResolveError>),
+    LoginFailed(LoginFailure),
     Slow,
 }
 
@@ -101,6 +103,10 @@ pub(super) enum OwnReply {
 pub(super) struct SharedAnswer {
     pub(super) answer: LookupAnswer,
     pub(super) was_challenged: bool,
+    /// The node that has just asked the registry needed a token.
+    pub(super) needed_token: bool,
+    /// This node can connect to the registry, but not to its token service.
+    pub(super) lacks_token_service: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -118,20 +124,28 @@ pub(super) enum Resolved {
 #[derive(Debug, Default)]
 pub(super) struct Resolution {
     pub(super) facts: ResolutionFacts,
+    /// How the name of this request's pull has failed; see [`super::failed_names`].
+    pub(super) failed_name: Option<ResolveError>,
     /// For [`Need::LookUp`] or [`Need::Recheck`].
     pub(super) shared: Option<SharedAnswer>,
     pub(super) last_known: Option<Option<PublicContent>>,
     pub(super) own: Option<OwnReply>,
     pub(super) late_own: Option<OwnReply>,
     pub(super) grant: Option<Option<Box<GrantedContent>>>,
-    pub(super) outage_record: Option<bool>,
-    pub(super) token_service: Option<Result<(), FailureCause>>,
+    pub(super) token_service_works: Option<bool>,
 }
 
 type Decision<T = Resolved> = Result<T, Need>;
 
 impl Resolution {
     pub(super) fn decide(&self) -> Decision {
+        if let Some(error) = &self.failed_name {
+            let held = match error {
+                ResolveError::Unavailable(_) => self.last_known()?,
+                _ => None,
+            };
+            return Ok(held.unwrap_or_else(|| Resolved::Failed(error.clone())));
+        }
         if self.facts.view == ClientView::Anonymous {
             return self.anonymous_view();
         }
@@ -162,8 +176,10 @@ impl Resolution {
                 if !matches!(refusal.status.as_u16(), 401 | 403)
         );
         let answer = self.shared.as_ref().map(|shared| &shared.answer);
-        self.facts.view == ClientView::BeforeChallenge
-            && is_refused
+        matches!(
+            self.facts.view,
+            ClientView::BeforeChallenge | ClientView::WithoutLogin
+        ) && is_refused
             && matches!(answer, Some(LookupAnswer::Found(_)))
     }
 
@@ -176,7 +192,7 @@ impl Resolution {
             || facts.is_unreachable;
         self.may_be_public()
             && match facts.view {
-                ClientView::Anonymous | ClientView::Operator => true,
+                ClientView::Anonymous | ClientView::WithoutLogin | ClientView::Operator => true,
                 ClientView::BeforeChallenge => may_stand || !facts.expects_challenge,
                 ClientView::Credentials => may_stand,
             }
@@ -190,7 +206,9 @@ impl Resolution {
     /// `None` if the client's own request must decide.
     fn by_shared_answer(&self) -> Decision<Option<Resolved>> {
         let (facts, shared) = (&self.facts, self.shared.as_ref().ok_or(Need::LookUp)?);
-        let is_runtime = facts.view == ClientView::BeforeChallenge;
+        let is_before_challenge = facts.view == ClientView::BeforeChallenge;
+        let has_no_login = facts.view == ClientView::WithoutLogin;
+        let is_runtime = is_before_challenge || has_no_login;
         // A limit on anonymous requests may not apply to the client's account.
         let is_down = |cause| cause != Some(FailureCause::RateLimited);
         let stands = match &shared.answer {
@@ -203,11 +221,14 @@ impl Resolution {
                 let is_unchallenged = found.unchallenged
                     && !shared.was_challenged
                     && facts.view != ClientView::Credentials;
-                facts.is_same_for_all
+                has_no_login
+                    || facts.is_same_for_all
                     || is_unchallenged
                     || facts.is_cached_tag && !self.has_meant_another(found)
             }
+            // The registry may let this node read what it refuses the owner.
             LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository => false,
+            LookupAnswer::Refused(_) | LookupAnswer::Removed(_) if has_no_login => true,
             LookupAnswer::Refused(refusal) => {
                 // A 403 may hide a private repository.
                 let is_for_all = refusal.kind == RefusalKind::NotFound
@@ -220,8 +241,15 @@ impl Resolution {
             LookupAnswer::Removed(_) => {
                 is_runtime && (!shared.was_challenged || facts.is_same_for_all)
             }
+            LookupAnswer::Unavailable(_) if is_before_challenge && shared.lacks_token_service => {
+                false
+            }
             LookupAnswer::Unavailable(failure) => is_runtime && is_down(Some(failure.cause)),
         };
+        if !stands && is_before_challenge && facts.issues_tokens && shared.needed_token {
+            let challenge = UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED);
+            return self.challenge(&challenge).map(Some);
+        }
         stands.then(|| self.anonymous_view()).transpose()
     }
 
@@ -259,11 +287,11 @@ impl Resolution {
         let is_runtime = self.facts.view == ClientView::BeforeChallenge;
         match reply {
             OwnReply::NoCredentials(error) => self.without_credentials(error.as_ref()),
-            OwnReply::KnownChallenge(challenge) => self.challenge(challenge, false),
+            OwnReply::KnownChallenge(challenge) => self.challenge(challenge),
             OwnReply::Answer(OwnAnswer::Refused(refusal))
                 if is_runtime && refusal.demands_token() =>
             {
-                self.challenge(refusal, true)
+                self.challenge(refusal)
             }
             OwnReply::Answer(OwnAnswer::Refused(refusal))
                 if is_runtime && self.cannot_follow(refusal) =>
@@ -280,6 +308,7 @@ impl Resolution {
                 Ok(Resolved::Failed(ResolveError::Undescribed))
             }
             OwnReply::Answer(OwnAnswer::Outage(cause)) => self.outage(*cause),
+            OwnReply::LoginFailed(failure) => self.failed_login(*failure),
             OwnReply::Slow => self.outage(FailureCause::TimedOut),
         }
     }
@@ -300,41 +329,55 @@ impl Resolution {
         })
     }
 
-    /// A runtime goes to the token service itself, so a challenge would hide an outage from the mirror. That matters only if the
-    /// cluster could answer. `is_new` says that the registry has just sent the challenge.
-    fn challenge(&self, challenge: &UpstreamRefusal, is_new: bool) -> Decision {
-        // Without seeds other nodes cannot be asked about a name that may be private. The token then serves the look-up.
-        let is_worth_a_token = self.may_be_public()
-            && !self.has_settled_token_service()
-            && (is_new && self.facts.asks_itself
-                || self.outage_record.ok_or(Need::OutageRecord)?);
-        if is_worth_a_token
-            && let Err(cause) = self.token_service.ok_or(Need::TokenService)?
-            && let Some(held) = self.held_in_outage(cause)?
+    /// A runtime that goes to the registry's token service would meet an outage there, where the mirror cannot help.
+    fn challenge(&self, challenge: &UpstreamRefusal) -> Decision {
+        if !self.facts.issues_tokens
+            && let Some(held) = self.held_without_tokens()?
         {
             return Ok(held);
         }
         Ok(Resolved::Failed(ResolveError::Refused(challenge.clone())))
     }
 
-    /// Whether the look-up has left nothing to serve in an outage, or has had to fetch a token on this node.
-    fn has_settled_token_service(&self) -> bool {
-        self.shared
-            .as_ref()
-            .is_some_and(|shared| match &shared.answer {
-                LookupAnswer::Found(found) => {
-                    !found.stale && shared.was_challenged && !self.facts.expects_challenge
-                }
-                LookupAnswer::Refused(_)
-                | LookupAnswer::Removed(_)
-                | LookupAnswer::Unavailable(_) => true,
-            })
+    /// The account may be shown another image than anonymous clients. So their answer serves only in an outage that they share.
+    fn failed_login(&self, failure: LoginFailure) -> Decision {
+        let unknown = |cause| Resolved::Failed(ResolveError::AccessUnknown(Some(cause)));
+        match failure {
+            LoginFailure::Refused(status) => Ok(Resolved::Failed(ResolveError::Refused(
+                UpstreamRefusal::of_status(status),
+            ))),
+            LoginFailure::Registry(cause) => self.outage(cause),
+            LoginFailure::TokenService(cause) => match self.grant()? {
+                Some(granted) => Ok(granted),
+                None => Ok(self.held_without_tokens()?.unwrap_or(unknown(cause))),
+            },
+            LoginFailure::Slow => Ok(unknown(FailureCause::TimedOut)),
+        }
+    }
+
+    /// The last known public answer, if the token service is down for all clients.
+    fn held_without_tokens(&self) -> Decision<Option<Resolved>> {
+        let answer = self.shared.as_ref().map(|shared| &shared.answer);
+        let may_be_held =
+            self.may_be_public() && matches!(answer, None | Some(LookupAnswer::Found(_)));
+        if !may_be_held || self.token_service_works.ok_or(Need::TokenService)? {
+            return Ok(None);
+        }
+        self.last_known()
+    }
+
+    fn last_known(&self) -> Decision<Option<Resolved>> {
+        let found = self.last_known.clone().ok_or(Need::LastKnown)?;
+        Ok(found
+            .filter(|found| !self.has_meant_another(found))
+            .map(Resolved::Public))
     }
 
     fn granted(&self, granted: &GrantedContent) -> Decision {
         let facts = &self.facts;
-        let may_be_public =
-            facts.has_public_record || !(facts.is_known_private || granted.was_linked);
+        let may_be_public = facts.has_public_record
+            || facts.view == ClientView::WithoutLogin
+            || !(facts.is_known_private || granted.was_linked);
         if (self.shared.is_some() || facts.resolves_name && may_be_public)
             && let LookupAnswer::Found(found) = &self.shared.as_ref().ok_or(Need::LookUp)?.answer
             && [
@@ -372,7 +415,7 @@ impl Resolution {
             ClientView::Credentials | ClientView::Operator => {
                 ResolveError::AccessUnknown(Some(cause))
             }
-            ClientView::Anonymous | ClientView::BeforeChallenge => {
+            ClientView::Anonymous | ClientView::BeforeChallenge | ClientView::WithoutLogin => {
                 ResolveError::Unavailable(cause.into())
             }
         };

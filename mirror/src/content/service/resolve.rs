@@ -10,8 +10,6 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::metrics::MetricsRegistry;
-use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, ready};
 use http::{HeaderMap, StatusCode, header};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -22,6 +20,7 @@ use super::resolution::Resolved;
 use super::resolve_call::{CallOutcome, ResolveCall};
 use super::{ContentService, Descriptor, Freshness, ManifestBytes};
 use crate::content::access::checker::{GrantedContent, OwnAnswer};
+use crate::content::access::logins::ClientLogin;
 use crate::content::names::{LookupAnswer, PublicContent, digest_of};
 use crate::sources::upstream::UpstreamRefusal;
 use crate::sources::upstream::hub::listing::present_name;
@@ -30,12 +29,17 @@ use crate::sources::upstream::hub::listing::present_name;
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The program that asks for content.
-pub(crate) struct Caller<'a> {
+#[derive(Clone)]
+pub(crate) struct Caller {
     pub(crate) kind: CallerKind,
     /// Whether it has sent `HEAD`, which a registry may answer differently from `GET`.
     pub(crate) is_head: bool,
-    /// Its `Accept` and `Authorization` for upstream. Awaited only if they are sent, since a token may cost a request.
-    pub(crate) headers: BoxFuture<'a, HeaderMap>,
+    /// Its `Accept` and `Authorization` for upstream.
+    pub(crate) headers: HeaderMap,
+    /// What it has shown the mirror's token service, in place of `Authorization`.
+    pub(crate) login: Option<ClientLogin>,
+    /// Whether a challenge would send it to the mirror's token service.
+    pub(crate) issues_tokens: bool,
     /// Whether it may use a password: its connection cannot be read by other machines.
     pub(crate) may_send_passwords: bool,
     /// The time by which there must be an answer.
@@ -95,12 +99,14 @@ impl CallerKind {
     }
 }
 
-impl Caller<'_> {
+impl Caller {
     pub(crate) fn anonymous(deadline: Instant) -> Self {
         Self {
             kind: CallerKind::Anonymous,
             is_head: false,
-            headers: ready(HeaderMap::new()).boxed(),
+            headers: HeaderMap::new(),
+            login: None,
+            issues_tokens: false,
             may_send_passwords: false,
             deadline,
         }
@@ -121,7 +127,7 @@ impl ContentService {
         &self,
         repository: &Repository,
         target: &ResolveTarget,
-        caller: Caller<'_>,
+        caller: Caller,
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
         let (name, deadline) = ((repository, target), caller.deadline);
@@ -149,7 +155,7 @@ impl ContentService {
         &self,
         repository: &Repository,
         target: &ResolveTarget,
-        caller: Caller<'_>,
+        caller: Caller,
     ) -> Result<Descriptor, ResolveError> {
         let call = ResolveCall::new(self, (repository, target), caller, false)?;
         let must_log_in =
@@ -176,7 +182,7 @@ impl ContentService {
         &self,
         manifest: &Descriptor,
         target: &ResolveTarget,
-        caller: Caller<'_>,
+        caller: Caller,
     ) -> Result<Descriptor, ResolveError> {
         let repository = manifest.repository().ok_or(ResolveError::NotFound)?;
         if !manifest.is_private {
@@ -370,14 +376,14 @@ impl ContentService {
         if let ResolveTarget::Blob(_) = call.target {
             return Ok(blob);
         }
-        if call.is_head && call.kind == CallerKind::WithCredentials {
+        if call.caller.is_head && call.has_followed_challenge() {
             self.0
                 .private_heads
                 .insert(call.repository.clone(), ())
                 .await;
         }
         let manifest = timeout_at(
-            call.deadline,
+            call.caller.deadline,
             private.checker.private_manifest(&call.upstream, granted),
         )
         .await;

@@ -1,16 +1,95 @@
-//! Repeats a registry's challenge without a request to it: a demand for a token while it answers, and one for a password
-//! while it is unreachable, so that clients with an earlier grant can continue.
+//! Decides which challenge a 401 carries, and repeats a registry's challenge without a request to it.
+//!
+//! A client on this machine is sent to [the mirror's token service](super::logins) in place of the registry's. The registry's own
+//! challenge remains for passwords, for a client that has brought the registry's token, and if the mirror cannot connect to the
+//! token service.
 
-use axum::http::{StatusCode, header};
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, Response, StatusCode, Version, header};
+use darner_proto::id::parse_address;
 use darner_proto::name::RegistryName;
+use darner_proto::timeouts;
+use darner_service::identity::PeerCaller;
+use tokio::time::{Instant, timeout_at};
 
 use super::RegistryFront;
-use super::refusal::{OciErrorCode, RegistryRefusal};
+use super::logins::{SentLogin, TOKEN_PATH};
+use super::refusal::RegistryRefusal;
 use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
 use crate::sources::upstream::UpstreamRefusal;
 
+const SERVICE: &str = "darner";
+/// A reverse proxy sends one of these, or speaks HTTP/1.0 as nginx does.
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+
 impl RegistryFront {
+    /// Whether the client is on this machine, so that its password and the mirror's realm stay there.
+    pub(super) fn issues_tokens_to(&self, parts: &Parts) -> bool {
+        let is_loopback = |host: Authority| {
+            let address = host.host().trim_matches(['[', ']']).parse();
+            host.host() == "localhost" || address.is_ok_and(|it: IpAddr| it.is_loopback())
+        };
+        let host = parts.headers.get(header::HOST);
+        self.is_loopback_listener
+            && host.is_some_and(|host| Authority::try_from(host.as_bytes()).is_ok_and(is_loopback))
+            && parts.version > Version::HTTP_10
+            && !PROXY_HEADERS
+                .iter()
+                .any(|name| parts.headers.contains_key(*name))
+    }
+
+    /// Sets the challenge of a 401.
+    pub(super) async fn set_challenge(
+        &self,
+        parts: &Parts,
+        call: &RegistryCall<'_>,
+        response: &mut Response<Body>,
+    ) {
+        let (repository, headers) = (&call.request.repository, response.headers_mut());
+        if let Some(login) = call.sent.login() {
+            self.content.logins().forget(repository, login).await;
+        }
+        let error = match call.sent {
+            _ if !call.issues_tokens => return,
+            SentLogin::ForRegistry => return,
+            SentLogin::Nothing => "",
+            // With an error containerd fetches one new token. Without, it sends the same one five more times.
+            SentLogin::ForMirror(_) | SentLogin::Invalid => r#",error="invalid_token""#,
+        };
+        let of_registry = UpstreamRefusal {
+            challenges: headers
+                .get_all(header::WWW_AUTHENTICATE)
+                .iter()
+                .cloned()
+                .collect(),
+            ..UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)
+        };
+        if !of_registry.challenges.is_empty() && !of_registry.demands_token() {
+            return;
+        }
+        let deadline = call.deadline.min(Instant::now() + timeouts::SLOW_REGISTRY);
+        if let Some(upstream) = self.upstreams.get(&repository.registry)
+            && let Ok(true) = timeout_at(
+                deadline,
+                upstream.leaves_token_to_client(&repository.name, headers),
+            )
+            .await
+        {
+            self.upstreams.report_refusal(&upstream, true);
+            return;
+        }
+        let path = format!("{TOKEN_PATH}/{}", repository.registry.to_path());
+        let more = format!(r#",scope="repository:{}:pull"{error}"#, repository.name);
+        if let Some(own) = own_challenge(parts, &path, &more) {
+            headers.insert(header::WWW_AUTHENTICATE, own);
+        }
+    }
+
     /// Remembers how a registry demands credentials.
     pub(super) fn record_challenge(&self, registry: &RegistryName, refusal: &UpstreamRefusal) {
         let Some(challenges) = self.content.challenges() else {
@@ -26,29 +105,96 @@ impl RegistryFront {
         let repository = &call.request.repository;
         let upstream = self.upstreams.get(&repository.registry)?;
         if upstream.is_unreachable() || call.headers.contains_key(header::AUTHORIZATION) {
-            return self.challenge(call);
+            return self.challenge_in_outage(call);
         }
-        self.pass_refusal(call, upstream.token_challenge(&repository.name).await?)
-            .ok()
+        let (challenge, demands_token) = upstream.last_challenge(&repository.name).await?;
+        // A registry with passwords may have open manifests beside private ones.
+        let stands = if demands_token {
+            call.issues_tokens || challenge.demands_token()
+        } else {
+            call.is_blob()
+        };
+        stands.then(|| self.pass_refusal(call, challenge).ok())?
     }
 
-    /// The registry's usual challenge, if it is unreachable and the client has sent no credentials.
-    pub(super) fn challenge(&self, call: &RegistryCall<'_>) -> Option<Reply> {
-        let registry = &call.request.repository.registry;
-        let may_ask = self.is_confidential && !call.headers.contains_key(header::AUTHORIZATION);
-        if !may_ask || !self.upstreams.get(registry)?.is_unreachable() {
+    /// While the registry is unreachable, has a client send the credentials for which it may have a grant.
+    pub(super) fn challenge_in_outage(&self, call: &RegistryCall<'_>) -> Option<Reply> {
+        let repository = &call.request.repository;
+        let may_ask = self.is_confidential && matches!(call.sent, SentLogin::Nothing);
+        if !may_ask || !self.upstreams.get(&repository.registry)?.is_unreachable() {
             return None;
         }
-        let challenge = self.content.challenges()?.of(registry)?;
+        let for_password = self.content.challenges()?.of(&repository.registry);
+        if for_password.is_none()
+            && !(call.issues_tokens && self.content.logins().has_any(repository))
+        {
+            return None;
+        }
         let message = "the registry is unreachable or failing, and usually demands a password";
-        let refusal = RegistryRefusal::new(
-            StatusCode::UNAUTHORIZED,
-            OciErrorCode::Unauthorized,
-            message,
-        );
-        let mut reply = refusal.into_reply();
-        let headers = reply.response.headers_mut();
-        headers.insert(header::WWW_AUTHENTICATE, challenge);
+        let mut reply = RegistryRefusal::unauthorized(message).into_reply();
+        let challenge = for_password.map(|challenge| (header::WWW_AUTHENTICATE, challenge));
+        reply.response.headers_mut().extend(challenge);
         Some(reply)
+    }
+}
+
+/// The response to a ping that makes a client send what it has stored for the mirror's address.
+pub(super) fn for_stored_login(parts: &Parts) -> Response<Body> {
+    let message = "this mirror demands a token, which it issues to every client";
+    let mut response = RegistryRefusal::unauthorized(message).into_response();
+    let challenge = own_challenge(parts, TOKEN_PATH, "");
+    response
+        .headers_mut()
+        .extend(challenge.map(|it| (header::WWW_AUTHENTICATE, it)));
+    response
+}
+
+/// The response to a token that is not valid. Only `[registry] logins` gives one to a client on another machine.
+pub(super) fn for_new_token(parts: &Parts, issues_tokens: bool) -> Response<Body> {
+    if !issues_tokens {
+        return for_stored_login(parts);
+    }
+    RegistryRefusal::unauthorized("the token has expired, or is for another registry")
+        .into_response()
+}
+
+/// Demands a token from `path` at the host by which the client has reached this mirror. `more` has further parameters.
+fn own_challenge(parts: &Parts, path: &str, more: &str) -> Option<HeaderValue> {
+    let host = parts.headers.get(header::HOST)?.to_str().ok()?;
+    // The port may be missing.
+    parse_address(host.to_owned())
+        .or_else(|_| parse_address(format!("{host}:1")))
+        .ok()?;
+    let scheme = match parts.extensions.get() {
+        // The client uses TLS without a certificate.
+        Some(PeerCaller::Anonymous) => "https",
+        _ => "http",
+    };
+    let text = format!(r#"Bearer realm="{scheme}://{host}{path}",service="{SERVICE}"{more}"#);
+    text.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+
+    use super::*;
+
+    #[test]
+    fn the_realm_is_the_address_that_the_client_has_used() {
+        let at = |host| Request::get("/v2/").header(header::HOST, host);
+        let of = |request: axum::http::request::Builder| {
+            own_challenge(&request.body(()).unwrap().into_parts().0, "/token", "")
+        };
+        let expected = |url| format!(r#"Bearer realm="{url}/token",service="darner""#);
+        assert_eq!(
+            of(at("127.0.0.1:7420")).unwrap(),
+            expected("http://127.0.0.1:7420")
+        );
+        let secured = at("[::1]").extension(PeerCaller::Anonymous);
+        assert_eq!(of(secured).unwrap(), expected("https://[::1]"));
+        for host in ["a\"b", "evil.test/x", "a b"] {
+            assert_eq!(of(at(host)), None, "{host}");
+        }
     }
 }

@@ -129,7 +129,24 @@ impl RegistryFront {
         let send = |upstream: Upstream, request| async move {
             upstream.relay_list(name, request, deadline).await
         };
-        self.ask_upstream(call, request, send).await
+        let list = self.ask_upstream(call, request.clone(), send).await;
+        // Without the registry there is no sign-in, and its caches need none.
+        if list.is_err()
+            && call
+                .sent
+                .login()
+                .is_some_and(|login| login.account().is_some())
+            && let Some(upstream) = self.upstreams.get(&call.request.repository.registry)
+            && upstream.is_unreachable()
+            && let Ok(Some(copy)) = timeout_at(
+                deadline,
+                Box::pin(upstream.list_of_mirrors(&call.to_relay(request))),
+            )
+            .await
+        {
+            return Ok(copy);
+        }
+        list
     }
 
     /// Upstream's list of tags, or the cached one while upstream is unreachable.
@@ -143,6 +160,7 @@ impl RegistryFront {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
             Ok(reply) if reply.is_stale() => Ok(reply),
             Ok(reply) => self.cache_list(call, reply).await,
+            Err(refusal) if refusal.status.is_client_error() => Err(refusal),
             Err(refusal) => self.cached_list(call).await.ok_or(refusal),
         }
     }

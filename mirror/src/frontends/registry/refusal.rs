@@ -2,6 +2,7 @@
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Response, StatusCode, header};
+use hyper::ext::ReasonPhrase;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -77,6 +78,14 @@ impl RegistryRefusal {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
     }
 
+    pub(super) fn unauthorized(message: impl Into<String>) -> Self {
+        Self::new(
+            StatusCode::UNAUTHORIZED,
+            OciErrorCode::Unauthorized,
+            message,
+        )
+    }
+
     pub(super) fn outside(size: u64) -> Self {
         Self {
             size: Some(size),
@@ -99,6 +108,13 @@ impl RegistryRefusal {
         let error = json!({"code": self.code.as_str(), "message": self.message, "detail": null});
         let body = json!({"errors": [error]}).to_string();
         let mut response = json_response(self.status, body.into());
+        // containerd puts a mirror's status line into the pod's error, in place of its own. The response to a `HEAD` has no body.
+        if self.status == StatusCode::SERVICE_UNAVAILABLE
+            && let Ok(phrase) =
+                ReasonPhrase::try_from(format!("Service Unavailable: {}", self.message))
+        {
+            response.extensions_mut().insert(phrase);
+        }
         let headers = response.headers_mut();
         if self.status == StatusCode::METHOD_NOT_ALLOWED {
             headers.insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));

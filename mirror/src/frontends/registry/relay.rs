@@ -27,7 +27,9 @@ use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::Reply;
 use crate::frontends::respond::describe_part;
 use crate::frontends::respond::range::{WantedRange, wanted};
-use crate::sources::upstream::{Relay, Relayed, Upstream, UpstreamError, UpstreamRefusal};
+use crate::sources::upstream::{
+    LoginFailure, Relay, Relayed, Upstream, UpstreamError, UpstreamRefusal,
+};
 
 /// The headers that clients need from upstream's response.
 const PASSED_ON: [HeaderName; 9] = [
@@ -43,7 +45,7 @@ const PASSED_ON: [HeaderName; 9] = [
 ];
 
 /// A request to upstream on a client's behalf.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct UpstreamRequest {
     pub(super) method: Method,
     /// Relative to the repository.
@@ -133,16 +135,46 @@ impl RegistryFront {
         }
     }
 
-    /// The client's headers that are sent to upstream.
-    pub(super) async fn upstream_headers(&self, call: &RegistryCall<'_>) -> HeaderMap {
-        let mut headers = forwarded_headers(call.headers);
-        if let Some(logins) = &self.logins {
-            let repository = &call.request.repository;
-            logins
-                .exchange(repository, &mut headers, call.deadline)
-                .await;
+    /// Adds the registry's credential for the login that the client has given the mirror.
+    async fn sign_in(
+        &self,
+        call: &RegistryCall<'_>,
+        upstream: &Upstream,
+        request: &mut Relay,
+    ) -> Result<(), RegistryRefusal> {
+        let (repository, Some(login)) = (&call.request.repository, call.sent.login()) else {
+            return Ok(());
+        };
+        let is_anonymous = login.account().is_none();
+        // The client for upstream fetches the anonymous token for a list itself.
+        let is_list = call.is_list() && request.path.ends_with(&call.request.object.to_string());
+        if is_anonymous && (is_list || upstream.is_unreachable()) {
+            return Ok(());
         }
-        headers
+        let signed_in = self.content.logins().authorization(
+            upstream,
+            (repository, login),
+            false,
+            call.deadline,
+        );
+        let cause = match Box::pin(signed_in).await {
+            Ok(header) => {
+                request
+                    .headers
+                    .extend(header.map(|it| (header::AUTHORIZATION, it)));
+                return Ok(());
+            }
+            Err(_) if is_anonymous || upstream.opens(&repository.name) => return Ok(()),
+            Err(LoginFailure::Refused(status)) => return Err(call.plain_refusal(status)),
+            Err(LoginFailure::Registry(cause) | LoginFailure::TokenService(cause)) => cause,
+            Err(LoginFailure::Slow) => FailureCause::TimedOut,
+        };
+        Err(self.not_relayed(call, cause))
+    }
+
+    fn not_relayed(&self, call: &RegistryCall<'_>, cause: FailureCause) -> RegistryRefusal {
+        self.failed(RequestFailure::Relay);
+        call.not_held(cause, self.connect_problem(call, cause))
     }
 
     pub(super) async fn ask_upstream<T, F: Future<Output = Result<T, UpstreamError>>>(
@@ -156,30 +188,15 @@ impl RegistryFront {
             .upstreams
             .get(&repository.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
-        let mut headers = self.upstream_headers(call).await;
-        if !call.is_blob() {
-            headers.remove(header::RANGE);
-        }
-        if let Some(accept) = request.accept {
-            headers.insert(header::ACCEPT, accept);
-        }
-        let request = Relay {
-            method: request.method,
-            path: format!("{}/{}", repository.name, request.path),
-            query: request.query,
-            headers,
-        };
+        let mut request = call.to_relay(request);
+        self.sign_in(call, &upstream, &mut request).await?;
         match timeout_at(call.deadline, send(upstream, request)).await {
             Ok(Ok(relayed)) => Ok(relayed),
             Ok(Err(error)) => {
                 tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
-                self.failed(RequestFailure::Relay);
-                Err(call.not_held(error.failure_cause()))
+                Err(self.not_relayed(call, error.failure_cause()))
             }
-            Err(_) => {
-                self.failed(RequestFailure::Relay);
-                Err(call.not_held(FailureCause::TimedOut))
-            }
+            Err(_) => Err(self.not_relayed(call, FailureCause::TimedOut)),
         }
     }
 }
@@ -209,6 +226,31 @@ fn forwarded_headers(client: &HeaderMap) -> HeaderMap {
 }
 
 impl RegistryCall<'_> {
+    /// The client's headers for upstream. What it has sent for the mirror is not among them.
+    pub(super) fn upstream_headers(&self) -> HeaderMap {
+        let mut headers = forwarded_headers(self.headers);
+        if self.sent.login().is_some() {
+            headers.remove(header::AUTHORIZATION);
+        }
+        headers
+    }
+
+    pub(super) fn to_relay(&self, request: UpstreamRequest) -> Relay {
+        let mut headers = self.upstream_headers();
+        if !self.is_blob() {
+            headers.remove(header::RANGE);
+        }
+        if let Some(accept) = request.accept {
+            headers.insert(header::ACCEPT, accept);
+        }
+        Relay {
+            method: request.method,
+            path: format!("{}/{}", self.request.repository.name, request.path),
+            query: request.query,
+            headers,
+        }
+    }
+
     fn is_list(&self) -> bool {
         matches!(
             self.request.object,
@@ -216,7 +258,7 @@ impl RegistryCall<'_> {
         )
     }
 
-    fn is_blob(&self) -> bool {
+    pub(super) fn is_blob(&self) -> bool {
         matches!(self.request.object, RequestedObject::Blob(_))
     }
 

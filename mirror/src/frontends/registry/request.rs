@@ -231,7 +231,7 @@ fn split_query(query: &str) -> Result<(Option<String>, Option<String>), Registry
 
 /// Finds the registry and repository: the registry is the one in `ns`, in the first element of the
 /// path, or the default one.
-fn repository<F>(
+pub(super) fn repository<F>(
     path: &str,
     namespace: Option<&str>,
     registries: KnownRegistries<'_, F>,

@@ -2,17 +2,19 @@
 
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
-use darner_proto::name::RegistryName;
+use axum::http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header,
+};
+use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::pulls::PullProblem;
 use darner_service::traces::TraceParent;
-use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
+use super::logins::SentLogin;
 use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
-use super::{RegistryFront, holders, logins};
+use super::{RegistryFront, challenge, holders};
 use crate::content::downloads::ClientKind;
 use crate::content::pulls::PullRequest;
 use crate::content::service::{
@@ -22,7 +24,7 @@ use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::accounting::{BUSY, pulls};
 use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
 use crate::http_server::BodyOutlet;
-use crate::sources::upstream::STALE_WARNING;
+use crate::sources::upstream::{ConnectProblem, STALE_WARNING};
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
@@ -35,6 +37,9 @@ pub(super) struct RegistryCall<'a> {
     pub(super) method: &'a Method,
     pub(super) path: &'a str,
     pub(super) headers: &'a HeaderMap,
+    pub(super) sent: &'a SentLogin,
+    /// Whether the mirror names itself as this client's token service.
+    pub(super) issues_tokens: bool,
     /// The time by which the client gets a response.
     pub(super) deadline: Instant,
     pub(super) outlet: &'a BodyOutlet,
@@ -43,23 +48,37 @@ pub(super) struct RegistryCall<'a> {
 
 impl RegistryFront {
     /// Answers a request at the mirror's own address.
-    pub(crate) async fn serve(&self, mut parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
-        let deadline = self.accounting.deadline();
-        let other = match (holders::digest_in_path(parts.uri.path()), &self.logins) {
-            (Some(digest), _) => Some(self.holders(&parts.method, digest, deadline).await),
-            (None, Some(logins)) => logins.intercept(&mut parts, deadline).await,
-            (None, None) => None,
+    pub(crate) async fn serve(
+        &self,
+        request: Request<Body>,
+        outlet: &BodyOutlet,
+    ) -> Response<Body> {
+        let ((parts, body), deadline) = (request.into_parts(), self.accounting.deadline());
+        let other = match holders::digest_in_path(parts.uri.path()) {
+            Some(digest) => Some(self.holders(&parts.method, digest, deadline).await),
+            None => self.serve_login(&parts, body, deadline).await,
         };
         let Some(mut response) = other else {
-            return self.serve_api(parts, outlet).await;
+            let issues_tokens = self.issues_tokens_to(&parts);
+            return self.serve_api(parts, issues_tokens, outlet).await;
         };
         add_common_headers(response.headers_mut(), None);
         (self.accounting.metrics).answered(RequestKind::Other, response.status(), None);
         response
     }
 
+    /// Answers a request to the proxy. Its client reaches the registry's token service through that proxy too.
+    pub(crate) async fn serve_proxied(&self, parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
+        self.serve_api(parts, false, outlet).await
+    }
+
     /// Answers a request of the distribution API.
-    pub(crate) async fn serve_api(&self, mut parts: Parts, outlet: &BodyOutlet) -> Response<Body> {
+    async fn serve_api(
+        &self,
+        mut parts: Parts,
+        issues_tokens: bool,
+        outlet: &BodyOutlet,
+    ) -> Response<Body> {
         let parsed = request::check_method(&parts.method, &parts.headers)
             .and_then(|()| request::parse(&parts.uri, self.registries()));
         let request = match parsed {
@@ -80,7 +99,7 @@ impl RegistryFront {
         if self.takes_unnamed {
             self.upstreams.admit_local(&repository.registry);
         }
-        logins::drop_foreign_account(&mut parts, &repository.registry);
+        let sent = self.logins.take(&mut parts.headers, &repository.registry);
         let pull = self.begin_pull(&parts, &request);
         let mut accounted = self.accounting.begin(outlet, pull.as_ref());
         let call = RegistryCall {
@@ -88,17 +107,24 @@ impl RegistryFront {
             method: &parts.method,
             path: parts.uri.path(),
             headers: &parts.headers,
+            sent: &sent,
+            issues_tokens,
             deadline: accounted.deadline(),
             outlet,
             pull: pull.as_ref(),
         };
-        let reply = if accounted.admit().await {
+        let reply = if let SentLogin::Invalid = sent {
+            Ok(challenge::for_new_token(&parts, issues_tokens).into())
+        } else if accounted.admit().await {
             self.serve_content(&call).await
         } else {
             call.record_problem(PullProblem::Busy, BUSY);
             Err(call.unavailable(BUSY))
         };
         let mut reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
+        if reply.response.status() == StatusCode::UNAUTHORIZED {
+            Box::pin(self.set_challenge(&parts, &call, &mut reply.response)).await;
+        }
         if let Some(problem) = pulls::problem_of(reply.response.status(), &parts.headers) {
             call.record_problem(problem, "");
         }
@@ -133,7 +159,7 @@ impl RegistryFront {
         (RequestKind::Other, refusal.into_reply())
     }
 
-    fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {
+    pub(super) fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {
         KnownRegistries {
             known: |name: &RegistryName| {
                 self.upstreams.is_named(name) || self.content.has_imports_of(name)
@@ -171,14 +197,16 @@ impl RegistryFront {
             Err(ResolveError::Blocked) => return Err(self.block(call)),
             Err(error) => self.unresolved(call, error).await,
         };
-        reply.or_else(|refusal| self.challenge(call).ok_or(refusal))
+        reply.or_else(|refusal| self.challenge_in_outage(call).ok_or(refusal))
     }
 
-    fn caller<'a>(&'a self, call: &'a RegistryCall<'a>) -> Caller<'a> {
+    fn caller(&self, call: &RegistryCall<'_>) -> Caller {
         Caller {
             kind: CallerKind::of_client(call.headers),
             is_head: call.is_head(),
-            headers: self.upstream_headers(call).boxed(),
+            headers: call.upstream_headers(),
+            login: call.sent.login().cloned(),
+            issues_tokens: call.issues_tokens,
             may_send_passwords: self.is_confidential,
             deadline: call.deadline,
         }
@@ -251,8 +279,7 @@ impl RegistryFront {
         let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
         if wants_all && !conditions::is_known(call.headers, &described) {
             self.prefetcher
-                .blob_requested(blob, self.caller(call), client)
-                .await;
+                .blob_requested(blob, self.caller(call), client);
         }
         let content_call = ContentCall {
             method: call.method,
@@ -272,7 +299,14 @@ impl RegistryFront {
             Err(OpenError::Blocked) => Err(self.block(call)),
             Err(error) => {
                 self.failed(RequestFailure::Source);
-                Err(call.unavailable(&error.to_string()))
+                let problem = match error {
+                    OpenError::Upstream(cause) => self.connect_problem(call, cause),
+                    OpenError::NoSource | OpenError::TimedOut => {
+                        self.connect_problem(call, FailureCause::Unreachable)
+                    }
+                    _ => None,
+                };
+                Err(call.unavailable_by(&error.to_string(), problem))
             }
         }
     }
@@ -296,7 +330,9 @@ impl RegistryFront {
             ResolveError::AccessUnknown(cause) => {
                 self.failed(RequestFailure::Relay);
                 let why = cause.map_or_else(String::new, |cause| format!(": {cause}"));
-                Err(call.unavailable(&format!("access to it cannot be checked now{why}")))
+                let problem = cause.and_then(|cause| self.connect_problem(call, cause));
+                Err(call
+                    .unavailable_by(&format!("access to it cannot be checked now{why}"), problem))
             }
             ResolveError::Unavailable(LookupFailure { cause, detail }) => {
                 let ContentRequest {
@@ -305,12 +341,38 @@ impl RegistryFront {
                 tracing::warn!(source = %repository, %object, detail, "cannot resolve a name");
                 self.failed(RequestFailure::Resolve);
                 let upstream = self.upstreams.get(&repository.registry);
-                if upstream.is_none_or(|upstream| upstream.is_out_of_reach()) {
+                let problem = self.connect_problem(call, cause);
+                // The remedy for that is an entry in the settings, which mends no connection.
+                if upstream.is_none_or(|upstream| upstream.is_out_of_reach())
+                    && problem.as_ref().is_none_or(|problem| !problem.is_reported)
+                {
                     call.record_problem(PullProblem::NotMirrored, &detail);
                 }
-                Err(call.not_held(cause))
+                Err(call.not_held(cause, problem))
             }
         }
+    }
+
+    /// The failed connection that explains `cause`, if any. It becomes a problem of the node's health.
+    pub(super) fn connect_problem(
+        &self,
+        call: &RegistryCall<'_>,
+        cause: FailureCause,
+    ) -> Option<ConnectProblem> {
+        if !matches!(
+            cause,
+            FailureCause::Unreachable | FailureCause::TimedOut | FailureCause::Pending
+        ) {
+            return None;
+        }
+        // A runtime fetches by digest when it has resolved the name at the registry.
+        let is_real = !call.is_head()
+            && matches!(
+                call.request.object,
+                RequestedObject::Blob(_) | RequestedObject::Manifest(Reference::Digest(_))
+            );
+        let upstream = self.upstreams.get(&call.request.repository.registry)?;
+        self.upstreams.report_refusal(&upstream, is_real)
     }
 
     fn block(&self, call: &RegistryCall<'_>) -> RegistryRefusal {
@@ -358,13 +420,28 @@ impl RegistryCall<'_> {
         }
     }
 
+    fn unavailable_by(&self, message: &str, problem: Option<ConnectProblem>) -> RegistryRefusal {
+        let Some(ConnectProblem { text, .. }) = problem else {
+            return self.unavailable(message);
+        };
+        self.record_problem(PullProblem::Unavailable, &text);
+        self.unavailable(&format!("{message}. {text}"))
+    }
+
     /// The refusal in an outage. Its text does not show whether the node has private content of that name.
-    pub(super) fn not_held(&self, cause: FailureCause) -> RegistryRefusal {
+    pub(super) fn not_held(
+        &self,
+        cause: FailureCause,
+        problem: Option<ConnectProblem>,
+    ) -> RegistryRefusal {
         let cause = match cause {
             FailureCause::Pending => FailureCause::TimedOut,
             cause => cause,
         };
-        self.unavailable(&format!("{cause}, and the content is not held here"))
+        self.unavailable_by(
+            &format!("{cause}, and the content is not held here"),
+            problem,
+        )
     }
 
     /// The same status as for content that cannot be served, so that clients fall back to another

@@ -20,7 +20,9 @@ mod conditional;
 mod connections;
 mod content;
 mod crowd;
+mod cut_off;
 mod lists;
+mod logins;
 mod opened;
 mod prefetch;
 mod private;
@@ -34,6 +36,7 @@ struct RegistryFront {
     client: reqwest::Client,
     shutdown: ProcessShutdown,
     metrics: MetricsRegistry,
+    health: ProcessHealth,
     _directory: tempfile::TempDir,
 }
 
@@ -49,10 +52,11 @@ impl RegistryFront {
         change(&mut settings);
         let shutdown = ProcessShutdown::default();
         let metrics = MetricsRegistry::default();
+        let health = ProcessHealth::default();
         let mirror = MirrorServer::bind(
             &settings,
             &metrics,
-            &ProcessHealth::default(),
+            &health,
             darner_service::identity::ProcessIdentity::insecure(&Default::default()),
             &shutdown,
         )
@@ -68,6 +72,7 @@ impl RegistryFront {
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
             shutdown,
             metrics,
+            health,
             _directory: directory,
         }
     }

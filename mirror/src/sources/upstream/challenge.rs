@@ -27,7 +27,7 @@ pub(super) struct TokenService {
     pub(super) url: Url,
     pub(super) service: Option<String>,
     pub(super) scope: Option<String>,
-    /// Whether it is known to belong to the registry. Any other service gets only anonymous requests.
+    /// Whether it is known to belong to the registry. Any other service never gets the operator's credentials.
     pub(super) is_own: bool,
 }
 
@@ -82,9 +82,16 @@ impl Challenge {
             .any(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer"))
     }
 
-    /// Checks that a client may see this header: every token service in it must belong to the registry.
-    pub(super) fn vet(origin: &RegistryOrigin, value: &HeaderValue) -> Result<(), UpstreamFault> {
-        let challenges = known(value, |realm| Ok((origin.token_service(realm)?, true)));
+    /// Checks that a client may see this header: every token service in it must belong to the registry, or pass `check_foreign`.
+    pub(super) fn vet(
+        origin: &RegistryOrigin,
+        value: &HeaderValue,
+        check_foreign: impl Fn(&Url) -> Result<(), UpstreamFault>,
+    ) -> Result<(), UpstreamFault> {
+        let challenges = known(value, |realm| match origin.any_token_service(realm)? {
+            (url, false) => check_foreign(&url).map(|()| (url, false)),
+            own => Ok(own),
+        });
         if challenges.is_empty() {
             return Err(UpstreamFault::InvalidResponse(
                 "a challenge with an unknown scheme",
@@ -250,7 +257,8 @@ mod tests {
             let Ok(value) = HeaderValue::from_str(text) else {
                 return;
             };
-            let vetted = Challenge::vet(&origin, &value).is_ok();
+            let vetted =
+                Challenge::vet(&origin, &value, |_| Err(UpstreamFault::ForbiddenAddress)).is_ok();
             let headers = std::iter::once((WWW_AUTHENTICATE, value)).collect();
             if let Ok(Some(Challenge::Bearer(service))) = Challenge::of(&origin, &headers) {
                 let host = service.url.host_str().unwrap_or_default();

@@ -66,6 +66,10 @@ impl GuardedConnectionPool {
         &self.0.guard
     }
 
+    pub(super) fn uses_proxy_for(&self, url: &url::Url) -> bool {
+        self.0.dialer.proxy(url).is_some()
+    }
+
     /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known
     /// registries are never contacted.
     pub(super) fn clients(&self) -> Result<&Clients, UpstreamFault> {

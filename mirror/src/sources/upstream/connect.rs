@@ -72,6 +72,10 @@ struct ConnectAttempt {
 #[error("another address of the host answers sooner")]
 struct OtherAddress;
 
+#[derive(Debug, thiserror::Error)]
+#[error("cannot resolve the host's name")]
+pub(super) struct NameNotResolved(#[source] pub(super) BoxError);
+
 struct CheckedAddresses;
 
 impl Dialer {
@@ -103,7 +107,7 @@ impl Dialer {
     }
 
     /// The URL of the proxy that requests for `url` go to, if any.
-    fn proxy(&self, url: &Url) -> Option<Url> {
+    pub(super) fn proxy(&self, url: &Url) -> Option<Url> {
         let proxy = self
             .proxies
             .as_ref()?
@@ -119,7 +123,11 @@ impl Dialer {
             Host::Ipv6(address) => return Ok(vec![(address, port).into()]),
             Host::Domain(name) => name,
         };
-        let mut addresses = self.guard.look_up(name, port).await?;
+        let mut addresses = self
+            .guard
+            .look_up(name, port)
+            .await
+            .map_err(NameNotResolved)?;
         if let Some(preferred) = self.preferred.get(name).await {
             addresses.sort_by_key(|address| address.ip() != preferred);
         }

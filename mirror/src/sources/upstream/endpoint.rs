@@ -90,10 +90,10 @@ impl Endpoint {
         }
     }
 
-    /// False while backing off after a failure.
+    /// False while backing off after a failure, or while the host is cut off.
     pub(super) fn is_up(&self) -> bool {
         let health = self.health.lock();
-        health.is_up(Instant::now())
+        health.is_up(Instant::now()) && !self.requester.transport.contacts.is_cut_off()
     }
 
     pub(super) fn record_health(&self, failed: bool) {
@@ -112,6 +112,8 @@ impl Endpoint {
     /// Records a result. Any response but a server error shows that the endpoint is up.
     pub(super) fn record_result<T>(&self, result: &Result<T, UpstreamFault>) {
         match result {
+            // A probe ends that, and a backoff would outlast it.
+            Err(_) if self.requester.transport.contacts.is_cut_off() => {}
             Ok(_) => self.record_health(false),
             Err(UpstreamFault::Status(status)) if !status.is_server_error() => {
                 self.record_health(false)

@@ -15,6 +15,7 @@ use darner_service::pem::PemError;
 use darner_service::text_file::TextFileError;
 use http::StatusCode;
 
+use super::contact::{ConnectCause, ConnectFailure, HostRole};
 use super::dial::AddressRefused;
 use crate::limits::upstream::MAX_HEADERS;
 
@@ -78,8 +79,8 @@ pub(super) enum UpstreamFault {
     Broken(#[source] reqwest::Error),
     #[error("did not answer within {} s", .0.as_secs())]
     TimedOut(Duration),
-    #[error("has never answered this node, and has just failed again")]
-    NeverAnswered,
+    #[error("cannot be reached: {0}")]
+    Connect(ConnectFailure),
     #[error("has all of its max_connections in use")]
     Full,
     #[error("sent less than {floor} bytes in {} s", .window.as_secs())]
@@ -105,7 +106,7 @@ pub(super) enum UpstreamFault {
     #[error("refuses the credentials that are configured for it: they are wrong, or have expired")]
     Refused,
     #[error(
-        "has its token service at {0}, which is not known to be its own: nothing is sent there. If it is, set token_service = \"{0}\" in its [[upstream]]"
+        "has its token service at {0}, which is not known to be its own: the configured credentials are not sent there. If it is, set token_service = \"{0}\" in its [[upstream]]"
     )]
     Realm(String),
     #[error("has a token service whose answer is not a token: {0}")]
@@ -170,7 +171,7 @@ impl UpstreamFault {
             | Self::Ended(..)
             | Self::Broken(_)
             | Self::TimedOut(_)
-            | Self::NeverAnswered
+            | Self::Connect(_)
             | Self::Full
             | Self::Stalled { .. }
             | Self::Short { .. }
@@ -197,6 +198,7 @@ impl UpstreamFault {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Network(_) | Self::Ended(..) => true,
+            Self::Connect(failure) => failure.was_reached && failure.is_new,
             Self::Status(status) => is_failure(*status),
             Self::Storage(status) => *status != StatusCode::NOT_FOUND,
             Self::Token(fault) => fault.is_transient(),
@@ -279,12 +281,24 @@ impl UpstreamFault {
         }
     }
 
-    /// Whether the registry itself is unreachable or failing.
+    /// Whether the registry or its token service is unreachable or failing.
     pub(super) fn is_unreachable(&self) -> bool {
         match self {
-            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) | Self::NeverAnswered => true,
+            Self::Network(_) | Self::Ended(..) | Self::TimedOut(_) => true,
+            // A token service that has never answered this node may well answer the runtime.
+            Self::Connect(failure) => failure.role != HostRole::TokenService || failure.was_reached,
+            Self::Token(fault) => fault.is_unreachable(),
             Self::Status(status) => is_failure(*status),
             _ => false,
+        }
+    }
+
+    /// The host to which the request has got no connection.
+    pub(super) fn unconnected(&self) -> Option<HostRole> {
+        match self {
+            Self::Connect(failure) => Some(failure.role),
+            Self::Token(fault) => fault.unconnected(),
+            _ => None,
         }
     }
 
@@ -293,6 +307,7 @@ impl UpstreamFault {
         match self {
             Self::TimedOut(_) => true,
             Self::Network(error) => error.is_timeout(),
+            Self::Connect(failure) => failure.attempt.is_timeout,
             Self::Token(fault) => fault.is_timed_out(),
             _ => false,
         }
@@ -302,6 +317,7 @@ impl UpstreamFault {
     fn is_silence(&self) -> bool {
         match self {
             Self::Stalled { .. } => true,
+            Self::Connect(failure) => failure.attempt.cause != ConnectCause::Refused,
             Self::Network(error) if error.is_connect() => {
                 let kind = caused_by::<std::io::Error>(error).map(std::io::Error::kind);
                 kind != Some(std::io::ErrorKind::ConnectionRefused)
@@ -322,7 +338,7 @@ impl UpstreamFault {
             | Self::Ended(..)
             | Self::Broken(_)
             | Self::Short { .. }
-            | Self::NeverAnswered
+            | Self::Connect(_)
             | Self::StaleCache => FailureCause::Unreachable,
             Self::Redirects(_)
             | Self::Redirect(_)

@@ -392,7 +392,7 @@ fn with_location(mut answer: Response, url: &Url) -> Response {
 /// Converts Basic credentials into a bearer token: the password is the token.
 fn token(authorization: &HeaderValue) -> Option<HeaderValue> {
     let account = RegistryAccount::of_basic(authorization)?;
-    let token = format!("Bearer {}", account.password().reveal());
+    let token = format!("Bearer {}", account.secret().reveal());
     let mut token = HeaderValue::try_from(token).ok()?;
     token.set_sensitive(true);
     Some(token)

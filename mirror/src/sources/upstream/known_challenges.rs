@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use darner_proto::name::RepositoryName;
 use http::header::WWW_AUTHENTICATE;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::challenge::Challenge;
 use super::error::UpstreamFault;
+use super::metrics::UpstreamRequestKind;
+use super::requester::RegistryRequester;
+use super::sign_in::SignInScope;
 use super::{Access, Upstream, UpstreamError, UpstreamRefusal};
 use crate::cache::LazyCache;
 
@@ -75,6 +78,19 @@ impl KnownChallenges {
     }
 }
 
+impl RegistryRequester {
+    pub(super) async fn known_challenge(&self, repository: &str) -> Option<Challenge> {
+        let headers = self.challenges.get(repository).await?;
+        Challenge::of(&self.transport.origin, &headers).ok()?
+    }
+
+    /// Checks that a client may see this `WWW-Authenticate` header.
+    pub(super) fn vet(&self, value: &HeaderValue) -> Result<(), UpstreamFault> {
+        let guard = self.transport.pool.guard();
+        Challenge::vet(&self.transport.origin, value, |url| guard.check(url))
+    }
+}
+
 impl Upstream {
     /// Whether the registry is known to give every account what it gives anonymous clients.
     pub fn is_same_for_all(&self) -> bool {
@@ -101,25 +117,69 @@ impl Upstream {
             || requester.tokens.cached(&anonymous).await.is_some()
     }
 
-    /// The registry's last demand for a token for the repository, if a client may follow it.
-    pub async fn token_challenge(&self, repository: &RepositoryName) -> Option<UpstreamRefusal> {
+    /// Notes that another node has needed a token for the repository. Its challenge is learnt when this node needs one too.
+    pub async fn expect_token_challenge(&self, repository: &RepositoryName) {
         let requester = &self.inner.registry.requester;
-        let origin = &requester.transport.origin;
-        let headers = requester
-            .challenges
-            .get(&origin.repository(repository))
-            .await?;
+        let (known, repository) = (
+            &requester.challenges,
+            requester.transport.origin.repository(repository),
+        );
+        if known.get(&repository).await.is_none() {
+            let headers =
+                HeaderMap::from_iter([(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))]);
+            known
+                .record(&repository, StatusCode::UNAUTHORIZED, &headers)
+                .await;
+        }
+    }
+
+    /// The registry's last 401 for the repository, with those of its challenges that a client may follow. The flag says whether it
+    /// has demanded a token.
+    pub async fn last_challenge(
+        &self,
+        repository: &RepositoryName,
+    ) -> Option<(UpstreamRefusal, bool)> {
+        let requester = &self.inner.registry.requester;
+        let repository = requester.transport.origin.repository(repository);
+        let headers = requester.challenges.get(&repository).await?;
         let vetted = headers
             .values()
-            .filter(|value| Challenge::vet(origin, value).is_ok());
+            .filter(|value| requester.vet(value).is_ok());
         let refusal = UpstreamRefusal {
             challenges: vetted.cloned().collect(),
             ..UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)
         };
-        refusal.demands_token().then_some(refusal)
+        Some((refusal, headers.values().any(Challenge::is_bearer)))
     }
 
-    /// Fails if the token service of the repository's challenge has an outage. The new anonymous token serves the next look-up.
+    /// Whether a client must go itself to the token service that these headers of a 401 name, because this node cannot connect to
+    /// it. For a service on another host that costs one anonymous token.
+    pub async fn leaves_token_to_client(
+        &self,
+        repository: &RepositoryName,
+        headers: &HeaderMap,
+    ) -> bool {
+        let requester = &self.inner.registry.requester;
+        let transport = &requester.transport;
+        let Ok(Some(Challenge::Bearer(service))) = Challenge::of(&transport.origin, headers) else {
+            return false;
+        };
+        let contact = transport
+            .contacts
+            .of(&service.url, UpstreamRequestKind::Token);
+        if !contact.is_in_doubt() {
+            return false;
+        }
+        let (is_own, challenge) = (service.is_own, Challenge::Bearer(service));
+        let key = requester
+            .tokens
+            .key(&transport.origin.repository(repository), Access::Anonymous);
+        let renewed = requester.tokens.renew(transport, &key, &challenge).await;
+        // A client is not sent to a foreign address that this node must not contact.
+        contact.is_in_doubt() && renewed.is_err_and(|fault| is_own || fault.unconnected().is_some())
+    }
+
+    /// Fails if the repository's token service has an outage for anonymous clients. The new token serves the next look-up.
     pub async fn check_token_service(
         &self,
         repository: &RepositoryName,
@@ -127,21 +187,18 @@ impl Upstream {
         let registry = &self.inner.registry;
         let (requester, transport) = (&registry.requester, &registry.requester.transport);
         let repository = transport.origin.repository(repository);
-        let headers = requester
-            .challenges
-            .get(&repository)
-            .await
-            .unwrap_or_default();
-        let Ok(Some(challenge)) = Challenge::of(&transport.origin, &headers) else {
-            return Ok(());
-        };
         let key = requester.tokens.key(&repository, Access::Anonymous);
-        match requester.tokens.renew(transport, &key, &challenge).await {
-            Err(fault) if !fault.is_refusal() => {
-                if matches!(&fault, UpstreamFault::Token(cause) if cause.is_unreachable()) {
-                    registry.record_health(true);
-                }
-                Err(self.inner.to_error(fault))
+        let checked = match requester
+            .challenge_for(SignInScope::Repository(&repository))
+            .await
+        {
+            Ok(Some(challenge)) => requester.tokens.renew(transport, &key, &challenge).await,
+            other => other.map(drop),
+        };
+        match &checked {
+            Err(fault) if fault.is_unreachable() || fault.is_limit() => {
+                registry.record_result(&checked);
+                checked.map_err(|fault| self.inner.to_error(fault))
             }
             _ => Ok(()),
         }

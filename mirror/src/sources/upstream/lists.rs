@@ -61,7 +61,7 @@ impl Upstream {
     }
 
     /// `None` if no mirror answers.
-    async fn list_of_mirrors(&self, request: &Relay) -> Option<RelayedList> {
+    pub async fn list_of_mirrors(&self, request: &Relay) -> Option<RelayedList> {
         let mut mirrors: Vec<_> = self.inner.mirrors.iter().collect();
         mirrors.sort_by_cached_key(|mirror| !mirror.is_up());
         let mut answer = None;

@@ -128,7 +128,7 @@ impl Upstream {
                 Ok(Some(header))
             }
             Err(fault) => {
-                let is_outage = fault.is_transient() || fault.is_timed_out() || fault.is_limit();
+                let is_outage = fault.is_transient() || fault.is_unreachable() || fault.is_limit();
                 let error = self.inner.to_error(fault);
                 tracing::warn!(%repository, error = %with_causes(&error), "cannot sign in with the configured credentials");
                 last.filter(|_| is_outage).map(Some).ok_or(error)

@@ -203,7 +203,7 @@ impl RegistryOrigin {
     }
 
     /// Like `token_service`, but accepts other hosts too. The flag is true if the service belongs to the registry; only
-    /// then does it get credentials.
+    /// then does it get the operator's credentials.
     pub(super) fn any_token_service(&self, realm: &str) -> Result<(Url, bool), UpstreamFault> {
         let fault = match self.token_service(realm) {
             Ok(url) => return Ok((url, true)),

@@ -12,7 +12,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use super::Access;
 use super::body::{ByteStream, UpstreamBody};
-use super::challenge::Challenge;
 use super::error::{UpstreamFault, is_verdict};
 use super::metrics::UpstreamRequestKind;
 use super::requester::{
@@ -161,7 +160,7 @@ pub(super) fn passed(
 ) -> Result<RelayedParts, UpstreamFault> {
     let mut headers = picked(&answer.headers, &TO_CLIENT);
     for challenge in answer.headers.get_all(WWW_AUTHENTICATE) {
-        match Challenge::vet(&requester.transport.origin, challenge) {
+        match requester.vet(challenge) {
             Ok(()) => {
                 headers.append(WWW_AUTHENTICATE, challenge.clone());
             }

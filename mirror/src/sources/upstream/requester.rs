@@ -24,7 +24,6 @@ use super::setup::UpstreamSetup;
 use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens, repository_at};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
-use super::unnamed::FirstContact;
 use super::validate;
 use crate::sources::bandwidth::SharedPriority;
 
@@ -36,7 +35,6 @@ pub(super) struct RegistryRequester {
     pub(super) transport: RegistryTransport,
     pub(super) tokens: Tokens,
     pub(super) challenges: KnownChallenges,
-    pub(super) contact: parking_lot::Mutex<FirstContact>,
     stop: CancellationToken,
 }
 
@@ -132,11 +130,6 @@ impl RegistryRequester {
             transport,
             tokens: Tokens::new(keyring, stop.clone()),
             challenges: KnownChallenges::default(),
-            contact: parking_lot::Mutex::new(if setup.is_unnamed {
-                FirstContact::Pending
-            } else {
-                FirstContact::Made
-            }),
             stop,
         })
     }
@@ -156,15 +149,10 @@ impl RegistryRequester {
         &self,
         outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
-        self.contact.lock().check(Instant::now())?;
         // The future is too large for the stack.
         let answered = Box::pin(self.answered(outgoing));
         let answer = self.stop.run_until_cancelled(answered).await;
-        let answer = answer.unwrap_or(Err(UpstreamFault::Stopping));
-        self.contact
-            .lock()
-            .record(Instant::now(), answer.as_ref().err());
-        answer
+        answer.unwrap_or(Err(UpstreamFault::Stopping))
     }
 
     async fn answered(
@@ -208,13 +196,7 @@ impl RegistryRequester {
         // Do not retry a refused range: the caller falls back to the whole blob.
         let whole =
             |fault: &UpstreamFault| outgoing.headers.contains_key(RANGE) && fault.is_refusal();
-        // Do not retry a first contact: the runtime may reach a registry that this node cannot.
-        let is_first = |fault: &UpstreamFault| {
-            matches!(fault, UpstreamFault::Network(_)) && *self.contact.lock() != FirstContact::Made
-        };
-        let tries = tries.when(|fault| {
-            fault.is_transient() && !elsewhere(fault) && !whole(fault) && !is_first(fault)
-        });
+        let tries = tries.when(|fault| fault.is_transient() && !elsewhere(fault) && !whole(fault));
         let hop = timeout_at(deadline, tries).await;
         let hop = hop.unwrap_or(Err(UpstreamFault::TimedOut(outgoing.retry_policy.headers)))?;
         let is_head = outgoing.method == Method::HEAD;
@@ -296,20 +278,26 @@ impl RegistryRequester {
         Ok(hop)
     }
 
-    /// Remembers whether the registry challenges a request for a manifest that has no credentials.
+    /// Remembers whether the registry challenges a request for a manifest that has no credentials, until it names another
+    /// token service.
     async fn record_challenge(
         &self,
         outgoing: &OutgoingRegistryRequest,
         sent: &HostAuthHeaders,
         hop: &FinalResponse,
     ) {
-        if outgoing.kind == UpstreamRequestKind::Manifest
-            && sent.home.is_none()
-            && hop.home
-            && let Some(repository) = repository_at(&outgoing.url)
-        {
-            let (status, headers) = (hop.response.status(), hop.response.headers());
+        let is_of_manifest = hop.home && outgoing.kind == UpstreamRequestKind::Manifest;
+        let Some(repository) = repository_at(&outgoing.url).filter(|_| is_of_manifest) else {
+            return;
+        };
+        let (status, headers) = (hop.response.status(), hop.response.headers());
+        if sent.home.is_none() {
             self.challenges.record(repository, status, headers).await;
+        } else if let Ok(Some(named)) = Challenge::of(&self.transport.origin, headers)
+            && let Some(known @ Challenge::Bearer(_)) = self.known_challenge(repository).await
+            && !known.has_service_of(&named)
+        {
+            self.challenges.forget(repository).await;
         }
     }
 
@@ -318,12 +306,7 @@ impl RegistryRequester {
         &self,
         key: &TokenCacheKey,
     ) -> Result<Option<(HeaderValue, Challenge)>, UpstreamFault> {
-        let known = self
-            .challenges
-            .get(&key.repository)
-            .await
-            .unwrap_or_default();
-        let challenge = Challenge::of(&self.transport.origin, &known).ok().flatten();
+        let challenge = self.known_challenge(&key.repository).await;
         let Some(challenge) = challenge.filter(|_| key.access == Access::Anonymous) else {
             return Ok(None);
         };
@@ -477,7 +460,11 @@ impl RegistryRequester {
             {
                 Ok(Some(header)) => return Ok((Some(header), access, None)),
                 Ok(None) => {}
-                Err(fault) if fault.is_transient() || fault.is_limit() => return Err(fault),
+                Err(fault)
+                    if fault.is_transient() || fault.is_unreachable() || fault.is_limit() =>
+                {
+                    return Err(fault);
+                }
                 Err(fault) => credentials_fault = Some(fault),
             }
         }

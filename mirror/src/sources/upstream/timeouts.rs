@@ -45,6 +45,8 @@ impl UpstreamRetryPolicy {
 pub(super) const NAME_LOOKUP: Duration = Duration::from_secs(30);
 /// TLS, and a proxy's tunnel, once the host accepts connections. Go's clients wait as long.
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
+/// A probe that takes longer has its connection, and the host is only slow to answer.
+pub(super) const PROBE: Duration = Duration::from_secs(60);
 /// A manifest with its body.
 pub(super) const MANIFEST: Duration = UpstreamRetryPolicy::LAST.headers;
 /// The longest wait for a connection slot while a client waits for the response.

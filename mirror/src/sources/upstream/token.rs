@@ -336,7 +336,8 @@ impl Tokens {
         service: &TokenService,
         login: Option<RegistryCredential>,
     ) -> Result<(HeaderValue, Duration), UpstreamFault> {
-        if login.is_some() && !service.is_own {
+        // A client's login goes where the client itself would send it.
+        if login.is_some() && account.is_some() && !service.is_own {
             return Err(UpstreamFault::Realm(
                 service.url.origin().ascii_serialization(),
             ));

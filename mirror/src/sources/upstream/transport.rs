@@ -11,10 +11,12 @@ use darner_service::settings;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, LOCATION};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use reqwest::{Request, Response};
+use tokio::time::Instant;
 use url::Url;
 
 use super::Access;
 use super::clients::GuardedConnectionPool;
+use super::contact::HostContacts;
 use super::dial::DialGuard;
 use super::error::{UpstreamFault, was_hung_up};
 use super::hub::Hub;
@@ -32,6 +34,7 @@ use crate::limits::upstream::MAX_REDIRECTS;
 #[derive(Debug)]
 pub(super) struct RegistryTransport {
     pub(super) pool: GuardedConnectionPool,
+    pub(super) contacts: HostContacts,
     setup: UpstreamSetup,
     pub(super) origin: RegistryOrigin,
     /// Set if this upstream is the Hugging Face Hub.
@@ -104,6 +107,7 @@ impl RegistryTransport {
             }
         };
         Ok(Self {
+            contacts: HostContacts::new(origin.ping(), &pool),
             pool,
             hub: Hub::of(settings),
             setup: setup.clone(),
@@ -220,7 +224,7 @@ impl RegistryTransport {
                     (outgoing.kind, account),
                     repository,
                     home,
-                    outgoing.is_background(),
+                    Some(outgoing),
                 )
                 .await?;
             let Some(location) = location(&response) else {
@@ -255,13 +259,17 @@ impl RegistryTransport {
             let next = request
                 .try_clone()
                 .filter(|_| request.method() == Method::GET);
-            let response = self.send(request, labels, &scope, home, false).await?;
+            let response = self.send(request, labels, &scope, home, None).await?;
             let (Some(mut next), Some(location)) = (next, location(&response)) else {
                 return Ok(response);
             };
             let url = self.origin.redirect(next.url(), location, labels.0)?;
-            if url.origin() != next.url().origin() {
-                next.headers_mut().remove(AUTHORIZATION);
+            if url.origin() != next.url().origin()
+                && next.headers_mut().remove(AUTHORIZATION).is_some()
+                && labels.1.is_none()
+            {
+                // That host would issue an anonymous token.
+                return Err(UpstreamFault::Redirect("a client's login to another host"));
             }
             *next.url_mut() = url;
             request = next;
@@ -275,7 +283,7 @@ impl RegistryTransport {
         (kind, account): (UpstreamRequestKind, Option<Access>),
         repository: &str,
         home: bool,
-        is_background: bool,
+        outgoing: Option<&OutgoingRegistryRequest>,
     ) -> Result<Response, UpstreamFault> {
         // Also the registry's own address: below a pattern, a client has chosen it.
         match self.pool.guard().check(request.url()) {
@@ -287,20 +295,23 @@ impl RegistryTransport {
             kind,
             is_head: method == Method::HEAD,
             account,
-            is_background,
+            is_background: outgoing.is_some_and(OutgoingRegistryRequest::is_background),
         });
         class.map_or(Ok(()), |class| self.check(repository, class))?;
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
         let client = self.pool.clients()?.at(home);
+        let (contact, sent_at) = (self.contacts.of(request.url(), kind), Instant::now());
+        contact.admit(outgoing.is_some_and(|outgoing| outgoing.download.is_some()))?;
         let answer = match &self.hub {
             Some(hub) if home => Box::pin(hub.execute(client, request)).await,
             _ => client.execute(request).await,
         };
         let status = answer.as_ref().ok().map(Response::status);
         self.counts.request(&method, kind, status);
-        let response = answer.map_err(|error| self.failed(error, home))?;
+        let response = answer.map_err(|error| contact.failed(sent_at, self.failed(error, home)))?;
+        contact.answered();
         if self.origin.owns(response.url()) {
             self.record_quota(response.headers(), repository, class);
         }

@@ -6,22 +6,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
 use darner_service::config;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use super::error::{UpstreamError, UpstreamFault};
+use super::Upstreams;
+use super::error::UpstreamError;
 use super::setup::UpstreamSetup;
 use super::table::UpstreamTable;
 use super::wildcard::{MAX_CACHED_CLIENTS, Wildcard};
-use super::{Upstream, Upstreams};
-
-/// After a failed first contact, requests fail at once for this long. Runtimes then lose no time before they try the registry.
-const FAILED_CONTACT_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct UnnamedRegistries {
@@ -30,15 +25,6 @@ pub(super) struct UnnamedRegistries {
     private: Wildcard,
     /// What programs of this machine have named, the latest last.
     local: Mutex<VecDeque<RegistryName>>,
-}
-
-/// Whether a registry is known to be within this node's reach. Pure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FirstContact {
-    /// It has answered, or the operator has named it.
-    Made,
-    Pending,
-    FailedUntil(Instant),
 }
 
 impl UnnamedRegistries {
@@ -91,40 +77,10 @@ impl Upstreams {
     }
 }
 
-impl Upstream {
-    /// Whether no setting names the registry, and it has never answered this node. It may need settings.
-    pub fn is_out_of_reach(&self) -> bool {
-        *self.inner.registry.requester.contact.lock() != FirstContact::Made
-    }
-}
-
-impl FirstContact {
-    pub(super) fn check(self, now: Instant) -> Result<(), UpstreamFault> {
-        match self {
-            Self::FailedUntil(until) if now < until => Err(UpstreamFault::NeverAnswered),
-            _ => Ok(()),
-        }
-    }
-
-    pub(super) fn record(&mut self, now: Instant, fault: Option<&UpstreamFault>) {
-        *self = match fault {
-            _ if *self == Self::Made => return,
-            Some(
-                UpstreamFault::Network(_) | UpstreamFault::Ended(..) | UpstreamFault::TimedOut(_),
-            ) => Self::FailedUntil(now + FAILED_CONTACT_PAUSE),
-            Some(
-                UpstreamFault::ForbiddenAddress | UpstreamFault::Stopping | UpstreamFault::Full,
-            ) => return,
-            _ => Self::Made,
-        };
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use darner_service::metrics::MetricsRegistry;
     use darner_service::shutdown::ProcessShutdown;
-    use http::StatusCode;
 
     use super::*;
 
@@ -153,16 +109,5 @@ mod tests {
                 assert!(!admits(&all, host), "{host}");
             }
         }
-    }
-
-    #[test]
-    fn only_a_registry_that_has_never_answered_is_paused() {
-        let (now, silence) = (Instant::now(), UpstreamFault::TimedOut(Duration::ZERO));
-        let mut contact = FirstContact::Pending;
-        contact.record(now, Some(&silence));
-        assert!(contact.check(now).is_err() && contact.check(now + FAILED_CONTACT_PAUSE).is_ok());
-        contact.record(now, Some(&UpstreamFault::Status(StatusCode::UNAUTHORIZED)));
-        contact.record(now, Some(&silence));
-        assert_eq!(contact, FirstContact::Made);
     }
 }

@@ -170,9 +170,23 @@ impl ComparedPull<'_> {
             entry.digest.is_some()
                 && entry.sender != DIRECT
                 && entry.repository == self.repository
-                && entry.authorization.is_some()
-                && entry.authorization == step.reply.authorization
+                && self.has_credential_of(entry, step)
         })
+    }
+
+    /// A node exchanges its own token for one of the registry, for the same account.
+    fn has_credential_of(&self, entry: &RegistryLogEntry, step: &RuntimeStep) -> bool {
+        match &step.reply.authorization {
+            Some(token) if token.starts_with("Bearer darner-") => {
+                let account = self
+                    .account
+                    .map_or(Requester::AnonymousToken, Requester::Account);
+                entry.sender == self.node
+                    && entry.requester == account
+                    && (self.account.is_some() || !entry.is_public)
+            }
+            sent => sent.is_some() && entry.authorization == *sent,
+        }
     }
 
     /// The circumstance that tells one wrong digest from another in a summary.
@@ -428,8 +442,7 @@ fn check_tag_in_outage(
     let fail = |what: &str| Err(format!("a tag is served in an outage {what}"));
     let verdicts = || pull.verdicts(&step.request);
     let is_own = |entry: &RegistryLogEntry| {
-        entry.requester == pull.requester()
-            || entry.authorization.is_some() && entry.authorization == step.reply.authorization
+        entry.requester == pull.requester() || pull.has_credential_of(entry, step)
     };
     let named = verdicts().rfind(|(_, entry)| entry.digest == Some(digest));
     let is_confirmed = named.is_some_and(|(at, _)| at >= pull.start);
@@ -493,7 +506,7 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> usize {
     };
     // A runtime repeats a request that gets 401, and the registry decides each time.
     let repeats = last.step.reply.statuses.len().saturating_sub(2);
-    // Whether other clients still get the name, and whether the token service works, decides what an outage may serve.
+    // Whether other clients still get the name decides what an outage may serve.
     let is_anonymous_check =
         |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
     let checks = pull.window().iter().filter(is_anonymous_check).count();

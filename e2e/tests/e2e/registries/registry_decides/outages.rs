@@ -1,5 +1,4 @@
-//! What containerd gets while a registry with tokens is down. It goes to the token service itself, so a challenge would
-//! fail its pull.
+//! What containerd gets while a registry with tokens is down.
 
 use anyhow::ensure;
 use darner_e2e::comparison::state::RegistryOutage;

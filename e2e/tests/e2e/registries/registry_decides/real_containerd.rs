@@ -61,7 +61,7 @@ fn containerd_gets_its_own_image_from_a_virtual_repository() {
         }
         let mut requests = registry.requests_after(0).into_iter();
         ensure!(
-            requests.all(|one| one.sender != RUNTIME || one.is_for_token),
+            requests.all(|one| one.sender != RUNTIME),
             "containerd has bypassed the mirror; {}",
             all_requests(&registry)
         );

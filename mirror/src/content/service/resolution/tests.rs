@@ -27,6 +27,7 @@ struct World {
     /// What a grant gives the client in an outage.
     grant: Option<u8>,
     token_service_works: bool,
+    failed_login: Option<LoginFailure>,
 }
 
 fn digest(number: u8) -> Digest {
@@ -97,12 +98,17 @@ impl World {
             (Answer::Outage(cause), None) => cause.into(),
         };
         SharedAnswer {
+            needed_token: matches!(self.anonymous, Answer::Digest(_)),
             answer,
             was_challenged: true,
+            lacks_token_service: false,
         }
     }
 
     fn own(&self) -> OwnReply {
+        if let Some(failure) = self.failed_login {
+            return OwnReply::LoginFailed(failure);
+        }
         OwnReply::Answer(match self.own {
             Answer::Digest(number) => OwnAnswer::Granted(granted(number)),
             Answer::Status(status) => OwnAnswer::Refused(refusal(status)),
@@ -148,13 +154,8 @@ impl World {
                 Need::Own => resolution.own = Some(self.own()),
                 Need::LateOwn => resolution.late_own = Some(self.own()),
                 Need::Grant => resolution.grant = Some(self.grant.map(granted)),
-                Need::OutageRecord => resolution.outage_record = Some(self.record.is_some()),
                 Need::TokenService => {
-                    resolution.token_service = Some(
-                        self.token_service_works
-                            .then_some(())
-                            .ok_or(FailureCause::Unreachable),
-                    );
+                    resolution.token_service_works = Some(self.token_service_works)
                 }
             }
         }
@@ -173,7 +174,7 @@ fn seen(resolved: &Resolved) -> Option<Answer> {
         Resolved::Private(granted) | Resolved::PrivateInOutage(granted) => {
             number(granted.known.digest)
         }
-        Resolved::Failed(ResolveError::Refused(refusal)) if refusal.demands_token() => {
+        Resolved::Failed(ResolveError::Refused(refusal)) if refusal.status == 401 => {
             Some(Answer::Challenge)
         }
         Resolved::Failed(ResolveError::Refused(refusal)) => {
@@ -216,6 +217,7 @@ fn worlds() -> impl Strategy<Value = World> {
             record,
             grant,
             token_service_works,
+            failed_login: None,
         },
     )
 }
@@ -225,7 +227,7 @@ fn memories(view: ClientView) -> impl Strategy<Value = ResolutionFacts> {
     (any::<[bool; 6]>(), prop::option::of(0..3u8)).prop_map(move |(flags, private)| {
         ResolutionFacts {
             expects_challenge: flags[0],
-            asks_itself: flags[1],
+            issues_tokens: flags[1],
             has_public_record: flags[2],
             is_known_private: flags[3],
             has_private_record: flags[4],
@@ -267,9 +269,38 @@ proptest! {
     }
 
     #[test]
+    fn a_failed_login_gets_a_public_image_only_if_no_client_gets_a_token(
+        world in worlds(),
+        facts in memories(ClientView::Credentials),
+        failure in prop::sample::select(vec![
+            LoginFailure::Slow,
+            LoginFailure::Refused(StatusCode::UNAUTHORIZED),
+            LoginFailure::TokenService(FailureCause::Status(500)),
+        ]),
+    ) {
+        let (resolved, needs) = World { failed_login: Some(failure), ..world }.resolve(facts);
+        prop_assert!(!needs.contains(&Need::LookUp) && !needs.contains(&Need::Recheck));
+        match resolved {
+            Resolved::Failed(_) => {}
+            _ if !matches!(failure, LoginFailure::TokenService(_)) => prop_assert!(false, "{resolved:?}"),
+            Resolved::Public(found) => prop_assert!(found.stale && !world.token_service_works),
+            _ => prop_assert_eq!(seen(&resolved), world.grant.map(Answer::Digest)),
+        }
+    }
+
+    #[test]
+    fn a_client_without_a_login_gets_the_anonymous_answer(world in worlds(), facts in memories(ClientView::WithoutLogin)) {
+        let (resolved, _) = World { own: world.anonymous, ..world }.resolve(facts);
+        prop_assert!(!matches!(resolved, Resolved::Private(_) | Resolved::PrivateInOutage(_)));
+        if !matches!(world.anonymous, Answer::Outage(_)) {
+            prop_assert_eq!(seen(&resolved), Some(world.anonymous));
+        }
+    }
+
+    #[test]
     fn every_resolution_ends(
         world in worlds(),
-        view in prop::sample::select(vec![ClientView::Anonymous, ClientView::BeforeChallenge, ClientView::Credentials, ClientView::Operator]),
+        view in prop::sample::select(vec![ClientView::Anonymous, ClientView::BeforeChallenge, ClientView::WithoutLogin, ClientView::Credentials, ClientView::Operator]),
         memory in memories(ClientView::Anonymous),
         flags: [bool; 6],
     ) {
@@ -277,20 +308,21 @@ proptest! {
         let facts = ResolutionFacts { view, resolves_name, is_same_for_all, confirms_stale, is_unreachable, keeps_removed, is_cached_tag, ..memory };
         let (resolved, _) = world.resolve(facts);
         let is_private = matches!(resolved, Resolved::Private(_) | Resolved::PrivateInOutage(_));
-        prop_assert!(!is_private || matches!(view, ClientView::Credentials | ClientView::Operator));
+        prop_assert!(!is_private || matches!(view, ClientView::WithoutLogin | ClientView::Credentials | ClientView::Operator));
     }
 }
 
 #[test]
 fn common_requests_take_these_steps() {
-    use ClientView::{Anonymous, BeforeChallenge, Credentials};
-    use Need::{LookUp, OutageRecord, Own, TokenService};
+    use ClientView::{Anonymous, BeforeChallenge, Credentials, WithoutLogin};
+    use Need::{LastKnown, LookUp, Own, TokenService};
     let public = World {
         anonymous: Answer::Digest(0),
         own: Answer::Digest(0),
         record: Some(0),
         grant: None,
         token_service_works: true,
+        failed_login: None,
     };
     let challenging = World {
         own: Answer::Challenge,
@@ -302,6 +334,11 @@ fn common_requests_take_these_steps() {
     };
     let same_for_all = ResolutionFacts {
         is_same_for_all: true,
+        ..of_tag(BeforeChallenge)
+    };
+    let local = |expects_challenge| ResolutionFacts {
+        issues_tokens: true,
+        expects_challenge,
         ..of_tag(BeforeChallenge)
     };
     let private = |view| ResolutionFacts {
@@ -316,23 +353,17 @@ fn common_requests_take_these_steps() {
             same_for_all,
             limited,
             Answer::Challenge,
-            &[LookUp, Own, OutageRecord, TokenService],
+            &[LookUp, Own, TokenService],
         ),
         (
             of_tag(BeforeChallenge),
             challenging,
             Answer::Challenge,
-            &[Own, OutageRecord, TokenService],
+            &[Own, TokenService],
         ),
-        (
-            of_tag(BeforeChallenge),
-            World {
-                record: None,
-                ..challenging
-            },
-            Answer::Challenge,
-            &[Own, OutageRecord],
-        ),
+        (local(true), challenging, Answer::Challenge, &[Own]),
+        (local(false), challenging, Answer::Challenge, &[LookUp]),
+        (of_tag(WithoutLogin), public, Answer::Digest(0), &[LookUp]),
         (
             of_tag(BeforeChallenge),
             World {
@@ -340,7 +371,7 @@ fn common_requests_take_these_steps() {
                 ..challenging
             },
             Answer::Digest(0),
-            &[Own, OutageRecord, TokenService, LookUp],
+            &[Own, TokenService, LastKnown],
         ),
         (
             of_tag(Credentials),
@@ -379,6 +410,8 @@ fn an_anonymous_refusal_of_the_content_contradicts_a_record() {
             shared: Some(SharedAnswer {
                 answer: LookupAnswer::Found(held),
                 was_challenged: false,
+                needed_token: false,
+                lacks_token_service: false,
             }),
             ..Resolution::default()
         };

@@ -57,6 +57,7 @@ impl RegistryFront {
         match self.referrers(call, subject).await {
             Ok(reply) if reply.is_stale() => Ok(reply),
             Ok(reply) => self.learn_from(call, subject, reply).await,
+            Err(refusal) if refusal.status.is_client_error() => Err(refusal),
             Err(refusal) => self.held_referrers(call, subject).await.ok_or(refusal),
         }
     }

@@ -342,7 +342,7 @@ async fn private_content_is_served_on_the_callers_own_credentials() {
     for path in &paths {
         let refused = front.get(path).await;
         assert_eq!(refused.status(), 401);
-        assert!(text(&refused, "www-authenticate").contains(&fake.server.address().to_string()));
+        assert!(text(&refused, "www-authenticate").contains(&front.address.to_string()));
         assert!(!refused.headers().contains_key("x-darner-source"));
         let served = front.send(reqwest::Method::GET, path, &good).await;
         assert_eq!(served.status(), 200);

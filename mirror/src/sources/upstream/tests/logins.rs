@@ -66,7 +66,7 @@ async fn an_account_opens_a_hidden_repository() {
     });
     let account = RegistryAccount::of_basic(&HeaderValue::from_static(ONE)).unwrap();
     let (upstream, repository) = (plain(&registry), repository());
-    let signed_in = upstream.sign_in(Some(&repository), &account).await;
+    let signed_in = upstream.sign_in(Some(&repository), Some(&account)).await;
     assert_eq!(signed_in.unwrap().unwrap().header, ONE);
 }
 

@@ -68,11 +68,11 @@ async fn refusals_are_passed_back_with_vetted_challenges_only() {
         ),
         (r#"Basic realm="x""#, true),
         (
-            r#"Bearer realm="https://evil.example/token",service="x""#,
-            false,
+            r#"Bearer realm="https://auth.example/token",service="x""#,
+            true,
         ),
         (
-            r#"Basic realm="x", Bearer realm="https://evil.example/token""#,
+            r#"Basic realm="x", Bearer realm="https://169.254.0.1/token""#,
             false,
         ),
         ("Bearer", false),

@@ -1,0 +1,108 @@
+//! The repositories in which a client without a login has just failed to get a manifest.
+//!
+//! Its runtime goes to the registry, and still asks the mirror first for each layer. Those requests get the same failure, so they
+//! cost no wait and no request. That never applies to a client with a login, or to content that a public manifest lists.
+
+use std::time::{Duration, Instant};
+
+use darner_proto::name::Repository;
+use darner_proto::peer::{FailureCause, ResolveTarget};
+
+use super::ResolveError;
+use crate::cache::LazyCache;
+use crate::content::names::digest_of;
+use crate::sources::upstream::Upstream;
+
+/// A longer pull costs one more look-up in each such period.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
+/// A refusal has a reason of up to 64 KiB.
+const MAX_REPOSITORIES: u64 = 256;
+
+#[derive(Debug)]
+pub(super) struct FailedNames(LazyCache<Repository, FailedName>);
+
+#[derive(Debug, Clone)]
+struct FailedName {
+    target: ResolveTarget,
+    error: ResolveError,
+    at: Instant,
+}
+
+impl Default for FailedNames {
+    fn default() -> Self {
+        Self(LazyCache::recently_used(
+            MAX_REPOSITORIES,
+            |_| 1,
+            10 * FAILURE_TTL,
+        ))
+    }
+}
+
+impl FailedNames {
+    /// Records the registry's answer, or its lack. `is_public` says whether the repository has any public content.
+    pub(super) async fn record(
+        &self,
+        (repository, target): (&Repository, &ResolveTarget),
+        error: Option<&ResolveError>,
+        is_public: impl FnOnce() -> bool,
+    ) {
+        let has_failed = self.0.contains_key(repository);
+        let is_manifest = matches!(target, ResolveTarget::Manifest(_));
+        let error = match error {
+            None if has_failed && is_manifest => return self.0.invalidate(repository).await,
+            Some(error) if is_manifest || has_failed => error,
+            _ => return,
+        };
+        let holds_for_layers = match error {
+            // Registries limit manifests, and still send layers.
+            ResolveError::Unavailable(failure) => failure.cause != FailureCause::RateLimited,
+            ResolveError::NotPublic => true,
+            // Some registries hide a private image. Its runtime knows the digest, while a missing tag is only missing.
+            ResolveError::NotFound | ResolveError::Refused(_) => {
+                digest_of(target).is_some() && !is_public()
+            }
+            _ => false,
+        };
+        if holds_for_layers {
+            let (target, error, at) = (target.clone(), error.clone(), Instant::now());
+            self.0
+                .insert(repository.clone(), FailedName { target, error, at })
+                .await;
+        }
+    }
+
+    /// The failure of the pull that this request by digest continues.
+    pub(super) async fn of(
+        &self,
+        upstream: &Upstream,
+        (repository, target): (&Repository, &ResolveTarget),
+    ) -> Option<ResolveError> {
+        let failed = self.0.get(repository).await?;
+        let is_blob = matches!(target, ResolveTarget::Blob(_));
+        let applies = match (&failed.error, upstream.responded_at()) {
+            (ResolveError::Unavailable(_), Some(at)) => is_blob && at <= failed.at,
+            // A manifest may begin a pull of its own. But the first connection is still under way, or has failed after a wait.
+            (ResolveError::Unavailable(failure), None) => {
+                is_blob
+                    || upstream.is_cut_off()
+                    || matches!(
+                        failure.cause,
+                        FailureCause::Pending | FailureCause::TimedOut
+                    )
+            }
+            // The registry's reason is about the manifest.
+            (ResolveError::Refused(refusal), _) if refusal.is_not_found() => {
+                return (is_blob && failed.is_for(target)).then_some(ResolveError::NotFound);
+            }
+            _ => is_blob,
+        };
+        (applies && failed.is_for(target)).then_some(failed.error)
+    }
+}
+
+impl FailedName {
+    /// A request for the same digest is a retry.
+    fn is_for(&self, target: &ResolveTarget) -> bool {
+        self.at.elapsed() < FAILURE_TTL && digest_of(&self.target) != digest_of(target)
+    }
+}

@@ -1,0 +1,296 @@
+//! Whether this node can connect to the hosts of one registry: its own, its token service and its storage.
+//!
+//! A runtime may have a proxy or an authority that the mirror lacks, and it asks the mirror again for each layer. So when the
+//! name look-up, the connection or TLS has failed after a wait, the host is *cut off*: requests fail at once, and each starts a
+//! probe unless one runs. Probes also go on without requests, so the first pull after an outage is served. Slow responses and
+//! HTTP statuses cut no host off.
+
+mod failure;
+mod problems;
+mod state;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_service::backoff::Pauses;
+use darner_service::telemetry::with_causes;
+use http::Method;
+use parking_lot::Mutex;
+use reqwest::Request;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout};
+use url::Url;
+
+use super::Upstream;
+use super::clients::GuardedConnectionPool;
+use super::error::UpstreamFault;
+use super::metrics::UpstreamRequestKind;
+use super::timeouts;
+pub(super) use failure::ConnectCause;
+pub use problems::ConnectProblem;
+pub(super) use problems::ReportedHosts;
+use state::{ContactState, FailedAttempt};
+
+/// Token services and storage hosts of one registry.
+const MAX_OTHER_HOSTS: usize = 16;
+/// Between probes that no request has started.
+const PROBE_PAUSES: Pauses = Pauses::new(Duration::from_secs(2), Duration::from_secs(30));
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HostRole {
+    Registry,
+    TokenService,
+    /// Any host that the registry redirects to.
+    Storage,
+}
+
+/// The fault of a request that has got no connection.
+#[derive(Debug, thiserror::Error)]
+#[error("{attempt}")]
+pub(super) struct ConnectFailure {
+    pub(super) attempt: FailedAttempt,
+    pub(super) role: HostRole,
+    /// Whether the host has ever answered this process.
+    pub(super) was_reached: bool,
+    /// Whether the host has only just begun to fail.
+    pub(super) is_new: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct HostContacts {
+    registry: Arc<HostContact>,
+    /// The most recently used first.
+    others: Mutex<VecDeque<Arc<HostContact>>>,
+}
+
+#[derive(Debug)]
+pub(super) struct HostContact {
+    role: HostRole,
+    /// What a probe requests.
+    url: Url,
+    pool: GuardedConnectionPool,
+    state: Mutex<ContactState>,
+    /// The task that probes holds the only permit.
+    prober: Arc<Semaphore>,
+    refusals: Notify,
+}
+
+impl HostContacts {
+    /// `api` is the registry's `/v2/`.
+    pub(super) fn new(api: Url, pool: &GuardedConnectionPool) -> Self {
+        Self {
+            registry: HostContact::new(HostRole::Registry, api, pool),
+            others: Mutex::default(),
+        }
+    }
+
+    /// The host of a request.
+    pub(super) fn of(&self, url: &Url, kind: UpstreamRequestKind) -> Arc<HostContact> {
+        let origin = url.origin();
+        if origin == self.registry.url.origin() {
+            return self.registry.clone();
+        }
+        let mut others = self.others.lock();
+        let at = others.iter().position(|one| one.url.origin() == origin);
+        let contact = at.and_then(|at| others.remove(at)).unwrap_or_else(|| {
+            let role = match kind {
+                UpstreamRequestKind::Token => HostRole::TokenService,
+                _ => HostRole::Storage,
+            };
+            // The rest of the URL may be a signature.
+            let mut root = url.clone();
+            root.set_path("/");
+            root.set_query(None);
+            HostContact::new(role, root, &self.registry.pool)
+        });
+        others.push_front(contact.clone());
+        others.truncate(MAX_OTHER_HOSTS);
+        contact
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.registry.state.lock().is_cut_off()
+    }
+
+    /// The registry's own host if its last connection has failed, else another such host.
+    fn failing(&self) -> Option<Arc<HostContact>> {
+        let others = self.others.lock();
+        let mut all = std::iter::once(&self.registry).chain(others.iter());
+        all.find(|one| one.failure().is_some()).cloned()
+    }
+}
+
+impl HostContact {
+    fn new(role: HostRole, url: Url, pool: &GuardedConnectionPool) -> Arc<Self> {
+        Arc::new(Self {
+            role,
+            url,
+            pool: pool.clone(),
+            state: Mutex::default(),
+            prober: Arc::new(Semaphore::new(1)),
+            refusals: Notify::new(),
+        })
+    }
+
+    /// Fails while the host is cut off. A download belongs to a pull whose name was resolved, so it goes on trying a host that
+    /// has answered before.
+    pub(super) fn admit(self: &Arc<Self>, is_download: bool) -> Result<(), UpstreamFault> {
+        let refusal = self.state.lock().refuse(Instant::now());
+        let Some(attempt) = refusal.filter(|_| !(is_download && self.was_reached())) else {
+            return Ok(());
+        };
+        self.keep_probing();
+        self.refusals.notify_waiters();
+        Err(UpstreamFault::Connect(self.failure_of(attempt)))
+    }
+
+    pub(super) fn answered(&self) {
+        self.state.lock().answered(Instant::now());
+    }
+
+    /// Records the fault of a request that has got no response, and returns the fault for its caller.
+    pub(super) fn failed(
+        self: &Arc<Self>,
+        began_at: Instant,
+        fault: UpstreamFault,
+    ) -> UpstreamFault {
+        let Some(attempt) = self.record(began_at, &fault) else {
+            return fault;
+        };
+        self.keep_probing();
+        match self.failure_of(attempt) {
+            // Some servers hang up on `HEAD` alone, so the caller must see this fault.
+            failure if failure.is_new && matches!(fault, UpstreamFault::Ended(..)) => fault,
+            failure => UpstreamFault::Connect(failure),
+        }
+    }
+
+    /// `None` if the fault is not that of a connection.
+    fn record(&self, began_at: Instant, fault: &UpstreamFault) -> Option<FailedAttempt> {
+        let attempt = match fault {
+            UpstreamFault::Network(error) if error.is_connect() => FailedAttempt {
+                cause: ConnectCause::of(error, self.pool.uses_proxy_for(&self.url)),
+                is_timeout: error.is_timeout(),
+                detail: with_causes(error).into(),
+            },
+            // With TLS 1.3 a server refuses the client's certificate after the handshake.
+            UpstreamFault::Ended(..) if !self.was_reached() => FailedAttempt {
+                cause: ConnectCause::Handshake,
+                is_timeout: false,
+                detail: format!("it {}", with_causes(fault)).into(),
+            },
+            _ => return None,
+        };
+        self.state
+            .lock()
+            .failed(began_at, Instant::now(), attempt.clone());
+        Some(attempt)
+    }
+
+    fn failure_of(&self, attempt: FailedAttempt) -> ConnectFailure {
+        let is_new = self.state.lock().is_new_failure(Instant::now());
+        ConnectFailure {
+            attempt,
+            role: self.role,
+            was_reached: self.was_reached(),
+            is_new,
+        }
+    }
+
+    fn was_reached(&self) -> bool {
+        self.state.lock().answered_at().is_some()
+    }
+
+    /// Whether it is another host than the registry's, and not known to accept connections.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.role != HostRole::Registry && (!self.was_reached() || self.failure().is_some())
+    }
+
+    /// Why the last connection has failed, and whether the host has ever answered.
+    fn failure(&self) -> Option<(ConnectCause, bool)> {
+        let state = self.state.lock();
+        Some((state.cause()?, state.answered_at().is_some()))
+    }
+
+    fn needs_probes(&self) -> bool {
+        self.state.lock().needs_probes(Instant::now())
+    }
+
+    fn keep_probing(self: &Arc<Self>) {
+        if self.needs_probes()
+            && let Ok(permit) = self.prober.clone().try_acquire_owned()
+        {
+            let contact = self.clone();
+            #[allow(
+                clippy::disallowed_methods,
+                reason = "a stopping process must not wait for it, and it ends with its host"
+            )]
+            tokio::spawn(async move {
+                contact.probe_while_needed().await;
+                drop(permit);
+            });
+        }
+    }
+
+    async fn probe_while_needed(self: Arc<Self>) {
+        let mut pause = Duration::ZERO;
+        loop {
+            pause = PROBE_PAUSES.after(pause);
+            let _ = timeout(pause, self.refusals.notified()).await;
+            // This task alone holds a host that was evicted, or whose settings have changed.
+            if Arc::strong_count(&self) == 1 || !self.needs_probes() {
+                return self.state.lock().forget_failure();
+            }
+            Box::pin(self.probe()).await;
+        }
+    }
+
+    async fn probe(&self) {
+        let (began_at, request) = (Instant::now(), Request::new(Method::GET, self.url.clone()));
+        let Ok(clients) = self.pool.clients() else {
+            return;
+        };
+        let sent = clients.at(self.role == HostRole::Registry).execute(request);
+        let still_fails = match timeout(timeouts::PROBE, sent).await {
+            Ok(Ok(_)) => return self.answered(),
+            Ok(Err(error)) => {
+                self.record(began_at, &UpstreamFault::network(error))
+                    .is_some()
+                    || self.failure() == Some((ConnectCause::Handshake, false))
+            }
+            Err(_) => false,
+        };
+        if !still_fails {
+            self.state.lock().forget_failure();
+        }
+    }
+}
+
+impl Upstream {
+    fn contacts(&self) -> &HostContacts {
+        &self.inner.registry.requester.transport.contacts
+    }
+
+    /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
+    pub fn responded_at(&self) -> Option<std::time::Instant> {
+        let answered_at = self.contacts().registry.state.lock().answered_at();
+        answered_at.map(Instant::into_std)
+    }
+
+    /// Whether connections to the registry fail after a wait, so that requests are not sent.
+    pub fn is_cut_off(&self) -> bool {
+        self.contacts().is_cut_off()
+    }
+
+    /// Whether no setting names the registry, and it has never answered this node. It may need settings.
+    pub fn is_out_of_reach(&self) -> bool {
+        self.inner.setup.is_unnamed && self.responded_at().is_none()
+    }
+
+    /// Whether this node can connect to the registry, but not to its token service. A runtime may have a way there.
+    pub fn lacks_token_service(&self) -> bool {
+        let failing = self.contacts().failing();
+        failing.is_some_and(|contact| contact.role == HostRole::TokenService)
+    }
+}

@@ -1,0 +1,84 @@
+//! The failed connections that have cost clients a pull. They are the node's problem, until the host answers.
+//!
+//! Other failures are not: a mirror may have no way to a registry by design, because seeds or a cache read for it.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::HostContact;
+use super::failure::ConnectCause;
+use crate::sources::upstream::{Upstream, Upstreams};
+
+const MAX_REPORTED: usize = 32;
+/// With more, the remedy would not fit into a report to the manager.
+const MAX_NAMED: usize = 3;
+
+/// The newest first. Clones share the list.
+#[derive(Debug, Clone, Default)]
+pub(in crate::sources::upstream) struct ReportedHosts(Arc<Mutex<VecDeque<Weak<HostContact>>>>);
+
+/// Why this node cannot connect to a registry, its token service or its storage.
+#[derive(Debug)]
+pub struct ConnectProblem {
+    /// The cause and its remedy.
+    pub text: String,
+    /// False for a name that may be a user's typing error.
+    pub is_reported: bool,
+}
+
+impl Upstreams {
+    /// Notes that a client was refused because `upstream` cannot be reached. `is_real` says that the client has shown that the
+    /// registry exists. `None` if no connection has failed.
+    pub fn report_refusal(&self, upstream: &Upstream, is_real: bool) -> Option<ConnectProblem> {
+        let contact = upstream.contacts().failing()?;
+        let (cause, was_reached) = contact.failure()?;
+        let is_reported = is_real
+            || cause != ConnectCause::UnknownName
+            || upstream.responded_at().is_some()
+            || self.table().registries.contains_key(upstream.name())
+            || contact.state.lock().is_reported(Instant::now());
+        if is_reported {
+            contact.state.lock().report(Instant::now());
+            contact.keep_probing();
+            let (mut reported, weak) = (self.reported.0.lock(), Arc::downgrade(&contact));
+            if !reported.iter().any(|other| other.ptr_eq(&weak)) {
+                reported.push_front(weak);
+                reported.truncate(MAX_REPORTED);
+            }
+        }
+        Some(ConnectProblem {
+            text: cause.explain(contact.url.authority(), was_reached),
+            is_reported,
+        })
+    }
+
+    /// The check for the node's health.
+    pub fn watch_connections(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
+        let reported = self.reported.clone();
+        move || reported.describe()
+    }
+}
+
+impl ReportedHosts {
+    /// One sentence and one remedy for each cause.
+    fn describe(&self) -> Option<String> {
+        let mut left: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        left.retain(|contact| contact.state.lock().is_reported(Instant::now()));
+        let mut texts = Vec::new();
+        while let Some((cause, was_reached)) = left.iter().find_map(|contact| contact.failure()) {
+            let alike = left.extract_if(.., |one| one.failure() == Some((cause, was_reached)));
+            let mut hosts: Vec<_> = alike.map(|one| one.url.authority().to_owned()).collect();
+            hosts.sort();
+            hosts.dedup();
+            let hosts = match hosts.len().saturating_sub(MAX_NAMED) {
+                0 => hosts.join(", "),
+                more => format!("{} and {more} more", hosts[..MAX_NAMED].join(", ")),
+            };
+            texts.push(cause.explain(&hosts, was_reached));
+        }
+        (!texts.is_empty()).then(|| texts.join(". "))
+    }
+}
