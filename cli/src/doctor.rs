@@ -2,7 +2,8 @@
 //! problems come with their cause and a fix.
 //!
 //! ```text
-//! doctor --> machine     ports, disk, whether a closed port refuses
+//! doctor --> mirror      the running mirror, its settings and its view of registries
+//!        |--> machine     ports, disk, whether a closed port refuses
 //!        |--> state       what a running mirror lacks
 //!        |--> upstreams   each registry, its credentials, its rate limit, the clock
 //!        |--> runtimes    versions, mirror configuration
@@ -17,14 +18,18 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_proto::oci::ImageName;
-use darner_service::config::ProcessCommand;
-use darner_service::identity::local::{AUTHORITY, DIRECTORY};
+use darner_service::config::{self, ProcessCommand};
+use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
+use darner_service::shutdown::ProcessShutdown;
+use darner_service::telemetry::with_causes;
 
 mod fallback;
 mod finding;
 mod machine;
+mod mirror;
 mod proxies;
 mod runtimes;
 mod snapshotters;
@@ -33,18 +38,19 @@ mod tls;
 mod unpacking;
 mod upstreams;
 
+use crate::pull::{MirrorConnection, PullError};
 use crate::run::{self, OutputFormat, RoleArgs};
 use crate::setup::test_pull::{self, MirrorProbeError};
-use crate::setup::{HostRoot, RuntimeFamily};
-use crate::up::reachable;
+use crate::setup::{ContainerdAuthorities, HostRoot, RuntimeFamily, SetupOptions};
 use finding::{Finding, Level};
+use mirror::{FoundMirror, RegistryChecker};
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Exit status: 0 nothing is broken, 1 something is, 2 wrong usage or settings."
 )]
 pub(crate) struct Doctor {
-    /// The command that runs the mirror on this host
+    /// The command that runs the mirror on this host; a running mirror tells its own settings
     #[arg(default_value = "up")]
     role: DoctorRoleArg,
     /// An image to test the pull with, such as a private one; may be repeated [default:
@@ -76,15 +82,29 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
         DoctorRoleArg::Up => ProcessCommand::Up,
         DoctorRoleArg::Mirror => ProcessCommand::Mirror,
     };
-    let checked = match run::checked_settings(command, doctor.args.clone()) {
-        Ok(checked) => checked,
-        Err(status) => return status,
+    let sources = doctor.args.clone().sources();
+    let load = |command| config::check(command, &sources, |_| Vec::new());
+    let wrong_settings = |fault: config::ConfigError| {
+        run::say_lines(format_args!("{fault}"));
+        ExitCode::from(run::USAGE)
     };
+    // After `darner join` no file has the settings that a mirror needs. Those of `darner up` are enough to find it.
+    let (checked, fault) = match load(command) {
+        Ok(checked) => (checked, None),
+        Err(fault) => match load(ProcessCommand::Up) {
+            Ok(checked) => (checked, Some(fault)),
+            Err(_) => return wrong_settings(fault),
+        },
+    };
+    let found = FoundMirror::find(&checked.settings).await;
+    if let Some(fault) = fault.filter(|_| found.description.is_none()) {
+        return wrong_settings(fault);
+    }
     let warnings = crate::config::warnings(command, &checked).into_iter();
     let mut findings: Vec<_> = warnings
         .map(|found| Finding::warning("settings", "", found))
         .collect();
-    findings.extend(doctor.run_checks(command, &checked.settings).await);
+    findings.extend(doctor.run_checks(command, &checked.settings, &found).await);
     let text = match doctor.output {
         OutputFormat::Text => findings.iter().map(Finding::to_string).collect(),
         OutputFormat::Json => format!("{}\n", finding::json(&findings)),
@@ -96,66 +116,41 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     if broken { ExitCode::FAILURE } else { exit_code }
 }
 
-/// Checks that the mirror responds, over plain HTTP if it accepts that.
-async fn ping(settings: &Settings, mirror: &str) -> Result<(), MirrorProbeError> {
-    let registry = &settings.registry;
-    if !registry.tls || registry.listen.ip().is_loopback() {
-        return test_pull::ping(test_pull::MirrorEndpoint::plain(mirror)).await;
-    }
-    let directory = settings.data_dir.join(DIRECTORY);
-    let ca = std::fs::read_to_string(directory.join(AUTHORITY)).ok();
-    let url = mirror.replacen("http://", "https://", 1);
-    let mirror = test_pull::MirrorEndpoint {
-        url: &url,
-        ca: ca.as_deref(),
-    };
-    test_pull::ping(mirror).await
-}
-
-/// Whether the image's registry is not configured in the mirror.
-async fn is_unconfigured(mirror: &str, image: &ImageName) -> bool {
-    let known = test_pull::has_registry(
-        test_pull::MirrorEndpoint::plain(mirror),
-        &image.repository.registry,
-    )
-    .await;
-    matches!(known, Ok(false))
-}
-
 impl Doctor {
-    async fn run_checks(&self, command: ProcessCommand, settings: &Settings) -> Vec<Finding> {
-        let listen = reachable(settings.registry.listen);
+    async fn run_checks(
+        &self,
+        command: ProcessCommand,
+        given: &Settings,
+        found: &FoundMirror,
+    ) -> Vec<Finding> {
+        let listen = found.listen;
         let mirror = format!("http://{listen}");
         let host = HostRoot::new(self.root.clone());
-        let pinged = ping(settings, &mirror).await;
-        let is_up = pinged.is_ok();
-        let mut findings = vec![match pinged {
-            Ok(()) => Finding::ok("mirror", &mirror, "answers"),
-            Err(MirrorProbeError::Unreachable { why, .. }) => {
-                Finding::failure("mirror", &mirror, format!("does not answer: {why}"))
-                    .fix("start it: `darner up`, or `darner mirror` as a service")
+        let is_up = found.connection.is_some();
+        let mut options = SetupOptions::new(&mirror);
+        let settings = &match &found.description {
+            Some(description) => {
+                options.upstreams.clone_from(&description.registries);
+                description.settings.clone()
             }
-            Err(error) => Finding::failure("mirror", &mirror, error.to_string())
-                .fix("another program listens there; stop it, or set registry.listen"),
-        }];
-        findings.extend(machine::ports(command, settings, is_up));
+            None => HostSettings::of(command, given),
+        };
+        let mut findings = found.findings.clone();
+        findings.extend(machine::ports(settings, is_up));
         findings.extend(machine::advertised(settings));
         findings.push(machine::disk(settings));
         findings.extend(machine::closed_port(listen, is_up));
         if is_up {
             findings.extend(state::run_checks(settings).await);
         }
-        match &settings.runtimes.host_root {
+        match &settings.host_root {
             Some(root) if host.is_running() => {
-                findings.push(runtimes::of_node(root, settings, &mirror).await);
+                findings.push(runtimes::of_node(root, given, &settings.node, &mirror).await);
                 findings.extend(snapshotters::of_node(root));
             }
             _ => {
-                findings.extend(runtimes::run_checks(&host, &mirror));
-                let proxy = settings
-                    .proxy
-                    .listen
-                    .filter(|_| settings.proxy.authority.is_some());
+                findings.extend(runtimes::run_checks(&host, &options));
+                let proxy = settings.intercepting_proxy;
                 findings.extend(snapshotters::run_checks(&host, &mirror, proxy));
                 findings.extend(unpacking::run_checks(&host));
                 findings.extend(tls::run_checks(&host, settings, &mirror, is_up).await);
@@ -165,42 +160,62 @@ impl Doctor {
             findings.push(Finding::note("upstream", "", "not asked: --offline"));
             return findings;
         }
-        findings.extend(upstreams::run_checks(settings, &self.image).await);
-        if is_up {
-            findings.extend(self.round_trip(&mirror).await);
+        findings.extend(self.check_registries(given, found).await);
+        findings.extend(upstreams::open_repositories(settings));
+        if let Some(connection) = &found.connection {
+            findings.extend(self.round_trip(connection).await);
         }
         findings
     }
 
+    async fn check_registries(&self, given: &Settings, found: &FoundMirror) -> Vec<Finding> {
+        let checker = if let (Some(connection), Some(description)) =
+            (&found.connection, &found.description)
+        {
+            Ok(RegistryChecker::Mirror(connection, description))
+        } else {
+            let authorities = Some(ContainerdAuthorities::of_node(given));
+            darner_mirror::server::upstreams(
+                given,
+                authorities,
+                &MetricsRegistry::default(),
+                &ProcessShutdown::default(),
+            )
+            .map(|upstreams| RegistryChecker::Local(upstreams.into()))
+        };
+        match checker {
+            Ok(checker) => upstreams::run_checks(&checker, &self.image).await,
+            Err(error) => vec![
+                Finding::failure("upstream", "", with_causes(&error))
+                    .fix("correct the [[upstream]] of that name"),
+            ],
+        }
+    }
+
     /// Requests each image the way each kind of runtime does.
-    async fn round_trip(&self, mirror: &str) -> Vec<Finding> {
+    async fn round_trip(&self, mirror: &MirrorConnection) -> Vec<Finding> {
         let mut images = self.image.clone();
         if images.is_empty() {
             images.extend(test_pull::image());
         }
         let mut findings = Vec::new();
         for image in &images {
-            let probed = test_pull::ask(
-                test_pull::MirrorEndpoint::plain(mirror),
-                image,
-                &RuntimeFamily::ALL,
-            )
-            .await;
+            let probed = test_pull::ask(mirror, image, &RuntimeFamily::ALL).await;
             let subject = image.to_string();
             findings.push(match probed {
                 Ok(_) => Finding::ok("round-trip", subject, "the mirror has it for every runtime"),
-                Err(MirrorProbeError::Status { status, .. })
-                    if status.as_u16() == 404 && is_unconfigured(mirror, image).await =>
-                {
+                Err(_) if matches!(mirror.serves(&image.repository.registry).await, Ok(false)) => {
                     let registry = &image.repository.registry;
                     let found = format!("the mirror does not know the registry {registry}: it is pulled from directly");
                     Finding::failure("round-trip", subject, found).fix(upstreams::add_upstream_fix(registry))
                 }
-                Err(MirrorProbeError::Status { status, .. })
-                    if matches!(status.as_u16(), 401 | 403) =>
+                Err(MirrorProbeError::Refused(error)) if matches!(*error, PullError::Private { .. }) => {
+                    Finding::note("round-trip", subject, "private: anonymous requests get 401 Unauthorized")
+                }
+                Err(MirrorProbeError::Refused(error))
+                    if matches!(*error, PullError::Denied { .. } | PullError::TokenService { .. }) =>
                 {
-                    let found = format!("private: anonymous requests get {status}");
-                    Finding::note("round-trip", subject, found)
+                    Finding::note("round-trip", subject, error.full_message())
                 }
                 // The upstream checks already report that Docker Hub is unreachable.
                 Err(error) if self.image.is_empty() => {

@@ -3,14 +3,14 @@
 
 use std::process::ExitCode;
 
-use darner_mirror::server::MirrorServer;
+use darner_mirror::server::{MirrorProcess, MirrorServer};
 use darner_scheduler::server::BoundScheduler;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
 use darner_service::kubernetes::add_topology_labels;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
-use crate::setup::watch;
+use crate::setup::{ContainerdAuthorities, watch};
 use crate::up::address_of;
 
 /// Runs until a signal.
@@ -47,7 +47,19 @@ pub(crate) async fn serve(
     identity: ProcessIdentity,
 ) -> anyhow::Result<Vec<NamedListenAddress>> {
     let (settings, health, shutdown) = (&process.settings, &process.health, &process.shutdown);
-    let mirror = MirrorServer::bind(settings, &process.metrics, health, identity, shutdown).await?;
+    let around = MirrorProcess {
+        command: process.command,
+        authorities: Some(ContainerdAuthorities::of_node(settings)),
+    };
+    let mirror = MirrorServer::bind(
+        around,
+        settings,
+        &process.metrics,
+        health,
+        identity,
+        shutdown,
+    )
+    .await?;
     let bound = mirror.addresses();
     if let Some(registry) = address_of("registry", &bound) {
         watch::start(settings, registry, health, shutdown);

@@ -5,7 +5,7 @@
 //! reused, and partial ones are resumed.
 //!
 //! ```text
-//! run --> pull --> client   one request to the mirror
+//! run --> pull --> client   one request to the mirror, over `connection`
 //!          |--> manifests   what an image consists of, on which platform
 //!          |--> blob        one blob, by `crate::transfer`
 //!          |--> layout      the directory, changed through `locked_directory`
@@ -23,6 +23,7 @@ use reqwest::Url;
 
 mod blob;
 pub(crate) mod client;
+pub(crate) mod connection;
 mod error;
 mod layout;
 mod locked_directory;
@@ -31,12 +32,12 @@ pub(crate) mod progress;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::MANIFEST_TYPES;
+pub(crate) use connection::MirrorConnection;
 pub(crate) use error::PullError;
 pub(crate) use manifests::PullBlob;
 
 use crate::run::{result, say};
-use client::PullClient;
+use client::{PullClient, RegistryNaming};
 use layout::Layout;
 use manifests::PullImageContent;
 use progress::{PullEvent, PullObserver, PullProgress};
@@ -87,6 +88,17 @@ pub(crate) struct ImagePullRequest<'a> {
     pub(crate) ca: Option<&'a str>,
     pub(crate) output: &'a Path,
     pub(crate) choice: PlatformChoice,
+}
+
+impl ImagePullRequest<'_> {
+    fn client(&self) -> Result<PullClient, PullError> {
+        let mirror = MirrorConnection::new(self.via.as_str(), self.ca)?;
+        Ok(PullClient::new(
+            &mirror,
+            &self.image.repository,
+            RegistryNaming::Parameter,
+        ))
+    }
 }
 
 #[derive(Debug)]
@@ -165,7 +177,7 @@ async fn latest_commit(request: &ImagePullRequest<'_>) -> Result<Option<ImageNam
     let Some(branch) = Revision::of_repository(repository).filter(|it| !it.is_commit()) else {
         return Ok(None);
     };
-    let client = PullClient::new(request.via, request.ca, repository)?;
+    let client = request.client()?;
     let commit = branch.commit_in(&client.manifest(reference).await?.bytes);
     Ok(commit.as_ref().and_then(ImageName::of_model))
 }
@@ -193,7 +205,7 @@ async fn fill_layout(
         choice: request.choice.clone(),
         ..*request
     };
-    let client = PullClient::new(request.via, request.ca, &pinned.image.repository)?;
+    let client = pinned.client()?;
     let content = manifests::fetch(&client, layout, pinned, observer).await?;
     layout.keep();
     let PullImageContent { top, blobs } = &content;

@@ -92,7 +92,7 @@ impl RoleArgs {
         }
     }
 
-    fn sources(self) -> Sources {
+    pub(crate) fn sources(self) -> Sources {
         let mut flags: Vec<_> = self
             .set
             .iter()
@@ -112,7 +112,7 @@ impl RoleArgs {
 /// A process that has settings and a log, and nothing else yet.
 #[derive(Debug)]
 pub(crate) struct RoleProcess {
-    command: config::ProcessCommand,
+    pub(crate) command: config::ProcessCommand,
     sources: Sources,
     pub(crate) settings: Settings,
     pub(crate) metrics: MetricsRegistry,
@@ -273,6 +273,8 @@ impl RoleProcess {
         if let Some(key) = kubernetes::cluster_key(&self.settings).await {
             self.settings.identity.cluster_key = Some(key);
         }
+        // The mirror tells `darner doctor` the port that was actually bound.
+        self.settings.admin.listen.set_port(admin.port());
         let mut bound = start(self).await?;
         bound.push(("admin", admin));
         for (what, address) in &bound {
@@ -357,15 +359,7 @@ pub(crate) fn settings(
     command: config::ProcessCommand,
     args: RoleArgs,
 ) -> Result<Settings, ExitCode> {
-    checked_settings(command, args).map(|checked| checked.settings)
-}
-
-/// As [`settings`], with how they were understood.
-pub(crate) fn checked_settings(
-    command: config::ProcessCommand,
-    args: RoleArgs,
-) -> Result<CheckedSettings, ExitCode> {
-    load(command, &args.sources(), |_| Vec::new())
+    load(command, &args.sources(), |_| Vec::new()).map(|checked| checked.settings)
 }
 
 /// Finds the faults in the settings, and those that would prevent a start.

@@ -38,6 +38,7 @@ mod edit;
 mod error;
 mod file_kind;
 mod host;
+mod hosts_file;
 mod images;
 mod journal;
 mod node;
@@ -67,6 +68,7 @@ pub(crate) use journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
 pub(crate) use options::SetupOptions;
 pub(crate) use plan::{CA_FILE, HostView};
 pub(crate) use reload::ReloadMethod;
+pub(crate) use runtimes::containerd::authorities::ContainerdAuthorities;
 pub(crate) use runtimes::containerd::{self, HOSTS_FILE};
 pub(crate) use runtimes::docker::FILE as DAEMON;
 pub(crate) use runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
@@ -105,8 +107,8 @@ pub(crate) struct SetupArgs {
     /// Set up only the registries given with --registry
     #[arg(long, requires = "registry")]
     only: bool,
-    /// Also add the mirror to hosts.toml files that darner did not write; `darner teardown` removes
-    /// it again
+    /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same hosts;
+    /// `darner teardown` removes it again
     #[arg(long)]
     adopt: bool,
     /// Make containerd remove each layer once it is unpacked, so that only the mirror keeps a copy.
@@ -170,7 +172,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         Ok(ca) => ca,
         Err(error) => return print_report(output, Err(error)),
     };
-    let options = SetupOptions {
+    let mut options = SetupOptions {
         mirror: match ca {
             Some(_) => args.mirror.replacen("http://", "https://", 1),
             None => args.mirror,
@@ -179,6 +181,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         registries: args.registry,
         only: args.only,
         adopt: args.adopt,
+        upstreams: Vec::new(),
         discard_unpacked_layers: args.discard_unpacked_layers,
         runtime_content: !args.no_runtime_content,
     };
@@ -188,6 +191,9 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         (None, false) if !session.is_of_running_host() => None,
         (None, false) => Some(test_pull::Probe::default_for(&options)),
     };
+    if options.adopt || session.has_adopted() || (session.is_of_running_host() && probe.is_some()) {
+        options.ask_for_upstreams().await;
+    }
     print_report(
         output,
         session.set_up(&runtimes, &options, probe.as_ref()).await,

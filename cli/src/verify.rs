@@ -16,12 +16,10 @@ use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
 use crate::pull::progress::{FOREIGN, PullEvent, PullObserver};
-use crate::pull::{self, PlatformChoice, Pulled, client};
+use crate::pull::{self, MirrorConnection, PlatformChoice, Pulled, client};
 use crate::run::{OutputFormat, result, say, temporary_directory};
 use crate::transfer::TransferEvent;
 
-/// A scheduler answers within a second, but gets several requests at once.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_BLOBS: usize = 8;
 /// The source of a blob whose response does not name one. It is a value of `-o json`.
 const NO_SOURCE: &str = "not told";
@@ -220,16 +218,12 @@ impl VerifyObserver {
 impl VerifyReport {
     /// Only a mirror on this machine reports holders.
     async fn fetch_holders(&mut self, via: &Url) {
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .timeout(REQUEST_TIMEOUT);
-        let Ok(http) = http.build() else { return };
+        let Ok(mirror) = MirrorConnection::new(via.as_str(), None) else {
+            return;
+        };
         let requests = self.blobs.iter().map(async |blob| {
-            let mut url = via.clone();
-            url.set_path(&format!("/holders/{}", blob.digest));
-            let response = http.get(url).send().await.ok()?;
-            let response = response.error_for_status().ok()?;
-            serde_json::from_slice(&response.bytes().await.ok()?).ok()
+            let path = format!("/holders/{}", blob.digest);
+            mirror.json(&path, mirror.local(&path)).await.ok()
         });
         let held: Vec<Option<VerifiedBlobHolders>> = stream::iter(requests)
             .buffered(MAX_CONCURRENT_BLOBS)

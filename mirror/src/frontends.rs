@@ -6,6 +6,7 @@
 
 pub(crate) mod accounting;
 pub(crate) mod clients;
+pub mod diagnosis;
 pub mod files;
 pub(crate) mod imports;
 pub(crate) mod models;

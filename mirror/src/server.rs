@@ -10,6 +10,7 @@ use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
 use darner_proto::piece_map::PieceSigner;
 use darner_proto::scheduler::Lease;
+use darner_service::config::ProcessCommand;
 use darner_service::directory::orders::Orders;
 use darner_service::directory::{Directory, DirectoryError};
 use darner_service::health::{HealthPart, ProcessHealth};
@@ -51,7 +52,7 @@ use crate::frontends::registry::RegistryError;
 use crate::http_server::ListenMetrics;
 use crate::sources::bandwidth::Bandwidth;
 use crate::sources::swarm::{PeerError, Peers, PortCheck, SwarmHandle};
-use crate::sources::upstream::{UpstreamError, Upstreams};
+use crate::sources::upstream::{RuntimeAuthorities, UpstreamError, Upstreams};
 
 mod check;
 mod clients;
@@ -89,6 +90,22 @@ pub struct MirrorServer {
     listening: ListenMetrics,
     part: HealthPart,
     shutdown: ProcessShutdown,
+}
+
+/// What a mirror learns from the process that it is part of.
+#[derive(Debug)]
+pub struct MirrorProcess {
+    pub command: ProcessCommand,
+    pub authorities: Option<Arc<dyn RuntimeAuthorities>>,
+}
+
+impl Default for MirrorProcess {
+    fn default() -> Self {
+        Self {
+            command: ProcessCommand::Mirror,
+            authorities: None,
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -149,6 +166,7 @@ pub enum MirrorStartError {
 impl MirrorServer {
     /// Opens the store, binds all listeners and starts to connect to the schedulers.
     pub async fn bind(
+        process: MirrorProcess,
         settings: &Settings,
         metrics: &MetricsRegistry,
         health: &ProcessHealth,
@@ -159,7 +177,8 @@ impl MirrorServer {
         let store = open_store(settings, metrics).await?;
         let known_imports = KnownImports::open(&settings.data_dir, &store)?;
         let bandwidth = Bandwidth::new(&settings.limits, metrics);
-        let upstreams = upstreams(settings, metrics, shutdown)?.limited(bandwidth.clone());
+        let upstreams =
+            upstreams(settings, process.authorities, metrics, shutdown)?.limited(bandwidth.clone());
         let signer = signer(settings)?;
         let (listener, pieces_address) = listen_for_peers(settings).await?;
         let me = host(settings, pieces_address, &signer).await?;
@@ -222,8 +241,16 @@ impl MirrorServer {
             &imports.known,
             content.pulls(),
         );
-        let clients =
-            ClientListeners::bind(settings, &content, &parts, &scanner, &imports, metrics).await?;
+        let clients = ClientListeners::bind(
+            process.command,
+            settings,
+            &content,
+            &parts,
+            &scanner,
+            &imports,
+            metrics,
+        )
+        .await?;
         let serving = serving(
             settings,
             (&downloads, &parts),
@@ -391,13 +418,15 @@ fn remover(
     Remover::new(store.clone(), private, directory.orders().clone())
 }
 
-fn upstreams(
+/// The registries of a mirror with these settings, before the manager adds its own.
+pub fn upstreams(
     settings: &Settings,
+    authorities: Option<Arc<dyn RuntimeAuthorities>>,
     metrics: &MetricsRegistry,
     shutdown: &ProcessShutdown,
 ) -> Result<Upstreams, MirrorStartError> {
     figures::report_open_repositories(&settings.upstreams, metrics);
-    let upstreams = Upstreams::new(&settings.upstreams, metrics, shutdown);
+    let upstreams = Upstreams::beside_runtime(&settings.upstreams, authorities, metrics, shutdown);
     let role = settings.mirror.role;
     let mut upstreams = upstreams.and_then(|all| all.with_clouds(role));
     if settings.registry.serves_unnamed(role) {

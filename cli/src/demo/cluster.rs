@@ -128,6 +128,7 @@ impl DemoCluster {
         settings.pieces.advertise = Some(link.address().to_string());
         let identity = base.identity(&settings, role, &part.shutdown).await?;
         let mirror = MirrorServer::bind(
+            Default::default(),
             &settings,
             &part.metrics,
             &part.health,

@@ -6,9 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use darner_service::config::{ProcessCommand, listeners};
+use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_service::listener::try_bind;
-use darner_service::settings::Settings;
 
 use super::finding::Finding;
 
@@ -19,13 +18,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// With less, a common image does not fit.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
-/// Every port that a process of `command` listens on.
-pub(super) fn ports(command: ProcessCommand, settings: &Settings, is_up: bool) -> Vec<Finding> {
-    let ports = listeners(command, settings).into_iter();
+/// Every port that the mirror's process listens on.
+pub(super) fn ports(settings: &HostSettings, is_up: bool) -> Vec<Finding> {
+    let ports = settings.listeners.iter();
     // Port 0 means any free port, so it needs no check.
     let fixed = ports.filter(|(_, address)| address.port() != 0);
     fixed
-        .map(|(setting, address)| port(setting, address, is_up))
+        .map(|(setting, address)| port(setting, *address, is_up))
         .collect()
 }
 
@@ -52,8 +51,8 @@ fn port(setting: &str, address: SocketAddr, is_up: bool) -> Finding {
 }
 
 /// Warns if the address advertised to other nodes does not belong to this host.
-pub(super) fn advertised(settings: &Settings) -> Option<Finding> {
-    let advertised = settings.pieces.advertise.as_deref()?;
+pub(super) fn advertised(settings: &HostSettings) -> Option<Finding> {
+    let advertised = settings.advertise.as_deref()?;
     let address: SocketAddr = advertised.parse().ok()?;
     let bound = try_bind((address.ip(), 0).into());
     let is_elsewhere = bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
@@ -100,7 +99,7 @@ pub(super) fn closed_port(listen: SocketAddr, is_up: bool) -> Option<Finding> {
 }
 
 /// The file system of the data directory, or of where it is to be made.
-pub(super) fn disk(settings: &Settings) -> Finding {
+pub(super) fn disk(settings: &HostSettings) -> Finding {
     let data_dir = &settings.data_dir;
     let subject = data_dir.display().to_string();
     let existing = data_dir.ancestors().find(|path| path.exists());
@@ -123,7 +122,7 @@ pub(super) fn disk(settings: &Settings) -> Finding {
     if (free as f64) < size as f64 * LOW_FREE_RATIO {
         return Finding::warning("disk", subject, free_text).fix(fix);
     }
-    match settings.store.capacity {
+    match settings.capacity {
         Some(capacity) if capacity > size => {
             let capacity = ByteSize(capacity);
             let found = format!("{free_text}, and [store] capacity is {capacity}");

@@ -21,10 +21,10 @@ const REFUSED: &str =
     "do as the message says; until then `darner setup` leaves this runtime as it is";
 
 /// The runtime of the node whose files a pod has below `root`.
-pub(super) async fn of_node(root: &Path, settings: &Settings, mirror: &str) -> Finding {
+pub(super) async fn of_node(root: &Path, settings: &Settings, node: &str, mirror: &str) -> Finding {
     let api = KubernetesApi::of(&settings.gossip);
     let status = if api.has_account() {
-        node_status(&api, settings.node.id.as_str()).await.ok()
+        node_status(&api, node).await.ok()
     } else {
         None
     };
@@ -37,7 +37,7 @@ pub(super) async fn of_node(root: &Path, settings: &Settings, mirror: &str) -> F
     }
 }
 
-pub(super) fn run_checks(host: &HostRoot, mirror: &str) -> Vec<Finding> {
+pub(super) fn run_checks(host: &HostRoot, options: &SetupOptions) -> Vec<Finding> {
     let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
     let journal = match records.load() {
         Ok(journal) => journal,
@@ -61,7 +61,7 @@ pub(super) fn run_checks(host: &HostRoot, mirror: &str) -> Vec<Finding> {
         journal: &journal,
     };
     for runtime in RuntimeFamily::ALL {
-        findings.extend(check_runtime(view, runtime, mirror));
+        findings.extend(check_runtime(view, runtime, options));
     }
     if !findings.iter().any(|finding| finding.check == "runtime") {
         let none = Finding::note("runtime", "", "none was found on this host");
@@ -75,18 +75,16 @@ pub(super) fn run_checks(host: &HostRoot, mirror: &str) -> Vec<Finding> {
     findings
 }
 
-fn check_runtime(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Vec<Finding> {
-    let options = SetupOptions {
-        mirror: mirror.to_owned(),
-        registries: Vec::new(),
-        only: false,
-        adopt: false,
-        discard_unpacked_layers: false,
-        runtime_content: false,
-        ca: None,
-    };
+fn check_runtime(
+    view: HostView<'_>,
+    runtime: RuntimeFamily,
+    options: &SetupOptions,
+) -> Vec<Finding> {
+    let mirror = options.mirror.as_str();
     let entries: Vec<_> = entries_of(view.journal, runtime).collect();
-    let found = match runtime.find(view, &options) {
+    // A file that was written by hand may name the mirror with TLS.
+    let with_tls = |fault| runtime.find(view, &secured(options)).map_err(|_| fault);
+    let found = match runtime.find(view, options).or_else(with_tls) {
         Ok(None) => return Vec::new(),
         Ok(Some(found)) => found,
         Err(fault) => {
@@ -101,7 +99,7 @@ fn check_runtime(view: HostView<'_>, runtime: RuntimeFamily, mirror: &str) -> Ve
     let programs = programs(&found);
     let subject = format!("{runtime}{programs}");
     let mut findings = if entries.is_empty() {
-        vec![check_manual_setup(view, &found, &options, subject)]
+        vec![check_manual_setup(view, &found, options, subject)]
     } else {
         check_written_files(view, &entries, mirror, &subject)
     };
@@ -163,10 +161,6 @@ fn check_manual_setup(
         let found = format!("knows the mirror for {registries}, set up by hand");
         return Finding::ok("runtime", subject, found);
     }
-    let secured = SetupOptions {
-        mirror: format!("https://{}", address(&options.mirror)),
-        ..options.clone()
-    };
     let by_hand = || {
         Finding::ok(
             "runtime",
@@ -176,13 +170,20 @@ fn check_manual_setup(
     };
     match view.plan(found.runtime.name(), &found.targets, &options.mirror) {
         Ok(plan) if plan.changes.is_empty() => by_hand(),
-        _ if names(view, found.runtime, &secured) => by_hand(),
+        _ if names(view, found.runtime, &secured(options)) => by_hand(),
         Ok(_) => Finding::warning("runtime", subject, "does not pull through the mirror")
             .fix("`darner setup`; --dry-run shows what that would change"),
         Err(faults) => {
             let faults: Vec<_> = faults.iter().map(|fault| with_causes(fault)).collect();
             Finding::failure("runtime", subject, faults.join("\n")).fix(REFUSED)
         }
+    }
+}
+
+fn secured(options: &SetupOptions) -> SetupOptions {
+    SetupOptions {
+        mirror: format!("https://{}", address(&options.mirror)),
+        ..options.clone()
     }
 }
 

@@ -1,17 +1,15 @@
 //! Reports what the running mirror says it lacks: schedulers, the manager, other members, a store.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use darner_service::settings::Settings;
-use darner_service::telemetry::with_causes;
+use darner_mirror::frontends::diagnosis::HostSettings;
 use serde::Deserialize;
 
 use super::finding::Finding;
+use crate::pull::connection::read_json;
+use crate::pull::{MirrorConnection, PullError};
+use crate::setup::test_pull::MirrorProbeError;
 use crate::up::reachable;
-
-/// The request is local and is answered from memory.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The admin listener's `/readyz` response, by component.
 #[derive(Debug, Default, Deserialize)]
@@ -20,25 +18,25 @@ struct ReadyzResponse {
     degraded: BTreeMap<String, String>,
 }
 
-pub(super) async fn run_checks(settings: &Settings) -> Vec<Finding> {
-    let admin = reachable(settings.admin.listen);
-    match fetch_readyz(&format!("http://{admin}/readyz")).await {
+pub(super) async fn run_checks(settings: &HostSettings) -> Vec<Finding> {
+    let admin = reachable(settings.admin);
+    match fetch_readyz(&format!("http://{admin}")).await {
         Ok(state) => findings(state),
         Err(error) => {
-            let found = format!("not asked at admin.listen {admin}: {}", with_causes(&error));
+            let found = format!(
+                "not asked at admin.listen {admin}: {}",
+                MirrorProbeError::from(error)
+            );
             let fix = "give this command the settings that the mirror runs with";
             vec![Finding::note("state", "", found).fix(fix)]
         }
     }
 }
 
-async fn fetch_readyz(url: &str) -> reqwest::Result<ReadyzResponse> {
-    let client = reqwest::Client::builder()
-        .no_proxy()
-        .timeout(REQUEST_TIMEOUT);
-    let response = client.build()?.get(url).send().await;
-    let response = response.map_err(reqwest::Error::without_url)?;
-    response.json().await.map_err(reqwest::Error::without_url)
+async fn fetch_readyz(admin: &str) -> Result<ReadyzResponse, PullError> {
+    let path = "/readyz";
+    let admin = MirrorConnection::new(admin, None)?;
+    read_json(path, admin.send(path, admin.local(path)).await?).await
 }
 
 fn findings(state: ReadyzResponse) -> Vec<Finding> {

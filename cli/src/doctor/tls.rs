@@ -4,12 +4,13 @@
 use std::fs;
 use std::path::Path;
 
+use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};
-use darner_service::settings::Settings;
 
 use super::finding::Finding;
 use super::runtimes::address;
-use crate::setup::test_pull::{self, MirrorEndpoint};
+use crate::pull::MirrorConnection;
+use crate::setup::test_pull::MirrorProbeError;
 use crate::setup::{CA_FILE, HostRoot, JOURNAL, JournalDirectory};
 
 const SETUP: &str = "`darner setup --tls`";
@@ -17,7 +18,7 @@ const SETUP: &str = "`darner setup --tls`";
 /// Checks the TLS setup for the mirror at `mirror`, which may be down.
 pub(super) async fn run_checks(
     host: &HostRoot,
-    settings: &Settings,
+    settings: &HostSettings,
     mirror: &str,
     is_up: bool,
 ) -> Vec<Finding> {
@@ -27,7 +28,7 @@ pub(super) async fn run_checks(
     let mirrors = || journal.files.values().map(|entry| entry.mirror.as_str());
     let secured = mirrors().any(|mirror| mirror.starts_with("https://"));
     let plain = mirrors().any(|mirror| mirror.starts_with("http://"));
-    if !settings.registry.tls {
+    if !settings.has_tls {
         return without_tls(mirror, secured, plain);
     }
     let path = settings.data_dir.join(DIRECTORY).join(AUTHORITY);
@@ -85,11 +86,8 @@ fn without_tls(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
 /// Checks that the mirror's certificate is signed by the CA that runtimes trust.
 async fn check_certificate(mirror: &str, authority: &str) -> Finding {
     let url = format!("https://{}", address(mirror));
-    let endpoint = MirrorEndpoint {
-        url: &url,
-        ca: Some(authority),
-    };
-    match test_pull::ping(endpoint).await {
+    let pinged = async { MirrorConnection::new(&url, Some(authority))?.ping().await }.await;
+    match pinged.map_err(MirrorProbeError::from) {
         Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its authority"),
         Err(error) => Finding::failure("tls", url, error.to_string())
             .fix("what listens there is another mirror, or none; start this one again"),

@@ -1,78 +1,91 @@
-//! Checks the registries with the mirror's own client: reachability, credentials and remaining rate limit. Also
-//! compares the clock with theirs.
+//! Judges the mirror's checks of its registries: reachability, credentials, the remaining rate limit and the clock.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use darner_mirror::sources::upstream::{
-    Access, Upstream, UpstreamError, UpstreamErrorKind, Upstreams,
+use darner_mirror::frontends::diagnosis::{HostSettings, MAX_CONCURRENT_CHECKS};
+use darner_mirror::sources::upstream::diagnosis::{
+    CheckFault, CheckFaultKind, RegistryCheck, RegistryDescription,
 };
-use darner_proto::id::Role;
-use darner_proto::name::{Reference, RegistryName, RepositoryName};
+use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
-use darner_service::cloud;
-use darner_service::config::{HUB, KNOWN, of_unlisted};
-use darner_service::metrics::MetricsRegistry;
-use darner_service::settings::{self, Settings};
-use darner_service::shutdown::ProcessShutdown;
-use darner_service::telemetry::with_causes;
-use futures_util::future::join_all;
-use reqwest::header::DATE;
-use reqwest::{StatusCode, Url};
-use tokio::time::timeout;
+use darner_service::config::{HUB, KNOWN};
+use futures_util::stream::{self, StreamExt as _};
+use reqwest::StatusCode;
 
 use super::finding::{Finding, Level};
+use super::mirror::RegistryChecker;
+use crate::setup::test_pull;
 
-/// Longer than clients of the mirror are kept waiting.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Short, because the date of one registry is enough.
-const DATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Signed tokens and certificates are good for minutes; a request takes seconds.
 const WARNING_SKEW: Duration = Duration::from_secs(30);
 const FAILURE_SKEW: Duration = Duration::from_secs(300);
 /// With fewer requests left, a rollout may not get through.
 const LOW_RATE_LIMIT: u64 = 20;
-/// The image to probe with. Any registry can answer 404 for it, and Docker Hub has it.
-const PROBE: (&str, &str) = ("library/hello-world", "latest");
 
-/// Checks all registries concurrently. Built-in ones may be unreachable without harm.
-pub(super) async fn run_checks(settings: &Settings, images: &[ImageName]) -> Vec<Finding> {
-    let metrics = MetricsRegistry::default();
-    let upstreams = Upstreams::new(&settings.upstreams, &metrics, &ProcessShutdown::default());
-    let (role, serves_unnamed) = (
-        settings.mirror.role,
-        settings.registry.serves_unnamed(settings.mirror.role),
-    );
-    let upstreams = upstreams.and_then(|all| all.with_clouds(role));
-    let upstreams = match upstreams.and_then(|all| {
-        if serves_unnamed {
-            all.with_unnamed(role)
-        } else {
-            Ok(all)
+/// Checks the given images, and whether each other registry responds at all. Built-in ones may be unreachable without harm.
+pub(super) async fn run_checks(
+    checker: &RegistryChecker<'_>,
+    images: &[ImageName],
+) -> Vec<Finding> {
+    let probes = probes(&checker.registries(), images);
+    let checks = stream::iter(probes.iter().chain(images))
+        .map(async |image| (image, checker.check(image).await));
+    let checks: Vec<_> = checks.buffered(MAX_CONCURRENT_CHECKS).collect().await;
+    let findings = checks.iter().map(|(image, check)| {
+        let registry = &image.repository.registry;
+        match check {
+            Ok(Some(check)) if images.contains(image) => image_finding(check, image),
+            Ok(Some(check)) => registry_finding(check),
+            Ok(None) => Finding::failure(
+                "upstream",
+                registry.as_str(),
+                "is not configured, so it is never asked",
+            )
+            .fix(add_upstream_fix(registry)),
+            Err(error) => Finding::failure("upstream", registry.as_str(), error.full_message()),
         }
-    }) {
-        Ok(upstreams) => upstreams,
-        Err(error) => {
-            return vec![
-                Finding::failure("upstream", "", with_causes(&error))
-                    .fix("correct the [[upstream]] of that name"),
-            ];
-        }
-    };
-    let configured = named(&settings.upstreams, images, serves_unnamed).into_iter();
-    let configured = configured.filter_map(|(name, given)| Some((given, upstreams.get(&name)?)));
-    let configured: Vec<_> = configured.collect();
-    let probes = configured.iter();
-    let probes = probes.map(|(given, upstream)| check_upstream(given, upstream, images));
-    let mut findings: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
+    });
+    let mut findings = findings.collect();
     merge_unreachable(&mut findings);
-    if !serves_unnamed {
-        findings.extend(unconfigured(&settings.upstreams, images));
-    }
-    findings.extend(settings.upstreams.iter().filter_map(open_repositories));
-    findings.extend(left(&metrics.encode().unwrap_or_default()));
-    findings.push(clock(configured.iter().map(|(_, upstream)| upstream.api())).await);
+    let done = || {
+        checks
+            .iter()
+            .filter_map(|(_, check)| check.as_ref().ok()?.as_ref())
+    };
+    let left: BTreeMap<_, _> = done()
+        .filter_map(|it| Some((&it.registry.name, it.requests_left?)))
+        .collect();
+    findings.extend(
+        left.into_iter()
+            .map(|(registry, left)| rate_limit(registry, left)),
+    );
+    findings.push(match done().filter_map(|it| it.skew_seconds).min() {
+        Some(seconds) => skewed(Duration::from_secs(seconds)),
+        None => Finding::note("clock", "", "not compared: no registry sent a Date header"),
+    });
     findings
+}
+
+/// An image for each registry that has none in `images`. Docker Hub has it, and any other registry can answer 404.
+fn probes(registries: &[RegistryDescription], images: &[ImageName]) -> Vec<ImageName> {
+    // Most clusters need no models: the hub is checked only if its settings were changed.
+    let registries = registries
+        .iter()
+        .filter(|it| (it.name.as_str(), it.url.as_str()) != HUB);
+    let names = registries.filter_map(|it| it.name.parse::<RegistryName>().ok());
+    names
+        .filter(|name| {
+            images
+                .iter()
+                .all(|image| image.repository.registry != *name)
+        })
+        .filter_map(|registry| {
+            let mut image = test_pull::image()?;
+            image.repository.registry = registry;
+            Some(image)
+        })
+        .collect()
 }
 
 /// Merges the warnings about unreachable registries into one. Without internet, every built-in registry has one.
@@ -103,229 +116,108 @@ pub(super) fn add_upstream_fix(registry: &RegistryName) -> String {
     )
 }
 
-/// The registries named in the settings, or by an image that the mirror would serve.
-fn named(
-    upstreams: &[settings::UpstreamSettings],
-    images: &[ImageName],
-    serves_unnamed: bool,
-) -> BTreeMap<RegistryName, settings::UpstreamSettings> {
-    // Most clusters need no models: the hub is checked only if its settings were changed.
-    let is_set =
-        |given: &&settings::UpstreamSettings| (given.name.as_str(), given.url.as_str()) != HUB;
-    let listed = upstreams.iter().filter(is_set);
-    let listed = listed.filter_map(|given| given.name.single_registry());
-    let names = listed.chain(images.iter().map(|image| image.repository.registry.clone()));
-    names
-        .filter_map(|name| {
-            let unnamed = || serves_unnamed.then(|| of_unlisted(Role::Mirror).of(&name));
-            Some((
-                name.clone(),
-                settings_of(upstreams, &name).or_else(unnamed)?,
-            ))
-        })
-        .collect()
+pub(super) fn open_repositories(settings: &HostSettings) -> impl Iterator<Item = Finding> {
+    settings.open_repositories.iter().map(|(registry, names)| {
+        let found = format!("every client of this node may read {}", names.join(", "));
+        Finding::note("upstream", registry, found)
+    })
 }
 
-/// The settings that apply to a registry; `None` if it is neither configured nor built in.
-fn settings_of(
-    upstreams: &[settings::UpstreamSettings],
-    name: &RegistryName,
-) -> Option<settings::UpstreamSettings> {
-    let covering = upstreams.iter().filter(|given| given.name.covers(name));
-    match covering.max_by_key(|given| given.name.specificity()) {
-        Some(closest) => Some(closest.of(name)),
-        None => cloud::is_registry(name.as_str()).then(|| of_unlisted(Role::Mirror).of(name)),
-    }
+fn subject(registry: &RegistryDescription) -> String {
+    format!("{} ({})", registry.name, registry.url)
 }
 
-fn open_repositories(given: &settings::UpstreamSettings) -> Option<Finding> {
-    let names = given.open_repositories.join(", ");
-    let found = format!("every client of this node may read {names}");
-    (!names.is_empty()).then(|| Finding::note("upstream", subject(given), found))
-}
-
-/// Whether it is a built-in registry with its default URL and no credentials.
-fn is_built_in(given: &settings::UpstreamSettings) -> bool {
-    let (name, url) = (given.name.as_str(), given.url.as_str());
-    KNOWN.contains(&(name, url)) && !given.has_credentials()
-}
-
-/// Checks one registry: the given images, or else whether it responds at all.
-async fn check_upstream(
-    given: &settings::UpstreamSettings,
-    upstream: &Upstream,
-    images: &[ImageName],
-) -> Vec<Finding> {
-    let own_images = images
-        .iter()
-        .filter(|image| image.repository.registry == *upstream.name());
-    let mut findings = Vec::new();
-    for image in own_images {
-        let (repository, reference) = (&image.repository.name, &image.reference);
-        let response = head(upstream, repository, reference).await;
-        let is_there = matches!(response, Some(Ok(())));
-        findings.push(match refused(given, upstream, repository).await {
-            Some(error) if is_there => credentials_finding(given, image, &error),
-            _ => image_finding(given, image, response),
-        });
-    }
-    if findings.is_empty() {
-        let (repository, tag) = PROBE;
-        let (Ok(repository), Ok(tag)) = (repository.parse(), tag.parse()) else {
-            return findings;
-        };
-        let response = head(upstream, &repository, &Reference::Tag(tag)).await;
-        let mut finding = registry_finding(given, response);
-        if finding.level == Level::Ok
-            && let Ok(status) = upstream.ping().await
-        {
-            // Any HTTP server answers 404 for the probe, so check `/v2/` too.
-            finding = ping_finding(given, &upstream.api(), status).unwrap_or(finding);
-        }
-        findings.push(finding);
-    }
-    findings
-}
-
-/// `None` on timeout.
-type UpstreamProbeResult = Option<Result<(), UpstreamError>>;
-
-async fn head(
-    upstream: &Upstream,
-    repository: &RepositoryName,
-    reference: &Reference,
-) -> UpstreamProbeResult {
-    let head = upstream.head_manifest(repository, reference, Access::Configured);
-    let response = timeout(REQUEST_TIMEOUT, head).await.ok()?;
-    Some(response.map(drop))
-}
-
-/// The error, if the configured credentials do not work. Reading a public image would not reveal it.
-async fn refused(
-    given: &settings::UpstreamSettings,
-    upstream: &Upstream,
-    repository: &RepositoryName,
-) -> Option<UpstreamError> {
-    let credential = upstream.own_credential(repository);
-    let credential = given.has_credentials().then_some(credential)?;
-    timeout(REQUEST_TIMEOUT, credential).await.ok()?.err()
-}
-
-fn credentials_finding(
-    given: &settings::UpstreamSettings,
-    image: &ImageName,
-    error: &UpstreamError,
-) -> Finding {
-    let found = format!(
-        "has {image} without credentials, but {}",
-        with_causes(error)
-    );
-    Finding::warning("upstream", subject(given), found).fix(
-        "correct the credentials of the [[upstream]]: private images and higher limits need them",
-    )
-}
-
-fn subject(given: &settings::UpstreamSettings) -> String {
-    format!("{} ({})", given.name, given.url)
-}
-
-fn image_finding(
-    given: &settings::UpstreamSettings,
-    image: &ImageName,
-    response: UpstreamProbeResult,
-) -> Finding {
-    let subject = subject(given);
-    let Some(response) = response else {
-        return unreachable(Finding::failure("upstream", subject, timeout_message()));
-    };
-    let with = if given.has_credentials() {
+fn image_finding(check: &RegistryCheck, image: &ImageName) -> Finding {
+    let subject = subject(&check.registry);
+    let with = if check.used_credentials {
         "with the configured credentials"
     } else {
         "without credentials"
     };
-    let Err(error) = response else {
-        return Finding::ok("upstream", subject, format!("has {image}, read {with}"));
+    let CheckFault { kind, message } = match (&check.fault, &check.credentials_fault) {
+        (Some(fault), _) => fault,
+        (None, None) => {
+            return Finding::ok("upstream", subject, format!("has {image}, read {with}"));
+        }
+        (None, Some(why)) => {
+            let found = format!("has {image} without credentials, but {why}");
+            let fix = "correct the credentials of the [[upstream]]: private images and higher limits need them";
+            return Finding::warning("upstream", subject, found).fix(fix);
+        }
     };
-    let found = format!("{image}, asked {with}: {}", with_causes(&error));
-    let failed = Finding::failure("upstream", subject, found);
-    match error.kind() {
-        UpstreamErrorKind::Denied if !error.is_about_credentials() => misconfigured(failed),
-        // Normal for private images: each client brings its own credentials.
-        UpstreamErrorKind::Denied if !given.has_credentials() => Finding::note(
-            "upstream",
-            failed.subject,
-            format!("{}; callers with credentials of their own get it", failed.found),
-        ),
-        UpstreamErrorKind::Denied => failed.fix(
+    let found = format!("{image}, asked {with}: {message}");
+    let failed = Finding::failure("upstream", &subject, &found);
+    match kind {
+        CheckFaultKind::Denied if check.used_credentials => failed.fix(
             "correct the credentials of the [[upstream]]; callers with credentials of their own get it \
              nevertheless",
         ),
-        UpstreamErrorKind::NotFound => failed.fix("check the spelling of the image"),
-        _ if error.is_of_own_credentials() => misconfigured(failed),
-        UpstreamErrorKind::Unavailable => unreachable(failed),
-        UpstreamErrorKind::Invalid => misconfigured(failed),
+        CheckFaultKind::Denied | CheckFaultKind::NotFound if check.registry.has_credentials && !check.used_credentials => {
+            Finding::note("upstream", subject, found).fix("run this as root to try the mirror's credentials")
+        }
+        // Normal for private images: each client brings its own credentials.
+        CheckFaultKind::Denied => Finding::note("upstream", subject, format!("{found}; callers with credentials of their own get it")),
+        CheckFaultKind::NotFound => failed.fix("check the spelling of the image"),
+        CheckFaultKind::Unreachable => unreachable(failed),
+        CheckFaultKind::Misconfigured => misconfigured(failed),
     }
 }
 
-fn registry_finding(given: &settings::UpstreamSettings, response: UpstreamProbeResult) -> Finding {
-    let subject = subject(given);
-    let found = match response {
-        None => timeout_message(),
-        Some(Ok(())) => return Finding::ok("upstream", subject, "answers"),
-        Some(Err(error)) => match error.kind() {
-            UpstreamErrorKind::NotFound => return Finding::ok("upstream", subject, "answers"),
-            UpstreamErrorKind::Denied if !error.is_about_credentials() => {
-                return misconfigured(unusable(given, with_causes(&error)));
-            }
-            UpstreamErrorKind::Denied if !given.has_credentials() => {
-                return Finding::ok("upstream", subject, "answers, and asks for credentials");
-            }
-            UpstreamErrorKind::Denied => {
-                let found = format!("answers, and refuses: {}", with_causes(&error));
-                return Finding::warning("upstream", subject, found)
-                    .fix("name an image that the credentials may read with --image, to be sure");
-            }
-            UpstreamErrorKind::Unavailable if !error.is_of_own_credentials() => with_causes(&error),
-            UpstreamErrorKind::Invalid | UpstreamErrorKind::Unavailable => {
-                return misconfigured(unusable(given, with_causes(&error)));
-            }
-        },
+fn registry_finding(check: &RegistryCheck) -> Finding {
+    let registry = &check.registry;
+    let found = match check
+        .fault
+        .as_ref()
+        .map(|fault| (fault.kind, &fault.message))
+    {
+        None | Some((CheckFaultKind::NotFound, _)) => "answers",
+        Some((CheckFaultKind::Denied, _)) if !check.used_credentials => {
+            "answers, and asks for credentials"
+        }
+        Some((CheckFaultKind::Denied, why)) => {
+            return Finding::warning(
+                "upstream",
+                subject(registry),
+                format!("answers, and refuses: {why}"),
+            )
+            .fix("name an image that the credentials may read with --image, to be sure");
+        }
+        Some((CheckFaultKind::Unreachable, why)) => return unreachable(unusable(registry, why)),
+        Some((CheckFaultKind::Misconfigured, why)) => {
+            return misconfigured(unusable(registry, why));
+        }
     };
-    unreachable(unusable(given, found))
+    // Any HTTP server answers 404 for the probe, so check `/v2/` too.
+    let status = check
+        .ping_status
+        .and_then(|status| StatusCode::from_u16(status).ok());
+    let wrong = status.and_then(|status| ping_finding(registry, status));
+    wrong.unwrap_or_else(|| Finding::ok("upstream", subject(registry), found))
 }
 
-/// A built-in registry may be unused, so a problem with it is only a warning.
-fn unusable(given: &settings::UpstreamSettings, found: String) -> Finding {
-    if is_built_in(given) {
-        Finding::warning("upstream", subject(given), found)
+/// A built-in registry with its default URL and no credentials may be unused, so a problem with it is only a warning.
+fn unusable(registry: &RegistryDescription, found: &str) -> Finding {
+    if KNOWN.contains(&(registry.name.as_str(), registry.url.as_str())) && !registry.has_credentials
+    {
+        Finding::warning("upstream", subject(registry), found)
     } else {
-        Finding::failure("upstream", subject(given), found)
+        Finding::failure("upstream", subject(registry), found)
     }
 }
 
 /// Checks the status of `/v2/`, which the specification requires to be 200 or 401.
-fn ping_finding(
-    given: &settings::UpstreamSettings,
-    api: &Url,
-    status: StatusCode,
-) -> Option<Finding> {
-    let subject = subject(given);
-    let found = format!("answers {status} at {api}, but a registry returns 200 or 401");
+fn ping_finding(registry: &RegistryDescription, status: StatusCode) -> Option<Finding> {
+    let found = format!("answers {status} at /v2/, but a registry returns 200 or 401");
     let finding = match status {
         StatusCode::OK | StatusCode::UNAUTHORIZED => return None,
         // Some registries forbid anonymous requests, or serve only image paths.
-        StatusCode::FORBIDDEN => Finding::warning("upstream", subject, found),
-        _ if is_built_in(given) => Finding::warning("upstream", subject, found),
-        _ => Finding::failure("upstream", subject, found),
+        StatusCode::FORBIDDEN => Finding::warning("upstream", subject(registry), found),
+        _ => unusable(registry, &found),
     };
     Some(finding.fix(
         "check its url: no registry may be there. Some serve images and nothing at /v2/: name one that \
          it has with --image, and that is asked for instead",
     ))
-}
-
-fn timeout_message() -> String {
-    format!("did not answer within {} s", REQUEST_TIMEOUT.as_secs())
 }
 
 /// The registry responds, but not as its settings imply.
@@ -337,75 +229,26 @@ fn unreachable(finding: Finding) -> Finding {
     finding.fix(UNREACHABLE)
 }
 
-const UNREACHABLE: &str = "check its url, DNS, the firewall, HTTPS_PROXY and NO_PROXY, ca_file if it has a \
+const UNREACHABLE: &str = "check its url, DNS, the firewall, the mirror's HTTPS_PROXY and NO_PROXY, ca_file if it has a \
      certificate of its own, and client_cert_file if it asks for one";
 
-/// Reports images whose registry is not configured.
-fn unconfigured(upstreams: &[settings::UpstreamSettings], images: &[ImageName]) -> Vec<Finding> {
-    let unknown = images
-        .iter()
-        .filter(|image| settings_of(upstreams, &image.repository.registry).is_none());
-    unknown
-        .map(|image| {
-            let registry = image.repository.registry.as_str();
-            Finding::failure(
-                "upstream",
-                registry,
-                "is not configured, so it is never asked",
-            )
-            .fix(add_upstream_fix(&image.repository.registry))
-        })
-        .collect()
-}
-
-/// The registries' remaining rate limits, read from the upstream client's metrics.
-fn left(metrics: &str) -> Vec<Finding> {
-    let lines = metrics.lines();
-    let reported =
-        lines.filter_map(|line| line.strip_prefix("darner_upstream_rate_limit_remaining{"));
-    reported
-        .filter_map(|line| {
-            let (labels, value) = line.split_once("} ")?;
-            let left: u64 = value.trim().parse().ok()?;
-            let registry = labels.split('"').nth(1)?;
-            let found = format!("{left} requests left");
-            Some(if left == 0 {
-                Finding::failure("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
-            } else if left < LOW_RATE_LIMIT {
-                Finding::warning("rate-limit", registry, found).fix(RATE_LIMIT_FIX)
-            } else {
-                Finding::ok("rate-limit", registry, found)
-            })
-        })
-        .collect()
+fn rate_limit(registry: &str, left: u64) -> Finding {
+    let found = format!("{left} requests left");
+    match left {
+        0 => Finding::failure("rate-limit", registry, found).fix(RATE_LIMIT_FIX),
+        1..LOW_RATE_LIMIT => Finding::warning("rate-limit", registry, found).fix(RATE_LIMIT_FIX),
+        _ => Finding::ok("rate-limit", registry, found),
+    }
 }
 
 const RATE_LIMIT_FIX: &str = "give the [[upstream]] credentials of an account with a higher limit, or wait; \
      mirrors keep serving cached content";
 
-async fn clock(registries: impl Iterator<Item = Url>) -> Finding {
-    let dates = join_all(registries.map(date)).await;
-    match dates.into_iter().flatten().next() {
-        Some(skew) => skewed(skew),
-        None => Finding::note("clock", "", "not compared: no registry sent a Date header"),
-    }
-}
-
-/// How far a registry's clock is from ours.
-async fn date(api: Url) -> Option<Duration> {
-    let http = reqwest::Client::builder()
-        .timeout(DATE_TIMEOUT)
-        .build()
-        .ok()?;
-    let response = http.get(api).send().await.ok()?;
-    let reported = httpdate::parse_http_date(response.headers().get(DATE)?.to_str().ok()?).ok()?;
-    let now = SystemTime::now();
-    let ahead = now.duration_since(reported);
-    Some(ahead.unwrap_or_else(|behind| behind.duration()))
-}
-
 fn skewed(skew: Duration) -> Finding {
-    let found = format!("within {} s of a registry's", skew.as_secs() + 1);
+    let found = format!(
+        "within {} s of a registry's",
+        skew.as_secs().saturating_add(1)
+    );
     let fix = "synchronise it (`timedatectl set-ntp true`): tokens and certificates are refused";
     if skew > FAILURE_SKEW {
         Finding::failure("clock", "", found).fix(fix)
@@ -418,47 +261,50 @@ fn skewed(skew: Duration) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use darner_mirror::sources::upstream::Upstreams;
+    use darner_service::metrics::MetricsRegistry;
+    use darner_service::settings;
+    use darner_service::shutdown::ProcessShutdown;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
 
-    #[test]
-    fn the_remaining_rate_limit_is_read_from_metrics() {
-        let text = "# TYPE x gauge\ndarner_upstream_rate_limit_remaining{registry=\"docker.io\"} 7\n\
-            darner_upstream_rate_limit_remaining{registry=\"a\"} 0\n\
-            darner_upstream_rate_limit_remaining{registry=\"b\"} 90\n";
-        let levels: Vec<_> = left(text).iter().map(|finding| finding.level).collect();
-        assert_eq!(levels, [Level::Warning, Level::Failure, Level::Ok]);
-        assert_eq!(left(text)[0].subject, "docker.io");
+    #[tokio::test]
+    async fn the_rate_limit_and_the_clock_are_those_that_the_registry_names() {
+        for (left, level) in [(7, Level::Warning), (0, Level::Failure), (90, Level::Ok)] {
+            let findings = findings_for_response(format!(
+                "HTTP/1.1 404 Not Found\r\nRateLimit-Remaining: {left};w=60\r\nContent-Length: 0\r\n\
+                 Date: Mon, 01 Jan 2001 00:00:00 GMT\r\nConnection: close\r\n\r\n"
+            )).await;
+            let found: Vec<_> = findings.iter().map(|it| (it.check, it.level)).collect();
+            assert_eq!(
+                found[2..],
+                [("rate-limit", level), ("clock", Level::Failure)]
+            );
+            assert!(
+                findings[1].found.contains("is not configured"),
+                "{findings:?}"
+            );
+        }
     }
 
     #[test]
     fn a_ping_status_other_than_200_or_401_is_reported() {
-        let name = "reg.example".parse().unwrap();
-        let given = settings::UpstreamSettings::new(name, "http://reg.example:5000", 1);
-        let api = Url::parse("http://reg.example:5000/v2/").unwrap();
-        let level = |status| ping_finding(&given, &api, status).map(|finding| finding.level);
-        assert_eq!(level(StatusCode::OK), None);
-        assert_eq!(level(StatusCode::UNAUTHORIZED), None);
-        assert_eq!(level(StatusCode::FORBIDDEN), Some(Level::Warning));
-        assert_eq!(level(StatusCode::NOT_FOUND), Some(Level::Failure));
-        let (name, url) = KNOWN[0];
-        let known = settings::UpstreamSettings::new(name.parse().unwrap(), url, 1);
-        let level = ping_finding(&known, &api, StatusCode::NOT_FOUND).map(|finding| finding.level);
-        assert_eq!(level, Some(Level::Warning));
-    }
-
-    #[test]
-    fn a_pattern_is_checked_for_the_registries_of_given_images() {
-        let covering = "*.r.example".parse().unwrap();
-        let upstreams = [settings::UpstreamSettings::new(covering, "https://*", 1)];
-        let images = ["a.r.example/b:c", "other.example/b:c", "b.azurecr.io/c"]
-            .map(|image| image.parse().unwrap());
-        let named = named(&upstreams, &images, false);
-        let urls: Vec<_> = named.values().map(|given| given.url.as_str()).collect();
-        assert_eq!(urls, ["https://a.r.example", "https://b.azurecr.io"]);
-        assert_eq!(unconfigured(&upstreams, &images).len(), 1);
+        let level = |(name, url): (&str, &str), status| {
+            let registry = RegistryDescription {
+                name: name.to_owned(),
+                url: url.to_owned(),
+                ..RegistryDescription::default()
+            };
+            ping_finding(&registry, status).map(|finding| finding.level)
+        };
+        let own = ("reg.example", "http://reg.example:5000");
+        assert_eq!(level(own, StatusCode::OK), None);
+        assert_eq!(level(own, StatusCode::UNAUTHORIZED), None);
+        assert_eq!(level(own, StatusCode::FORBIDDEN), Some(Level::Warning));
+        assert_eq!(level(own, StatusCode::NOT_FOUND), Some(Level::Failure));
+        assert_eq!(level(KNOWN[0], StatusCode::NOT_FOUND), Some(Level::Warning));
     }
 
     #[test]
@@ -481,8 +327,8 @@ mod tests {
         assert!(merged.found.contains("no such host"), "{merged}");
     }
 
-    /// The finding for an image of a registry that gives this response to every request.
-    async fn finding_for_response(response: String) -> Finding {
+    /// The findings for an image of a registry that gives this response to every request, and one of an unknown registry.
+    async fn findings_for_response(response: String) -> Vec<Finding> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let shutdown = ProcessShutdown::default();
@@ -495,9 +341,8 @@ mod tests {
         let given = settings::UpstreamSettings::new("r.example".parse().unwrap(), url, 1);
         let settings = std::slice::from_ref(&given);
         let upstreams = Upstreams::new(settings, &MetricsRegistry::default(), &shutdown).unwrap();
-        let upstream = upstreams.get(&"r.example".parse().unwrap()).unwrap();
-        let images = ["r.example/a:v1".parse().unwrap()];
-        check_upstream(&given, &upstream, &images).await.remove(0)
+        let images = ["r.example/a:v1", "other.example/a:v1"].map(|image| image.parse().unwrap());
+        run_checks(&RegistryChecker::Local(upstreams.into()), &images).await
     }
 
     #[tokio::test]
@@ -508,11 +353,11 @@ mod tests {
             (manifest, r#"{"layers":[]}"#, Level::Ok),
         ] {
             let length = body.len();
-            let finding = finding_for_response(format!(
+            let finding = findings_for_response(format!(
                 "HTTP/1.1 200 OK\r\nContent-Type: {media_type}\r\nContent-Length: {length}\r\n\
                  Connection: close\r\n\r\n{body}"
             ));
-            let finding = finding.await;
+            let finding = finding.await.remove(0);
             assert_eq!(finding.level, level, "{finding}");
         }
     }

@@ -1,40 +1,42 @@
-//! Requests to a mirror, as a container runtime makes them: the distribution API with `?ns=` naming the registry.
+//! Requests for the manifests and blobs of one repository, as a container runtime makes them.
 
-use std::time::Duration;
-
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::MAX_MANIFEST;
-use oci_distribution::errors::OciEnvelope;
-use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, RANGE};
-use reqwest::{Response, StatusCode, Url, redirect};
+use parking_lot::Mutex;
+use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, RANGE};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 
-use super::error::{Detail, PullError};
+use super::connection::{MirrorConnection, authorized, read_all, successful};
+use super::error::PullError;
 
-/// A mirror is on this host or the next one.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A mirror answers within ten seconds, and then bytes keep moving.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much of an error response's body is read.
-const MAX_ERROR_BODY: usize = 16 << 10;
-/// How much of an error response's message is shown.
-const MAX_DETAIL: usize = 300;
+/// A mirror may challenge for a token of its own, and then pass on the registry's challenge.
+const MAX_CHALLENGES: usize = 2;
 /// Every form that an image can have.
-pub(crate) const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.docker.distribution.manifest.v2+json";
 
 /// A client for one repository on a mirror.
 #[derive(Debug)]
-pub(super) struct PullClient {
-    http: reqwest::Client,
-    /// `…/v2/<repository>`, with `ns` as its query.
-    base: Url,
-    /// The mirror, for messages.
-    via: String,
+pub(crate) struct PullClient {
+    mirror: MirrorConnection,
     repository: Repository,
+    naming: RegistryNaming,
+    token: Mutex<Option<HeaderValue>>,
+}
+
+/// How a request names the registry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RegistryNaming {
+    /// With `?ns=`, as containerd does.
+    Parameter,
+    /// Before the repository, as Podman does.
+    Path,
+    /// Not at all, as Docker does for Docker Hub.
+    Implied,
 }
 
 /// A manifest or index whose bytes are those of its digest.
@@ -62,37 +64,39 @@ pub(crate) fn parse_mirror(text: &str) -> Result<Box<Url>, String> {
 }
 
 impl PullClient {
-    /// To ask the mirror at `via` about `source`. `ca`: the only authority to trust, PEM.
-    pub(super) fn new(
-        via: &Url,
-        ca: Option<&str>,
+    pub(crate) fn new(
+        mirror: &MirrorConnection,
         repository: &Repository,
-    ) -> Result<Self, PullError> {
-        let mut builder = reqwest::Client::builder();
-        if let Some(ca) = ca {
-            let ca = reqwest::Certificate::from_pem_bundle(ca.as_bytes());
-            builder = builder.tls_certs_only(ca.map_err(PullError::Client)?);
-        }
-        let http = builder
-            .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(READ_TIMEOUT)
-            // A mirror never redirects, and is near enough to need no proxy.
-            .redirect(redirect::Policy::none())
-            .no_proxy()
-            .build()
-            .map_err(PullError::Client)?;
-        let mut base = via.clone();
-        let prefix = via.path().trim_end_matches('/');
-        base.set_path(&format!("{prefix}/v2/{}", repository.name));
-        base.query_pairs_mut()
-            .append_pair("ns", repository.registry.as_str());
-        Ok(Self {
-            http,
-            base,
-            via: via.as_str().trim_end_matches('/').to_owned(),
+        naming: RegistryNaming,
+    ) -> Self {
+        Self {
+            mirror: mirror.clone(),
             repository: repository.clone(),
-        })
+            naming,
+            token: Mutex::default(),
+        }
+    }
+
+    /// The digest of a manifest, by the request with which runtimes of this naming begin a pull.
+    pub(crate) async fn resolve(&self, reference: &Reference) -> Result<Digest, PullError> {
+        if self.naming == RegistryNaming::Path {
+            return Ok(self.manifest(reference).await?.digest);
+        }
+        let request = || {
+            self.request(Method::HEAD, "manifests", reference)
+                .header(ACCEPT, MANIFEST_TYPES)
+        };
+        match self.send(&self.manifest_name(reference), request).await {
+            Ok(response) => match claimed_digest(response.headers()) {
+                Some(digest) => Ok(digest),
+                None => Ok(self.manifest(reference).await?.digest),
+            },
+            // Only the response to a `GET` has the reason.
+            Err(error @ (PullError::Status { .. } | PullError::Denied { .. })) => {
+                Err(self.manifest(reference).await.err().unwrap_or(error))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// A manifest by tag or digest.
@@ -101,15 +105,14 @@ impl PullClient {
         reference: &Reference,
     ) -> Result<PullManifestResponse, PullError> {
         let subject = self.manifest_name(reference);
-        let request = self
-            .http
-            .get(self.url("manifests", reference))
-            .header(ACCEPT, MANIFEST_TYPES);
+        let request = || {
+            self.request(Method::GET, "manifests", reference)
+                .header(ACCEPT, MANIFEST_TYPES)
+        };
         let response = self.send(&subject, request).await?;
         let headers = response.headers().clone();
         let bytes = read_all(&subject, response, MAX_MANIFEST).await?;
-        let claimed = text(&headers, "docker-content-digest");
-        let claimed = claimed.and_then(|text| text.parse::<Digest>().ok());
+        let claimed = claimed_digest(&headers);
         let digest = match reference {
             Reference::Digest(digest) => *digest,
             Reference::Tag(_) => claimed.unwrap_or_else(|| Digest::sha256(&bytes)),
@@ -134,13 +137,15 @@ impl PullClient {
         digest: &Digest,
         at: Option<u64>,
     ) -> Result<Response, PullError> {
-        let mut request = self
-            .http
-            .get(self.url("blobs", digest))
-            .header(ACCEPT_ENCODING, "identity");
-        if let Some(at) = at {
-            request = request.header(RANGE, format!("bytes={at}-"));
-        }
+        let request = || {
+            let request = self
+                .request(Method::GET, "blobs", digest)
+                .header(ACCEPT_ENCODING, "identity");
+            match at {
+                Some(at) => request.header(RANGE, format!("bytes={at}-")),
+                None => request,
+            }
+        };
         self.send(&blob_name(digest), request).await
     }
 
@@ -152,46 +157,56 @@ impl PullClient {
         }
     }
 
-    fn url(&self, kind: &str, name: &impl ToString) -> Url {
-        let mut url = self.base.clone();
-        url.set_path(&format!("{}/{kind}/{}", self.base.path(), name.to_string()));
-        url
+    fn request(&self, method: Method, kind: &str, item: &impl ToString) -> RequestBuilder {
+        let path = format!("/v2/{}/{kind}/{}", self.name(), item.to_string());
+        let request = self.mirror.request(method, &path);
+        match self.naming {
+            RegistryNaming::Parameter => {
+                request.query(&[("ns", self.repository.registry.as_str())])
+            }
+            RegistryNaming::Path | RegistryNaming::Implied => request,
+        }
     }
 
+    /// The repository's name in paths and scopes.
+    fn name(&self) -> String {
+        let Repository { registry, name } = &self.repository;
+        match self.naming {
+            RegistryNaming::Path => format!("{}/{name}", registry.to_path()),
+            RegistryNaming::Parameter | RegistryNaming::Implied => name.to_string(),
+        }
+    }
+
+    /// Sends a request with the last token, and again with a new one if the mirror challenges it.
     async fn send(
         &self,
         subject: &str,
-        request: reqwest::RequestBuilder,
+        request: impl Fn() -> RequestBuilder,
     ) -> Result<Response, PullError> {
-        let sent = request.send().await.map_err(reqwest::Error::without_url);
-        let response = match sent {
-            Ok(response) => response,
-            Err(source) if source.is_connect() => {
-                let via = self.via.clone();
-                return Err(PullError::Unreachable { via, source });
+        let with_token = || authorized(request(), self.token.lock().as_ref());
+        let mut response = self.mirror.send(subject, with_token()).await?;
+        for _ in 0..MAX_CHALLENGES {
+            if response.status() != StatusCode::UNAUTHORIZED {
+                break;
             }
-            Err(source) => return Err(cut(subject, Some(source))),
-        };
-        let status = response.status();
-        if matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT) {
-            return Ok(response);
+            let scope = format!("repository:{}:pull", self.name());
+            let Some(token) = self.mirror.token(response.headers(), &scope).await? else {
+                break;
+            };
+            *self.token.lock() = Some(token);
+            response = self.mirror.send(subject, with_token()).await?;
         }
-        let detail = detail(subject, response).await;
-        Err(PullError::refused(subject.to_owned(), status, detail))
+        successful(subject, response).await
     }
+}
+
+fn claimed_digest(headers: &HeaderMap) -> Option<Digest> {
+    text(headers, "docker-content-digest")?.parse().ok()
 }
 
 /// A blob, for messages.
 pub(super) fn blob_name(digest: &Digest) -> String {
     format!("blob {digest}")
-}
-
-/// The error for a response that ended early.
-fn cut(subject: &str, source: Option<reqwest::Error>) -> PullError {
-    PullError::Cut {
-        subject: subject.to_owned(),
-        source: source.map(reqwest::Error::without_url),
-    }
 }
 
 /// What the digest of `bytes` is, by the algorithm of the one expected.
@@ -203,38 +218,6 @@ fn found(expected: &Digest, bytes: &[u8]) -> Digest {
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
-}
-
-async fn read_all(subject: &str, mut response: Response, limit: usize) -> Result<Bytes, PullError> {
-    let mut body = BytesMut::new();
-    while let Some(chunk) = response
-        .chunk()
-        .await
-        .map_err(|error| cut(subject, Some(error)))?
-    {
-        if body.len() + chunk.len() > limit {
-            return Err(PullError::Malformed {
-                subject: subject.to_owned(),
-                why: format!("it is larger than {limit} bytes"),
-            });
-        }
-        body.extend_from_slice(&chunk);
-    }
-    Ok(body.freeze())
-}
-
-/// The message of an error response, sanitised for a terminal.
-async fn detail(subject: &str, response: Response) -> Detail {
-    let body = read_all(subject, response, MAX_ERROR_BODY).await;
-    let body = body.unwrap_or_default();
-    let envelope = serde_json::from_slice::<OciEnvelope>(&body).ok();
-    let message = envelope.and_then(|envelope| envelope.errors.into_iter().next());
-    let message = message.map(|error| error.message);
-    let detail = message.map(|message| {
-        let printable = message.chars().filter(|letter| !letter.is_control());
-        printable.take(MAX_DETAIL).collect::<String>()
-    });
-    Detail(detail.filter(|text| !text.is_empty()))
 }
 
 #[cfg(test)]
@@ -257,8 +240,10 @@ mod tests {
                 "https://m.example/pre/v2/a/b/blobs/x?ns=localhost%3A5000",
             ),
         ] {
-            let client = PullClient::new(&parse_mirror(via).unwrap(), None, &source).unwrap();
-            assert_eq!(client.url("blobs", &"x").as_str(), expected);
+            let mirror = MirrorConnection::new(via, None).unwrap();
+            let client = PullClient::new(&mirror, &source, RegistryNaming::Parameter);
+            let request = client.request(Method::GET, "blobs", &"x").build().unwrap();
+            assert_eq!(request.url().as_str(), expected);
         }
     }
 

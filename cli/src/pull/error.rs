@@ -38,6 +38,16 @@ pub(crate) enum PullError {
         /// Its reason, if it gives one.
         detail: Detail,
     },
+    /// The mirror has passed on the registry's challenge, which this host cannot follow.
+    #[error(
+        "access needs {subject}, which cannot be reached from this host; check HTTPS_PROXY and the system's certificate authorities"
+    )]
+    TokenService {
+        /// The requested item.
+        subject: String,
+        #[source]
+        source: reqwest::Error,
+    },
     /// 403: credentials would not help, as with what a cluster's rules block.
     #[error("{subject} is refused ({status}{detail})")]
     Denied {
@@ -210,7 +220,7 @@ impl PullError {
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
             Self::Unreachable { .. } => UNREACHABLE,
-            Self::Private { .. } | Self::Denied { .. } => DENIED,
+            Self::Private { .. } | Self::Denied { .. } | Self::TokenService { .. } => DENIED,
             _ => 1,
         }
     }

@@ -29,11 +29,10 @@ pub(crate) enum SetupError {
 /// Why a command failed that a mirror's pod runs on its node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NodeError {
-    #[error(
-        "{path} was not written by darner and was left as it is; add this table to it:\n{table}"
-    )]
+    #[error("{path} was left as it is: {why}. This table names the mirror:\n{table}")]
     Foreign {
         path: PathBuf,
+        why: String,
         /// What would have to be added.
         table: String,
     },
@@ -57,9 +56,7 @@ fn advice(error: &MirrorProbeError) -> &'static str {
         MirrorProbeError::Unreachable { .. } => {
             "; start it, give another URL with --mirror, or skip the test with --no-proof"
         }
-        MirrorProbeError::Status { .. } => {
-            "; give an image that the mirror can pull with --probe, or see the mirror's log"
-        }
+        MirrorProbeError::Refused(_) => "; give an image that the mirror can pull with --probe",
         _ => "",
     }
 }

@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
+use darner_mirror::sources::upstream::diagnosis::RegistryDescription;
 use darner_proto::name::RegistryName;
 
 use super::plan::{CA_FILE, Edit, OURS, TargetFile};
+use crate::pull::{MirrorConnection, PullError};
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SetupOptions {
     /// `http://host:port`, or `https://host:port` if [`SetupOptions::ca`] is set.
     pub(crate) mirror: String,
@@ -22,9 +24,31 @@ pub(crate) struct SetupOptions {
     pub(crate) discard_unpacked_layers: bool,
     /// Whether the mirror's service is to read the runtime's layers.
     pub(crate) runtime_content: bool,
+    /// Where the mirror reads its registries; empty if it has not said so.
+    pub(crate) upstreams: Vec<RegistryDescription>,
 }
 
 impl SetupOptions {
+    pub(crate) fn new(mirror: &str) -> Self {
+        Self {
+            mirror: mirror.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn connection(&self) -> Result<MirrorConnection, PullError> {
+        MirrorConnection::new(&self.mirror, self.ca.as_deref())
+    }
+
+    /// Asks the mirror for [`Self::upstreams`]. Without an answer, no file with other hosts is adopted.
+    pub(super) async fn ask_for_upstreams(&mut self) {
+        if let Ok(mirror) = self.connection()
+            && let Ok(description) = mirror.describe(None).await
+        {
+            self.upstreams = description.registries;
+        }
+    }
+
     /// The registries to set up: those of `--registry` and, unless `--only` is given, `defaults`.
     pub(super) fn names<'a>(&'a self, defaults: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
         let mut names: Vec<_> = defaults.filter(|_| !self.only).collect();

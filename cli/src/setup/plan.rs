@@ -103,7 +103,7 @@ impl Edit {
         }
     }
 
-    fn apply(&self, base: Option<&str>, mirror: &str) -> Result<String, EditError> {
+    pub(super) fn apply(&self, base: Option<&str>, mirror: &str) -> Result<String, EditError> {
         match (self, base) {
             (Self::Own(text), None) => Ok(text.clone()),
             (Self::Own(text), Some(_)) => Err(EditError::Shape(format!(

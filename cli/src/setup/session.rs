@@ -8,6 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::apply::HostEditor;
 use super::authority;
 use super::error::SetupError;
+use super::file_kind::FileKind;
 use super::host::HostRoot;
 use super::journal::JournalDirectory;
 use super::options::SetupOptions;
@@ -39,6 +40,17 @@ impl SetupRun {
 
     pub(crate) fn is_of_running_host(&self) -> bool {
         self.host.is_running()
+    }
+
+    /// Whether an earlier run has added the mirror to a host file that darner did not create.
+    pub(crate) fn has_adopted(&self) -> bool {
+        let journal = JournalDirectory::open_read_only(&self.host, Path::new(JOURNAL)).load();
+        journal.is_ok_and(|journal| {
+            journal
+                .files
+                .values()
+                .any(|entry| entry.kind == FileKind::Hosts)
+        })
     }
 
     pub(crate) async fn set_up(

@@ -1,40 +1,19 @@
-//! Tests the mirror: sends the requests that the runtimes will send, and pulls an image through it.
+//! Tests the mirror with the client of `darner pull`: resolves an image as each runtime names it, and pulls it.
 
-use std::time::Duration;
-
+use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
-use reqwest::header::{ACCEPT, HeaderMap, WWW_AUTHENTICATE};
-use reqwest::{Certificate, Client, Method, Response, StatusCode, Url};
 
 use super::options::SetupOptions;
 use super::runtimes::{FoundRuntime, RuntimeFamily};
-use crate::pull::{self, MANIFEST_TYPES, PlatformChoice, PullError, progress};
+use crate::pull::client::{PullClient, RegistryNaming, parse_mirror};
+use crate::pull::{self, MirrorConnection, PlatformChoice, PullError, progress};
 use crate::run::temporary_directory;
 
-/// A mirror sends headers or an error within ten seconds.
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// A small public image for all platforms.
 const IMAGE: &str = "docker.io/library/hello-world:latest";
 const HUB: &str = "docker.io";
-const PING: &str = "/v2/";
-/// Part of the authentication challenge that a mirror of darner sends.
-const MIRROR_CHALLENGE: &str = "service=\"darner\"";
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct MirrorEndpoint<'a> {
-    pub(crate) url: &'a str,
-    /// The only certificate authority to trust, in PEM form, if the mirror uses TLS.
-    pub(crate) ca: Option<&'a str>,
-}
-
-impl<'a> MirrorEndpoint<'a> {
-    /// A mirror without TLS, or with a certificate that the system trusts.
-    pub(crate) fn plain(url: &'a str) -> Self {
-        Self { url, ca: None }
-    }
-}
 
 /// The results of the test, for the user.
 #[derive(Debug, Default)]
@@ -58,18 +37,14 @@ pub(crate) enum MirrorProbeError {
     #[error("the mirror at {mirror} does not respond ({why})")]
     Unreachable { mirror: String, why: String },
     /// The address belongs to another program, or the mirror cannot serve the request.
-    #[error("the request that {client_name} will send got status {status}: {request}")]
-    Status {
-        client_name: String,
-        request: String,
-        status: StatusCode,
-    },
+    #[error("{}", .0.full_message())]
+    Refused(Box<PullError>),
     /// The runtimes would get different images.
-    #[error("{request} returned digest {found}, but other requests returned {expected}")]
+    #[error("{runtime} would get the digest {found}, but other runtimes {expected}")]
     Digest {
-        request: String,
-        found: String,
-        expected: String,
+        runtime: RuntimeFamily,
+        found: Box<Digest>,
+        expected: Box<Digest>,
     },
     #[error("{image} cannot be pulled through the mirror: {why}")]
     Pull {
@@ -84,6 +59,19 @@ pub(crate) enum MirrorProbeError {
     /// The failure is on this host.
     #[error("the pull cannot be tested: {0}")]
     Local(String),
+}
+
+impl From<PullError> for MirrorProbeError {
+    fn from(error: PullError) -> Self {
+        match error {
+            PullError::Unreachable { via, source } => Self::Unreachable {
+                mirror: via,
+                why: with_causes(&source),
+            },
+            PullError::Client(_) => Self::Local(error.full_message()),
+            error => Self::Refused(Box::new(error)),
+        }
+    }
 }
 
 impl MirrorProbeError {
@@ -123,15 +111,12 @@ pub(crate) async fn prove(
     let Some(probe) = probe else {
         return Ok(proof);
     };
-    let mirror = MirrorEndpoint {
-        url: &options.mirror,
-        ca: options.ca.as_deref(),
-    };
-    ping(mirror).await?;
-    let answers = format!("the mirror at {} answers", mirror.url);
+    let mirror = &options.connection()?;
+    mirror.ping().await?;
+    let answers = format!("the mirror at {} answers", mirror.url());
     proof.shown.push(answers);
     for name in &options.registries {
-        if !has_registry(mirror, name).await? {
+        if !mirror.serves(name).await? {
             proof.probe_warnings.push(format!(
                 "the mirror is not configured for {name}, so runtimes fall back to the registry itself; unless that is \
                  intended, add an [[upstream]] with name = \"{name}\" or \"*\" to its settings"
@@ -145,7 +130,7 @@ pub(crate) async fn prove(
             configured.partition(|found| found.uses_mirror_for(registry, options));
         let mirrored: Vec<_> = mirrored.iter().map(|found| found.runtime).collect();
         proof.shown.extend(ask(mirror, image, &mirrored).await?);
-        proof.shown.push(pull(mirror, image).await?);
+        proof.shown.push(pull(options, image).await?);
         let untested = others.iter().map(|found| untested(found.runtime, registry));
         proof.probe_warnings.extend(untested);
     }
@@ -159,66 +144,31 @@ fn untested(runtime: RuntimeFamily, registry: &RegistryName) -> String {
     )
 }
 
-/// Whether the mirror is configured for a registry. It checks the registry's name before the
-/// digest, which is invalid here, so it sends no request upstream.
-pub(crate) async fn has_registry(
-    mirror: MirrorEndpoint<'_>,
-    registry: &RegistryName,
-) -> Result<bool, MirrorProbeError> {
-    let path = format!("{PING}any/blobs/none?ns={registry}");
-    let response = MirrorClient::new(mirror)?.send(Method::GET, &path).await?;
-    Ok(response.status() != StatusCode::NOT_FOUND)
-}
-
-/// Whether the mirror responds.
-pub(crate) async fn ping(mirror: MirrorEndpoint<'_>) -> Result<(), MirrorProbeError> {
-    let client = MirrorClient::new(mirror)?;
-    let response = client.send(Method::GET, PING).await?;
-    // A mirror that clients can log in to demands a token from each.
-    let challenge = response.headers().get(WWW_AUTHENTICATE);
-    let challenge = challenge.and_then(|value| value.to_str().ok());
-    let is_ours = challenge.is_some_and(|text| text.contains(MIRROR_CHALLENGE));
-    match response.status() {
-        StatusCode::UNAUTHORIZED if is_ours => Ok(()),
-        status => checked(status, "a runtime", format!("{} {PING}", Method::GET)),
-    }
-}
-
-fn checked(status: StatusCode, client_name: &str, request: String) -> Result<(), MirrorProbeError> {
-    match status {
-        StatusCode::OK => Ok(()),
-        status => Err(MirrorProbeError::Status {
-            client_name: client_name.to_owned(),
-            request,
-            status,
-        }),
-    }
-}
-
-/// Sends the first request of a pull as each runtime does, and checks that all get the same digest.
+/// Resolves the image as each runtime does, and checks that all get the same digest.
 pub(crate) async fn ask(
-    mirror: MirrorEndpoint<'_>,
+    mirror: &MirrorConnection,
     image: &ImageName,
     runtimes: &[RuntimeFamily],
 ) -> Result<Vec<String>, MirrorProbeError> {
-    let client = MirrorClient::new(mirror)?;
     let mut passed_checks = Vec::new();
-    let mut expected: Option<String> = None;
-    for runtime in runtimes {
-        let Some((method, path)) = request(*runtime, image) else {
-            continue;
+    let mut first = None;
+    for &runtime in runtimes {
+        let naming = match runtime {
+            RuntimeFamily::Containers => RegistryNaming::Path,
+            RuntimeFamily::Containerd | RuntimeFamily::K3s => RegistryNaming::Parameter,
+            RuntimeFamily::Docker if image.repository.registry.as_str() == HUB => {
+                RegistryNaming::Implied
+            }
+            RuntimeFamily::Docker => continue,
         };
-        let headers = client.ask(&runtime.to_string(), method, &path).await?;
-        let found = headers
-            .get("docker-content-digest")
-            .and_then(|value| value.to_str().ok());
-        let found = found.unwrap_or("of nothing").to_owned();
-        let before = expected.replace(found.clone());
-        if let Some(expected) = before.filter(|there| *there != found) {
+        let client = PullClient::new(mirror, &image.repository, naming);
+        let found = client.resolve(&image.reference).await?;
+        let expected = *first.get_or_insert(found);
+        if found != expected {
             return Err(MirrorProbeError::Digest {
-                request: path,
-                found,
-                expected,
+                runtime,
+                found: found.into(),
+                expected: expected.into(),
             });
         }
         passed_checks.push(format!("{image} is available to {runtime}"));
@@ -226,97 +176,24 @@ pub(crate) async fn ask(
     Ok(passed_checks)
 }
 
-/// The first request of a pull; `None` if the runtime would not send it to the mirror.
-fn request(runtime: RuntimeFamily, image: &ImageName) -> Option<(Method, String)> {
-    let (registry, repository) = (&image.repository.registry, &image.repository.name);
-    let reference = &image.reference;
-    match runtime {
-        RuntimeFamily::Containerd | RuntimeFamily::K3s => Some((
-            Method::HEAD,
-            format!("/v2/{repository}/manifests/{reference}?ns={registry}"),
-        )),
-        RuntimeFamily::Docker => (registry.as_str() == HUB).then(|| {
-            let path = format!("/v2/{repository}/manifests/{reference}");
-            (Method::HEAD, path)
-        }),
-        RuntimeFamily::Containers => Some((
-            Method::GET,
-            format!("/v2/{registry}/{repository}/manifests/{reference}"),
-        )),
-    }
-}
-
-async fn pull(mirror: MirrorEndpoint<'_>, image: &ImageName) -> Result<String, MirrorProbeError> {
-    let local_error = |why: String| MirrorProbeError::Local(why);
-    let directory = temporary_directory().map_err(|error| local_error(error.to_string()))?;
-    let via: Url = mirror
-        .url
-        .parse()
-        .map_err(|_| local_error(mirror.url.to_owned()))?;
+async fn pull(options: &SetupOptions, image: &ImageName) -> Result<String, MirrorProbeError> {
+    let directory =
+        temporary_directory().map_err(|error| MirrorProbeError::Local(error.to_string()))?;
+    let via = parse_mirror(&options.mirror).map_err(MirrorProbeError::Local)?;
     let request = pull::ImagePullRequest {
         image,
         via: &via,
-        ca: mirror.ca,
+        ca: options.ca.as_deref(),
         output: directory.path(),
         choice: PlatformChoice::Host,
     };
     match pull::pull(&request, &progress::SilentPullObserver).await {
         Ok(pulled) => Ok(format!("{image} was pulled, {} bytes", pulled.bytes)),
-        Err(PullError::Unreachable { source, .. }) => Err(MirrorProbeError::Unreachable {
-            mirror: mirror.url.to_owned(),
-            why: with_causes(&source),
-        }),
+        Err(error @ PullError::Unreachable { .. }) => Err(error.into()),
         Err(error) => Err(MirrorProbeError::Pull {
             image: image.to_string(),
             status: error.exit_status(),
             why: error.full_message(),
         }),
-    }
-}
-
-struct MirrorClient<'a> {
-    http: Client,
-    mirror: &'a str,
-}
-
-impl<'a> MirrorClient<'a> {
-    fn new(mirror: MirrorEndpoint<'a>) -> Result<Self, MirrorProbeError> {
-        let local_error =
-            |error: &(dyn std::error::Error + 'static)| MirrorProbeError::Local(with_causes(error));
-        let mut builder = Client::builder().no_proxy().timeout(TIMEOUT);
-        if let Some(ca) = mirror.ca {
-            let ca =
-                Certificate::from_pem_bundle(ca.as_bytes()).map_err(|error| local_error(&error))?;
-            builder = builder.tls_certs_only(ca);
-        }
-        let http = builder.build().map_err(|error| local_error(&error))?;
-        let mirror = mirror.url;
-        Ok(Self { http, mirror })
-    }
-
-    async fn ask(
-        &self,
-        client_name: &str,
-        method: Method,
-        path: &str,
-    ) -> Result<HeaderMap, MirrorProbeError> {
-        let request = format!("{method} {path}");
-        let response = self.send(method, path).await?;
-        checked(response.status(), client_name, request)?;
-        Ok(response.headers().clone())
-    }
-
-    async fn send(&self, method: Method, path: &str) -> Result<Response, MirrorProbeError> {
-        let url = format!("{}{path}", self.mirror);
-        let sent = self
-            .http
-            .request(method, url)
-            .header(ACCEPT, MANIFEST_TYPES)
-            .send()
-            .await;
-        sent.map_err(|error| MirrorProbeError::Unreachable {
-            mirror: self.mirror.to_owned(),
-            why: with_causes(&error.without_url()),
-        })
     }
 }

@@ -26,17 +26,17 @@ mod registries;
 mod registries_conf;
 mod registries_yaml;
 
-const MIRROR: &str = "http://127.0.0.1:7420";
+pub(super) const MIRROR: &str = "http://127.0.0.1:7420";
 const SECURED: &str = "https://127.0.0.1:7420";
 const CA: &str = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
 
-struct Sandbox(TempDir);
+pub(super) struct Sandbox(TempDir);
 
 /// The text and mode of files, and the mode of directories.
 type Snapshot = BTreeMap<PathBuf, (u32, Option<String>)>;
 
 impl Sandbox {
-    fn new(files: &[(&str, &str)]) -> Self {
+    pub(super) fn new(files: &[(&str, &str)]) -> Self {
         // In memory, where syncing takes no time.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         let sandbox = Self(directory.unwrap());
@@ -47,11 +47,11 @@ impl Sandbox {
         sandbox
     }
 
-    fn path(&self, path: &str) -> PathBuf {
+    pub(super) fn path(&self, path: &str) -> PathBuf {
         self.0.path().join(path.trim_start_matches('/'))
     }
 
-    fn write(&self, path: &str, text: &str) {
+    pub(super) fn write(&self, path: &str, text: &str) {
         let path = self.path(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
@@ -59,11 +59,11 @@ impl Sandbox {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
     }
 
-    fn read(&self, path: &str) -> String {
+    pub(super) fn read(&self, path: &str) -> String {
         fs::read_to_string(self.path(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
-    fn snapshot(&self) -> Snapshot {
+    pub(super) fn snapshot(&self) -> Snapshot {
         let mut found = Snapshot::new();
         let mut directories = vec![self.0.path().to_owned()];
         while let Some(directory) = directories.pop() {
@@ -109,6 +109,7 @@ fn options(registries: &[&str]) -> SetupOptions {
             .collect(),
         only: !registries.is_empty(),
         adopt: false,
+        upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
         ca: None,

@@ -45,12 +45,20 @@ impl TrustStoreArgs {
         });
         let files = BUNDLES.iter().map(PathBuf::from).chain(listed);
         let texts: Vec<_> = files.filter_map(|path| host.text(path)).collect();
-        let bodies = texts.iter().flat_map(|text| text.split(BEGIN).skip(1));
-        let bodies = bodies.filter_map(|rest| Some(rest.split_once(END)?.0.trim()));
-        bodies
-            .map(|body| format!("{BEGIN}\n{body}\n{END}\n"))
+        texts
+            .iter()
+            .flat_map(|text| certificates_in(text))
             .collect()
     }
+}
+
+/// Each certificate in a PEM file, without the keys that it may have too.
+pub(super) fn certificates_in(text: &str) -> impl Iterator<Item = String> {
+    let bodies = text
+        .split(BEGIN)
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once(END)?.0.trim()));
+    bodies.map(|body| format!("{BEGIN}\n{body}\n{END}\n"))
 }
 
 #[cfg(test)]

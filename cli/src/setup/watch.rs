@@ -27,7 +27,7 @@ use super::journal::{JournalDirectory, SetupJournal};
 use super::plan::{CA_FILE, HostView};
 use super::runtimes::{containerd, docker, k3s};
 use super::session::JOURNAL;
-use super::test_pull;
+use crate::pull::MirrorConnection;
 use crate::up::reachable;
 
 /// The interval of the checks. A result is reported once it has lasted so long, since files are replaced in several steps.
@@ -219,11 +219,10 @@ async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     });
     // Images that were built or loaded on the node.
     let registries = registries.filter(|registry| !registry.as_str().starts_with("localhost"));
-    let (url, mut unknown) = (format!("http://{mirror}"), Vec::new());
+    let mirror = MirrorConnection::new(&format!("http://{mirror}"), None).ok()?;
+    let mut unknown = Vec::new();
     for registry in registries.collect::<BTreeSet<_>>() {
-        let known =
-            test_pull::has_registry(test_pull::MirrorEndpoint::plain(&url), &registry).await;
-        if let Ok(false) = known {
+        if let Ok(false) = mirror.serves(&registry).await {
             unknown.push(registry.to_string());
         }
     }
@@ -266,7 +265,8 @@ pub(crate) fn missed(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Op
                 journal: &journal,
             };
             let version = ProgramVersion::find(version);
-            containerd::missed(view, version.as_ref(), mirror)?
+            let found = containerd::missed(view, version.as_ref(), mirror)?;
+            return Some(format!("images are not pulled through the mirror: {found}"));
         }
         "cri-o" => (
             format!("the node's runtime is CRI-O {version}, which has settings of its own"),

@@ -82,13 +82,21 @@ const LAYERS: [&str; 8] = [
 
 /// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
 /// by the two that route, and by the models for what only the hub can answer.
-const FRONT_ENDS: [(&str, &[&str]); 11] = [
+const FRONT_ENDS: [(&str, &[&str]); 12] = [
     (
         "clients",
-        &["registry", "models", "files", "records", "imports"],
+        &[
+            "registry",
+            "models",
+            "files",
+            "records",
+            "imports",
+            "diagnosis",
+        ],
     ),
     // Only for their refusals and the operator's token.
     ("imports", &["files", "records"]),
+    ("diagnosis", &["files", "records"]),
     // Only for its refusals and its check of the host name.
     ("records", &["files"]),
     ("proxy", &["registry", "files"]),

@@ -17,6 +17,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::frontends::accounting::{BUSY, RequestAccounting};
+use crate::frontends::diagnosis::{self, DiagnosisFront};
 use crate::frontends::files::{FileFront, FileRefusal, local};
 use crate::frontends::imports::{self, ImportsFront};
 use crate::frontends::models::{self, ModelsFront};
@@ -39,6 +40,7 @@ pub(crate) struct AllRoutes {
     pub(crate) registry: Arc<RegistryFront>,
     pub(crate) models: Arc<ModelsFront>,
     pub(crate) files: FileFront,
+    pub(crate) diagnosis: DiagnosisFront,
     pub(crate) records: Arc<RecordsFront>,
     pub(crate) imports: ImportsFront,
     pub(crate) accounting: Arc<RequestAccounting>,
@@ -115,6 +117,9 @@ impl Front for AllRoutes {
             match request.uri().path() {
                 path if local::is_ours(path) => self.serve_file(request, &outlet).await,
                 path if models::is_ours(path) => self.models.serve(request, &outlet).await,
+                path if diagnosis::is_ours(path) => {
+                    Box::pin(self.diagnosis.serve(request.into_parts().0)).await
+                }
                 path if records::is_ours(path) => {
                     self.records.clone().serve(request.into_parts().0).await
                 }

@@ -32,6 +32,7 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
     let signer = stored_signer(data_dir, settings.node.id.clone());
     let upstreams = upstreams(
         settings,
+        None,
         &MetricsRegistry::default(),
         &ProcessShutdown::default(),
     );

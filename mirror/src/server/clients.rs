@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_service::config::ProcessCommand;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
@@ -15,6 +16,7 @@ use crate::content::imports::ImportSpreader;
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
+use crate::frontends::diagnosis::{DiagnosisFront, HostSettings};
 use crate::frontends::files::FileFront;
 use crate::frontends::imports::ImportsFront;
 use crate::frontends::models::ModelsFront;
@@ -32,6 +34,7 @@ pub(super) struct ClientListeners {
 
 impl ClientListeners {
     pub(super) async fn bind(
+        command: ProcessCommand,
         settings: &Settings,
         content: &ContentService,
         parts: &DownloadDependencies,
@@ -68,6 +71,7 @@ impl ClientListeners {
             registry: images.clone(),
             models: models.clone(),
             files: files.clone(),
+            diagnosis: DiagnosisFront::new(HostSettings::of(command, settings), upstreams, token),
             records: Arc::new(RecordsFront::new(
                 settings,
                 token,

@@ -28,6 +28,7 @@ mod clients;
 mod connect;
 mod contact;
 mod credentials;
+pub mod diagnosis;
 mod dial;
 mod endpoint;
 mod error;
@@ -107,6 +108,7 @@ pub use setup::UpstreamSetup;
 pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
 use table::{RegistryClientFactory, UpstreamTable};
 use timeouts::UpstreamRetryPolicy;
+pub use trust::RuntimeAuthorities;
 pub(crate) use validate::declared_media_type;
 pub use validate::{STALE_WARNING, content_length, content_range, is_web_page};
 pub use version::{settled_date, validator};
@@ -209,7 +211,18 @@ impl Upstreams {
         metrics: &MetricsRegistry,
         shutdown: &ProcessShutdown,
     ) -> Result<Self, UpstreamError> {
+        Self::beside_runtime(settings, None, metrics, shutdown)
+    }
+
+    /// Like [`Upstreams::new`]. Registries without a `ca_file` also trust the runtime's `authorities`.
+    pub fn beside_runtime(
+        settings: &[settings::UpstreamSettings],
+        authorities: Option<Arc<dyn RuntimeAuthorities>>,
+        metrics: &MetricsRegistry,
+        shutdown: &ProcessShutdown,
+    ) -> Result<Self, UpstreamError> {
         let factory = RegistryClientFactory {
+            authorities,
             metrics: UpstreamMetrics::new(metrics),
             shutdown: shutdown.clone(),
         };

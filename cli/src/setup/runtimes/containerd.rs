@@ -1,9 +1,7 @@
 //! containerd: writes a host file for every registry, and the key in containerd's configuration
 //! that makes it read host files.
 //!
-//! For each registry, containerd uses the first of the directories `HOST_PORT_`, `HOST:PORT` and
-//! `_default` that exists, even if it has no `hosts.toml`. A directory with entries of other
-//! programs is therefore used only if containerd reads it already: otherwise these entries would
+//! A directory with entries of other programs is used only if containerd reads it already: otherwise these entries would
 //! start or cease to apply.
 
 use std::path::{Path, PathBuf};
@@ -11,21 +9,26 @@ use std::path::{Path, PathBuf};
 use darner_service::telemetry::with_causes;
 
 use crate::setup::edit::{EditError, hosts, line_endings};
-use crate::setup::file_kind::FileKind;
 use crate::setup::host::{HostRoot, ProgramVersion};
 use crate::setup::options::SetupOptions;
 use crate::setup::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
-use settings::{CONFIG, ContainerdKey, ContainerdSettings, refused};
+use host_directories::{HostsRoot, RegistryDirectory};
+use host_files::{HostFilePlan, HostFilePlanner, foreign};
+use host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
+pub(crate) use settings::CONFIG;
+use settings::{ContainerdKey, ContainerdSettings, refused};
 
+pub(crate) mod authorities;
 mod dump;
+pub(crate) mod host_directories;
+pub(crate) mod host_files;
+pub(crate) mod host_list;
 mod settings;
 
 /// The runtime's name in the journal and in JSON output.
 pub(super) const NAME: &str = "containerd";
 /// The host file's name in the directory of a registry.
 pub(crate) const HOSTS_FILE: &str = "hosts.toml";
-/// The directory for all registries without a directory of their own.
-const DEFAULT_DIRECTORY: &str = "_default";
 /// The customary directory of host files.
 const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
@@ -37,13 +40,6 @@ const SET_UP: &str = "`darner setup containerd`, and restart containerd";
 const ADOPT: &str = "`darner setup containerd --adopt`";
 /// Registries that a message lists by name.
 const MAX_NAMED: usize = 2;
-
-/// A registry's directory that darner did not create.
-#[derive(Debug, PartialEq, Eq)]
-struct ForeignDirectory {
-    registry: String,
-    path: PathBuf,
-}
 
 pub(super) fn targets(
     view: HostView<'_>,
@@ -81,25 +77,46 @@ pub(super) fn targets(
         targets.files.extend(keys(&settings, &hosts_dir, options)?);
         hosts_dir
     };
-    let (directories, not_mirrored) = directories(view, options, &hosts_dir);
-    if !not_mirrored.is_empty() {
-        targets.notes.push(format!(
-            "registries with a directory of their own in {} do not use the mirror: {}; --adopt adds \
-             it to their host files, and --registry writes one where there is none",
-            hosts_dir.display(),
-            not_mirrored.join(", ")
-        ));
-    }
-    targets.not_mirrored = not_mirrored;
     // The host files refer to it.
     let ca = options.ca_in(&hosts_dir);
-    let ca_path = ca.as_ref().map(|target| target.path.clone());
-    targets.files.extend(ca);
-    for directory in directories {
-        let file = host_file(view, options, &directory, ca_path.as_deref())?;
-        targets.files.push(file);
+    let planner = HostFilePlanner {
+        view,
+        options,
+        hosts_dir: &hosts_dir,
+        later: &[],
+        heading: &format!("{OURS}`, which overwrites changes; `darner teardown` removes it.\n"),
+        fields: hosts::HostFields {
+            ca: ca.as_ref().map(|target| target.path.clone()),
+            has_referrers: false,
+        },
+    };
+    let HostFilePlan { files, left } = planner.plan();
+    for (directory, obstacle) in left {
+        if planner.is_wanted(&directory) {
+            return Err(PlanError::Edit {
+                path: directory.file(),
+                why: EditError::Shape(obstacle.to_string()),
+            });
+        }
+        targets.notes.push(format!(
+            "pulls with a directory of their own in {} do not use the mirror: {}; {obstacle}",
+            hosts_dir.display(),
+            directory.registry
+        ));
+        targets.not_mirrored.push(directory.registry);
     }
+    targets.files.extend(ca.into_iter().chain(files));
     Ok(targets)
+}
+
+/// The directories of host files that the settings in `config` name, or else the customary ones.
+pub(crate) fn config_path(host: &HostRoot, config: &Path) -> Vec<HostsRoot> {
+    let settings = ContainerdSettings::read_from(config, host, None, |path| Ok(host.text(path)));
+    let directories = settings.map(|settings| settings.most_directories());
+    or_default(directories.unwrap_or_default())
+        .into_iter()
+        .map(|path| HostsRoot::new(host, path))
+        .collect()
 }
 
 /// The one directory of host files that containerd reads now, or will read.
@@ -231,143 +248,6 @@ fn read_settings(host: &HostRoot) -> Result<ContainerdSettings, PlanError> {
     })
 }
 
-/// The directories that need a host file with the mirror, and the registries that bypass the
-/// mirror.
-fn directories(
-    view: HostView<'_>,
-    options: &SetupOptions,
-    hosts_dir: &Path,
-) -> (Vec<PathBuf>, Vec<String>) {
-    if options.only {
-        let names = options.registries.iter();
-        let directories = names.map(|name| directory_of(view.host, hosts_dir, name.as_str()));
-        return (directories.collect(), Vec::new());
-    }
-    // The file for every registry covers those without a directory of their own.
-    let (mut directories, mut not_mirrored) = (vec![hosts_dir.join(DEFAULT_DIRECTORY)], Vec::new());
-    for ForeignDirectory { registry, path } in foreign(view, hosts_dir) {
-        let file = path.join(HOSTS_FILE);
-        let text = view.base_text(&file).ok().flatten();
-        let has_mirror = text.is_some_and(|text| hosts::names(&text, &options.mirror) == Ok(true));
-        if registry == DEFAULT_DIRECTORY || has_mirror {
-            continue;
-        }
-        let is_named = options
-            .registries
-            .iter()
-            .any(|named| named.as_str() == registry);
-        let is_adopted = options.adopt && view.host.exists(&file);
-        if is_named || is_adopted || was_adopted(view, &file) {
-            directories.push(path);
-        } else {
-            not_mirrored.push(registry);
-        }
-    }
-    (directories, not_mirrored)
-}
-
-/// The directories of registries that darner did not create.
-fn foreign(view: HostView<'_>, hosts_dir: &Path) -> Vec<ForeignDirectory> {
-    let names = view.host.list(hosts_dir);
-    let is_ours = |path: &Path| {
-        let file = path.join(HOSTS_FILE);
-        let entry = view.journal.files.get(&file);
-        let is_made = entry.is_some_and(|entry| entry.directories.iter().any(|made| made == path));
-        // Written by a mirror's pod, which keeps no journal.
-        let is_written =
-            view.host.list(path) == [HOSTS_FILE] && matches!(view.base(&file), Ok(None));
-        is_made || is_written
-    };
-    let is_read = |name: &&String| {
-        let preferred = underscored(name);
-        preferred == **name || !names.contains(&preferred)
-    };
-    let found = names.iter().filter(is_read).map(|name| ForeignDirectory {
-        registry: with_port(name),
-        path: hosts_dir.join(name),
-    });
-    found
-        .filter(|found| view.host.resolve(&found.path).is_dir() && !is_ours(&found.path))
-        .collect()
-}
-
-/// The directory in which containerd looks for the host file of a registry.
-fn directory_of(host: &HostRoot, hosts_dir: &Path, registry: &str) -> PathBuf {
-    let preferred = hosts_dir.join(underscored(registry));
-    if host.exists(&preferred) {
-        preferred
-    } else {
-        hosts_dir.join(registry)
-    }
-}
-
-/// Converts `HOST:PORT` to `HOST_PORT_`.
-fn underscored(registry: &str) -> String {
-    match registry.rsplit_once(':') {
-        Some((host, port)) => format!("{host}_{port}_"),
-        None => registry.to_owned(),
-    }
-}
-
-/// The inverse of [`underscored`].
-fn with_port(directory: &str) -> String {
-    let parts = directory
-        .strip_suffix('_')
-        .and_then(|name| name.rsplit_once('_'));
-    match parts {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-            format!("{host}:{port}")
-        }
-        _ => directory.to_owned(),
-    }
-}
-
-/// Whether an earlier run added the mirror to a file that darner did not create: it stays until
-/// `darner teardown`.
-fn was_adopted(view: HostView<'_>, path: &Path) -> bool {
-    let entry = view.journal.files.get(path);
-    entry.is_some_and(|entry| entry.kind == FileKind::Hosts)
-}
-
-fn host_file(
-    view: HostView<'_>,
-    options: &SetupOptions,
-    directory: &Path,
-    ca: Option<&Path>,
-) -> Result<TargetFile, PlanError> {
-    let path = directory.join(HOSTS_FILE);
-    let refused = |why| PlanError::Edit {
-        path: path.clone(),
-        why,
-    };
-    let base = view.base_text(&path)?;
-    let names = view.host.list(directory);
-    let mut names = names.iter();
-    let has_certificates = names.any(|name| name.ends_with(".crt") || name.ends_with(".cert"));
-    if has_certificates && base.as_deref().unwrap_or_default().is_empty() {
-        return Err(refused(EditError::Shape(
-            "containerd reads the certificates in this directory only while there is no hosts.toml; write one with \
-             `ca` and `client` for them, and run this again with --adopt"
-                .to_owned(),
-        )));
-    }
-    let named = base
-        .as_deref()
-        .map(|text| hosts::names(text, &options.mirror));
-    let fields = hosts::HostFields {
-        ca: ca.map(Path::to_owned),
-        has_referrers: false,
-    };
-    let edit = match named.transpose().map_err(refused)? {
-        Some(named) if named || options.adopt || was_adopted(view, &path) => Edit::Hosts(fields),
-        _ => Edit::Own(format!(
-            "{OURS}`, which overwrites changes; `darner teardown` removes it.\n{}",
-            hosts::table(&options.mirror, &fields)
-        )),
-    };
-    Ok(TargetFile { path, edit })
-}
-
 /// Lets containerd itself check that the plan changes its configuration as intended, and nothing
 /// else.
 pub(super) fn check(
@@ -407,7 +287,8 @@ pub(crate) fn missed(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,
     address: &str,
-) -> Option<(String, &'static str)> {
+) -> Option<String> {
+    let advise = |found: String, command| Some(format!("{found}. Run {command} on the node"));
     let host = view.host;
     let is_unreadable = host.exists(CONFIG) && host.text(CONFIG).is_none();
     let directories =
@@ -419,33 +300,44 @@ pub(crate) fn missed(
                     "its configuration cannot be interpreted: {}",
                     with_causes(&error)
                 );
-                return Some((found, SET_UP));
+                return advise(found, SET_UP);
             }
         };
     let hosts_dir = match &directories[..] {
-        [] => return Some((format!("{CONFIG} has no `config_path`"), SET_UP)),
+        [] => return advise(format!("{CONFIG} has no `config_path`"), SET_UP),
         [hosts_dir] => hosts_dir,
         [hosts_dir, ..] if reads_lists(version) => hosts_dir,
         _ => {
             let found = format!("`config_path` in {CONFIG} names several directories");
-            return Some((found, SET_UP));
+            return advise(found, SET_UP);
         }
     };
-    let has_mirror = |directory: &Path| {
-        let text = host.text(directory.join(HOSTS_FILE)).unwrap_or_default();
-        text.contains(address)
+    let root = HostsRoot::new(host, hosts_dir);
+    let lacks_mirror = |directory: &RegistryDirectory| {
+        !host
+            .text(directory.file())
+            .unwrap_or_default()
+            .contains(address)
     };
-    let every = hosts_dir.join(DEFAULT_DIRECTORY);
-    if !has_mirror(&every) {
-        let found = format!(
-            "{} does not name the mirror",
-            every.join(HOSTS_FILE).display()
+    let explain = |found: String, registry: &str| match obstacle_to_adoption(
+        view, hosts_dir, address, registry,
+    ) {
+        Some(obstacle) => Some(format!("{found}. {registry}: {obstacle}")),
+        None => advise(found, ADOPT),
+    };
+    let every = root.directory_of(DEFAULT_DIRECTORY);
+    if lacks_mirror(&every) {
+        return explain(
+            format!("{} does not name the mirror", every.file().display()),
+            DEFAULT_DIRECTORY,
         );
-        return Some((found, ADOPT));
     }
-    let own = foreign(view, hosts_dir).into_iter();
-    let own = own.filter(|own| own.registry != DEFAULT_DIRECTORY && !has_mirror(&own.path));
-    let names: Vec<_> = own.map(|own| own.registry).collect();
+    let names: Vec<_> = root
+        .directories()
+        .into_iter()
+        .filter(lacks_mirror)
+        .map(|own| own.registry)
+        .collect();
     let more = names.len().saturating_sub(MAX_NAMED);
     let more = match more {
         0 => String::new(),
@@ -453,12 +345,47 @@ pub(crate) fn missed(
     };
     let named = names.iter().take(MAX_NAMED).map(String::as_str);
     let named = named.collect::<Vec<_>>().join(", ");
-    (!names.is_empty()).then(|| {
-        let found = format!(
-            "{named}{more} have directories of their own in {}",
-            hosts_dir.display()
-        );
-        (found, ADOPT)
+    let found = format!(
+        "{named}{more} have directories of their own in {}",
+        hosts_dir.display()
+    );
+    explain(found, names.first()?)
+}
+
+/// Why `--adopt` alone would not put the mirror at `address` before the hosts of a registry.
+fn obstacle_to_adoption(
+    view: HostView<'_>,
+    hosts_dir: &Path,
+    address: &str,
+    registry: &str,
+) -> Option<Obstacle> {
+    let planner = HostFilePlanner {
+        view,
+        options: &SetupOptions {
+            adopt: true,
+            ..SetupOptions::new(&format!("http://{address}"))
+        },
+        hosts_dir,
+        later: &[],
+        heading: "",
+        fields: hosts::HostFields::default(),
+    };
+    let mut left = planner.plan().left.into_iter();
+    left.find_map(|(directory, obstacle)| (directory.registry == registry).then_some(obstacle))
+}
+
+/// A host file of `darner setup` that names other certificates than are beside it now.
+fn outdated_file(view: HostView<'_>) -> Option<&PathBuf> {
+    let own = view.journal.files.iter().filter(|(path, entry)| {
+        entry.runtime == NAME && entry.original.is_none() && path.ends_with(HOSTS_FILE)
+    });
+    own.map(|(path, _)| path).find(|path| {
+        let written = view
+            .host
+            .text(path)
+            .and_then(|text| HostList::parse(&text).ok());
+        let beside = HostList::of_certificates(&view.host.list(path.parent().unwrap_or(path)));
+        written.is_some_and(|written| written.files_beside() != beside.files_beside())
     })
 }
 
@@ -492,6 +419,13 @@ pub(crate) fn fault(
             without[0].display()
         );
         return Some((found, SET_UP));
+    }
+    if let Some(file) = outdated_file(view) {
+        let found = format!(
+            "{} names other certificates than are beside it, and only the named ones count",
+            file.display()
+        );
+        return Some((found, "`darner setup containerd` again"));
     }
     let mut files = view.journal.files.iter();
     let (file, _) =

@@ -20,6 +20,7 @@ use crate::setup::options::SetupOptions;
 use crate::setup::plan::{
     Edit, FilePlan, HostView, PlanError, PlannedChange, RuntimePlan, TargetFile,
 };
+use crate::setup::runtimes::containerd::host_list::root_of;
 use host_files::HostFile;
 use settings::{DockerSettings, host_of};
 
@@ -137,6 +138,7 @@ pub(super) fn targets(
 
     let mut targets = of_host_files(hosts);
     targets.notes.extend(notes(has_key, options));
+    targets.notes.extend(skipped_mirrors(&settings, options));
     if has_key {
         // Last, because it must not apply without the host file.
         targets.files.push(TargetFile {
@@ -168,17 +170,15 @@ fn of_host_files(hosts: Vec<(&str, HostFile)>) -> RuntimePlan {
             HostFile::Write(target) if targets.files.contains(&target) => {}
             HostFile::Write(target) => targets.files.push(target),
             HostFile::HasMirror => targets.mirrored.push(name.to_owned()),
-            HostFile::Foreign { .. } => foreign.push(name.to_owned()),
+            HostFile::Foreign { obstacle, .. } => {
+                targets.notes.push(format!(
+                    "{name} has a hosts.toml in {}, and does not use the mirror: {obstacle}",
+                    host_files::DIRECTORY
+                ));
+                foreign.push(name.to_owned());
+            }
             HostFile::Insecure => insecure.push(name.to_owned()),
         }
-    }
-    if !foreign.is_empty() {
-        targets.notes.push(format!(
-            "these do not use the mirror, since {} has a hosts.toml for them that darner did not write: {}; \
-             --adopt adds the mirror to it",
-            host_files::DIRECTORY,
-            foreign.join(", ")
-        ));
     }
     if !insecure.is_empty() {
         targets.notes.push(format!(
@@ -189,6 +189,27 @@ fn of_host_files(hosts: Vec<(&str, HostFile)>) -> RuntimePlan {
     }
     targets.not_mirrored = [foreign, insecure].concat();
     targets
+}
+
+/// A note on the `registry-mirrors` that the running mirror does not read from. Docker itself goes on to Docker Hub when they
+/// refuse an image, so they restrict nothing.
+fn skipped_mirrors(settings: &DockerSettings, options: &SetupOptions) -> Option<String> {
+    let hub = options
+        .upstreams
+        .iter()
+        .find(|upstream| upstream.name == HUB)?;
+    let others = settings
+        .mirrors
+        .iter()
+        .filter(|url| host_of(url) != options.address());
+    let is_skipped = |root: &String| hub.endpoints.iter().all(|url| root_of(url, true) != *root);
+    let skipped: Vec<_> = others
+        .map(|url| root_of(url, false))
+        .filter(is_skipped)
+        .collect();
+    (!skipped.is_empty()).then(|| format!(
+        "the mirror comes before {} in registry-mirrors, and does not read from there; to keep using them, list them as \
+         `mirrors` in the [[upstream]] of {HUB}", skipped.join(", ")))
 }
 
 fn notes(has_key: bool, options: &SetupOptions) -> Vec<String> {

@@ -99,13 +99,11 @@ async fn a_registry_with_a_port_has_its_host_file_where_containerd_looks() {
 }
 
 #[tokio::test]
-async fn foreign_host_files_and_certificates_are_not_replaced() {
+async fn foreign_host_files_are_not_replaced() {
     let file = |name: &str| format!("{CERTS_DIR}/{name}");
     for (name, text, expected_text) in [
         ("_default/hosts.toml", THEIR_HOSTS, "not written by darner"),
         ("_default/hosts.toml", "[host.", "TOML"),
-        ("_default/ca.crt", "", "certificates"),
-        ("quay.io/client.cert", "", "certificates"),
     ] {
         let named = SetupOptions {
             only: false,
@@ -164,4 +162,38 @@ async fn the_doctor_sees_that_2_x_merges_what_was_set_up_for_1_x() {
     sandbox.write(CONFIG, &format!("{imports}{theirs}"));
     assert_eq!(doctor_of("1.7.24", &sandbox), None);
     assert!(doctor_of("2.1.9", &sandbox).unwrap().contains("/srv/hosts"));
+}
+
+#[tokio::test]
+async fn a_new_host_file_names_the_certificates_that_it_hides() {
+    let file = |name: &str| format!("{CERTS_DIR}/{name}");
+    let sandbox = Sandbox::new(&[(CONFIG, WITH_HOSTS), (&file("_default/ca.crt"), "")]);
+    sandbox.set_up(&options(&[])).await.unwrap();
+    assert_eq!(doctor(&sandbox), None);
+    sandbox.write(&file("_default/me.cert"), "");
+    assert!(doctor(&sandbox).unwrap().contains("other certificates"));
+    sandbox.set_up(&options(&[])).await.unwrap();
+    assert_eq!(doctor(&sandbox), None);
+    let text = sandbox.read(&file("_default/hosts.toml"));
+    assert!(
+        text.contains("ca = [\"ca.crt\"]\nclient = [[\"me.cert\", \"me.cert\"]]\n[host."),
+        "{text}"
+    );
+
+    // A registry's new directory hides `_default`.
+    sandbox.set_up(&options(&["quay.io"])).await.unwrap();
+    assert!(
+        sandbox
+            .read(&file("quay.io/hosts.toml"))
+            .contains(&file("_default/ca.crt"))
+    );
+    let cached = [
+        (CONFIG, WITH_HOSTS),
+        (&*file("_default/hosts.toml"), "[host.'cache.example']"),
+    ];
+    assert!(
+        refusal(&cached, &options(&["quay.io"]))
+            .await
+            .contains("cache.example")
+    );
 }

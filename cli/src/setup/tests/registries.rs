@@ -2,15 +2,17 @@
 
 use darner_proto::name::RegistryName;
 
-use super::fixtures::{EVERYTHING, Files, THEIR_HOSTS, WITH_HOSTS};
+use super::fixtures::{EVERYTHING, Files, WITH_HOSTS};
 use super::*;
 
 const HUB: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
 const EVERY: &str = "/etc/containerd/certs.d/_default/hosts.toml";
 const DROP_IN: &str = "/etc/containers/registries.conf.d/50-darner.conf";
 
-/// A host with a cache of Docker Hub, and a directory without a host file for quay.io.
-const CACHED: Files = &[
+const THEIR_HOSTS: &str = "[host.\"https://registry-1.docker.io\"]\nca = \"/etc/ssl/proxy.pem\"\n";
+
+/// A host with an authority for Docker Hub, and a directory without a host file for quay.io.
+const WITH_DIRECTORIES: Files = &[
     ("/etc/containerd/config.toml", WITH_HOSTS),
     (HUB, THEIR_HOSTS),
     ("/etc/containerd/certs.d/quay.io/README", ""),
@@ -33,7 +35,7 @@ fn unmirrored(sandbox: &Sandbox, options: &SetupOptions, names: &[&str]) -> Vec<
 
 #[tokio::test]
 async fn foreign_host_files_are_adopted_beside_the_default_one() {
-    let sandbox = Sandbox::new(CACHED);
+    let sandbox = Sandbox::new(WITH_DIRECTORIES);
     let before = sandbox.snapshot();
     let plain = options(&[]);
     let names = ["docker.io", "ghcr.io", "quay.io"];

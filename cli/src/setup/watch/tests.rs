@@ -134,6 +134,7 @@ async fn setup_files_are_restored_until_teardown() {
         registries: Vec::new(),
         only: false,
         adopt: false,
+        upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
     };

@@ -151,6 +151,8 @@ fn the_next_run_rolls_back_a_killed_run() {
 fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
     scene::run("doctor", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
+        // A public image behind anonymous tokens, as at ghcr.io.
+        upstream.guard(TestUpstreamAuth::Bearer(None));
         let mut up = start_up(scene, &upstream).await?;
         let host = ContainerdHost::new(scene, "containerd").await?;
         let (root, mirror) = (host.root(), up.url("registry")?);
@@ -185,6 +187,22 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
         ] {
             ensure!(printed.contains(&line), "no {line:?} in\n{printed}");
         }
+        let metrics = up.metrics().await?;
+        ensure!(
+            metrics.sum("darner_upstream_errors_total", "ghcr.io") == 0.0,
+            "a check counts as a failed read"
+        );
+        // As after `darner join`, no file has the mirror's settings.
+        let mut bare = darner::command()?;
+        bare.args(["doctor", "mirror", "--offline", "--set", &listen, "--root"])
+            .arg(&root);
+        let printed = text(&process::finish(bare).await?);
+        for part in [
+            format!("admin.listen {}", up.address("admin")?),
+            format!("disk {}", scene.path("").display()),
+        ] {
+            ensure!(printed.contains(&part), "no {part:?} in\n{printed}");
+        }
         let (status, printed) = doctor(&format!("{NAME}/nobody/has:this")).await?;
         ensure!(status == Some(1), "{printed}");
         ensure!(printed.contains("BROKEN   upstream"), "{printed}");
@@ -199,7 +217,8 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
         let (status, printed) = doctor(&image).await?;
         ensure!(status == Some(1), "{printed}");
         ensure!(
-            printed.contains(&format!("BROKEN   mirror {mirror}")),
+            printed.contains(&format!("BROKEN   mirror {mirror}"))
+                && printed.contains(&format!("ok       upstream {NAME}")),
             "{printed}"
         );
         Ok(())
@@ -356,12 +375,13 @@ fn the_doctor_tries_the_configured_credentials() {
         let read = format!("has {image}, read with the configured credentials");
         ensure!(printed.contains(&read), "{printed}");
         ensure!(printed.contains("note     round-trip"), "{printed}");
-        // Clients may bring their own credentials.
-        let without = scene.path("without.toml");
-        fs::write(&without, up_settings(scene, &upstream)?.text())?;
-        let (status, printed) = doctor(&without).await?;
-        ensure!(status == Some(0), "{printed}");
+        // A user who cannot read the operator's token learns nothing through the mirror's credentials.
+        let token = scene.path("data-up").join(darner_proto::pulls::TOKEN_FILE);
+        fs::rename(&token, scene.path("token"))?;
+        let (status, printed) = doctor(&config).await?;
+        ensure!(status == Some(0) && !printed.contains(&read), "{printed}");
         ensure!(printed.contains("note     upstream"), "{printed}");
+        fs::rename(scene.path("token"), token)?;
         fs::write(&password, "canary-of-yesterday")?;
         let (status, printed) = doctor(&config).await?;
         ensure!(status == Some(1), "{printed}");

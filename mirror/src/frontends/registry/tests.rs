@@ -54,6 +54,7 @@ impl RegistryFront {
         let metrics = MetricsRegistry::default();
         let health = ProcessHealth::default();
         let mirror = MirrorServer::bind(
+            Default::default(),
             &settings,
             &metrics,
             &health,

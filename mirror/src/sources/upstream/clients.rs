@@ -1,27 +1,33 @@
 //! The HTTP clients of one registry, or of those that a pattern covers: which certificates they trust and
 //! show, whether a proxy is used.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use darner_proto::name::RegistryName;
 use darner_service::telemetry::with_causes;
 use darner_service::{pem, settings};
+use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, Identity, redirect};
+use url::Url;
 
 use super::connect::{Dialer, DialingClient};
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
 use super::setup::{Authorities, UpstreamSetup};
-use super::trust::{self, ExtraTrustRoots};
+use super::trust::{self, ExtraTrustRoots, RuntimeAuthorities};
 use crate::limits::upstream::MAX_HEADERS;
 
 const MAX_HEADERS_LENGTH: u32 = 1 << 20;
 /// Registries and their storage close idle connections after a minute or more.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
+/// The sets of a runtime's authorities for which one pool keeps clients.
+const MAX_TRUST_SETS: usize = 16;
 const USER_AGENT: &str = concat!("darner/", env!("CARGO_PKG_VERSION"));
 
 /// The HTTP clients for a registry and for the hosts that it redirects to.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Clients {
     home: DialingClient,
     /// For other hosts. It sends no client certificate, and trusts the system's authorities besides the configured
@@ -31,14 +37,27 @@ pub(super) struct Clients {
 
 /// An address guard with its HTTP clients. Clones share the connections.
 #[derive(Debug, Clone)]
-pub(super) struct GuardedConnectionPool(Arc<ConnectionPoolState>);
+pub(super) struct GuardedConnectionPool {
+    state: Arc<ConnectionPoolState>,
+    /// Set in the clone that one endpoint uses: a registry's authority must not vouch for the others in the pool.
+    runtime_trust: OnceLock<RuntimeTrust>,
+}
+
+/// Where one endpoint of a registry finds the runtime's authorities.
+#[derive(Debug, Clone)]
+pub(super) struct RuntimeTrust {
+    pub(super) authorities: Arc<dyn RuntimeAuthorities>,
+    pub(super) registry: RegistryName,
+    pub(super) endpoint: Url,
+}
 
 #[derive(Debug)]
 struct ConnectionPoolState {
     setup: UpstreamSetup,
     guard: DialGuard,
     dialer: Arc<Dialer>,
-    clients: OnceLock<Clients>,
+    /// By the runtime's authorities that they trust. The most recently used comes last.
+    clients: Mutex<VecDeque<(Option<String>, Clients)>>,
 }
 
 impl GuardedConnectionPool {
@@ -47,13 +66,17 @@ impl GuardedConnectionPool {
         guard: DialGuard,
         is_loopback: bool,
     ) -> Result<Self, UpstreamFault> {
-        let pool = Self(Arc::new(ConnectionPoolState {
+        let state = Arc::new(ConnectionPoolState {
             setup: setup.clone(),
             // Bypass the proxy for loopback addresses, as other container tools do.
             dialer: Dialer::new(guard.clone(), !is_loopback, setup.settings.connect_timeout),
             guard,
-            clients: OnceLock::new(),
-        }));
+            clients: Mutex::default(),
+        });
+        let pool = Self {
+            state,
+            runtime_trust: OnceLock::new(),
+        };
         // Validate configured certificates at startup.
         let has_authorities = setup.authorities() != Authorities::System;
         if has_authorities || setup.settings.client_cert_file.is_some() {
@@ -63,7 +86,14 @@ impl GuardedConnectionPool {
     }
 
     pub(super) fn guard(&self) -> &DialGuard {
-        &self.0.guard
+        &self.state.guard
+    }
+
+    /// Also trusts what the runtime trusts, unless the settings name the registry's authorities.
+    pub(super) fn trust_as_runtime(&self, trust: RuntimeTrust) {
+        if self.state.setup.authorities() == Authorities::System {
+            self.runtime_trust.get_or_init(|| trust);
+        }
     }
 
     pub(super) fn uses_proxy_for(&self, url: &url::Url) -> bool {
@@ -72,37 +102,50 @@ impl GuardedConnectionPool {
 
     /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known
     /// registries are never contacted.
-    pub(super) fn clients(&self) -> Result<&Clients, UpstreamFault> {
-        let ConnectionPoolState { clients, .. } = &*self.0;
-        if let Some(clients) = clients.get() {
-            return Ok(clients);
+    pub(super) fn clients(&self) -> Result<Clients, UpstreamFault> {
+        let trust = self.runtime_trust.get();
+        let of_runtime =
+            trust.and_then(|trust| trust.authorities.of(&trust.registry, &trust.endpoint));
+        let mut cached = self.state.clients.lock();
+        let at = cached
+            .iter()
+            .position(|(trusted, _)| *trusted == of_runtime);
+        let clients = match at.and_then(|at| cached.remove(at)) {
+            Some((_, clients)) => clients,
+            None => Clients::new(&self.state, of_runtime.as_deref())?,
+        };
+        if cached.len() == MAX_TRUST_SETS {
+            cached.pop_front();
         }
-        let new = Clients::new(&self.0)?;
-        Ok(clients.get_or_init(|| new))
+        cached.push_back((of_runtime, clients.clone()));
+        Ok(clients)
     }
 }
 
 impl Clients {
-    fn new(state: &ConnectionPoolState) -> Result<Self, UpstreamFault> {
+    /// As in containerd, the authorities `of_runtime` add to the system's, also for token services and storage.
+    fn new(state: &ConnectionPoolState, of_runtime: Option<&str>) -> Result<Self, UpstreamFault> {
         let identity = identity(&state.setup.settings)?;
-        let home = client(state, ExtraTrustRoots::ListedOnly, identity.as_deref())?;
-        let is_plain = identity.is_none() && state.setup.authorities() == Authorities::System;
-        let other_hosts = if is_plain {
-            home.clone()
-        } else {
-            client(state, ExtraTrustRoots::System, None)?
+        let configured = state.setup.authorities().pem()?;
+        let listed = configured.as_deref().or(of_runtime);
+        let other_hosts = client(state, listed, ExtraTrustRoots::System, None)?;
+        let home = match (&configured, identity.as_deref()) {
+            (None, None) => other_hosts.clone(),
+            (None, identity) => client(state, listed, ExtraTrustRoots::System, identity)?,
+            (Some(_), identity) => client(state, listed, ExtraTrustRoots::ListedOnly, identity)?,
         };
         Ok(Self { home, other_hosts })
     }
 
     /// The client for the registry itself (`home`), or for a redirect target.
-    pub(super) fn at(&self, home: bool) -> &DialingClient {
-        if home { &self.home } else { &self.other_hosts }
+    pub(super) fn at(self, home: bool) -> DialingClient {
+        if home { self.home } else { self.other_hosts }
     }
 }
 
 fn client(
     state: &ConnectionPoolState,
+    listed: Option<&str>,
     extra_roots: ExtraTrustRoots,
     identity: Option<&str>,
 ) -> Result<DialingClient, UpstreamFault> {
@@ -117,8 +160,8 @@ fn client(
             .pool_max_idle_per_host(settings.max_connections);
         tolerant(builder)
     };
-    if let Some(listed) = setup.authorities().pem()? {
-        let trust = trust::config(&listed, extra_roots, identity)?;
+    if let Some(listed) = listed {
+        let trust = trust::config(listed, extra_roots, identity)?;
         let client = dialer.client(builder().tls_backend_preconfigured(trust));
         return client.map_err(UpstreamFault::Client);
     }

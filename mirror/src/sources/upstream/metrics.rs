@@ -290,6 +290,16 @@ impl PerRegistryMetrics {
         });
     }
 
+    /// The requests that are left of the quota, if the registry has said so.
+    pub(super) fn remaining(&self) -> Option<u64> {
+        self.metrics
+            .reports
+            .lock()
+            .get(&self.registry)?
+            .figures
+            .remaining
+    }
+
     /// Records a rate limit that lasts for `left`.
     pub(super) fn rate_limited_for(&self, left: Duration) {
         let until = (unix_time() + left).as_secs();

@@ -96,6 +96,11 @@ impl RegistryOrigin {
         url
     }
 
+    /// The URL that repositories' names are appended to.
+    pub(super) fn root(&self) -> String {
+        format!("{}{}", self.ping(), self.project)
+    }
+
     /// The host as it stands in URLs.
     pub(super) fn host(&self) -> Option<Host<&str>> {
         self.base.host()

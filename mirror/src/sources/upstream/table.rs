@@ -10,12 +10,13 @@ use darner_service::settings::RouteSettings;
 use darner_service::shutdown::ProcessShutdown;
 
 use super::RegistryClient;
-use super::clients::GuardedConnectionPool;
+use super::clients::{GuardedConnectionPool, RuntimeTrust};
 use super::endpoint::Endpoint;
 use super::error::UpstreamError;
 use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
 use super::requester::RegistryRequester;
 use super::setup::{Authorities, UpstreamSetup};
+use super::trust::RuntimeAuthorities;
 use super::unnamed::UnnamedRegistries;
 use super::wildcard::Wildcard;
 
@@ -34,6 +35,7 @@ pub(super) struct UpstreamTable {
 
 #[derive(Debug, Clone)]
 pub(super) struct RegistryClientFactory {
+    pub(super) authorities: Option<Arc<dyn RuntimeAuthorities>>,
     pub(super) metrics: UpstreamMetrics,
     pub(super) shutdown: ProcessShutdown,
 }
@@ -145,6 +147,17 @@ impl UpstreamTable {
 }
 
 impl RegistryClientFactory {
+    fn trust_as_runtime(&self, name: &RegistryName, requester: &RegistryRequester) {
+        let transport = &requester.transport;
+        if let Some(authorities) = self.authorities.clone() {
+            transport.pool.trust_as_runtime(RuntimeTrust {
+                authorities,
+                registry: name.clone(),
+                endpoint: transport.origin.ping(),
+            });
+        }
+    }
+
     /// Creates one registry's client. `pool` shares connections with other registries.
     pub(super) fn inner(
         &self,
@@ -157,6 +170,7 @@ impl RegistryClientFactory {
             let (pool, counts) = (pool.cloned(), counts.clone());
             let requester =
                 RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
+            let requester = requester.inspect(|it| self.trust_as_runtime(name, it));
             requester.map_err(|fault| UpstreamError::new(name, fault))
         };
         let mirrors = setup.settings.mirrors.iter();

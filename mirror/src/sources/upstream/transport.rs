@@ -301,7 +301,7 @@ impl RegistryTransport {
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
-        let client = self.pool.clients()?.at(home);
+        let client = &self.pool.clients()?.at(home);
         let (contact, sent_at) = (self.contacts.of(request.url(), kind), Instant::now());
         contact.admit(outgoing.is_some_and(|outgoing| outgoing.download.is_some()))?;
         let answer = match &self.hub {

@@ -1,7 +1,9 @@
-//! TLS verification against certificates that the operator has configured.
+//! TLS verification against certificates that the operator has configured, for the mirror or for the container runtime.
 
+use std::fmt;
 use std::sync::Arc;
 
+use darner_proto::name::RegistryName;
 use darner_service::pem;
 use darner_service::trust::ListedCertVerifier;
 use rustls::ClientConfig;
@@ -9,8 +11,15 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls_platform_verifier::Verifier;
+use url::Url;
 
 use super::error::UpstreamFault;
+
+/// The certificate authorities that the node's container runtime trusts besides the system's.
+pub trait RuntimeAuthorities: fmt::Debug + Send + Sync {
+    /// The valid certificates, in PEM, that apply now when `registry` is read from `endpoint`.
+    fn of(&self, registry: &RegistryName, endpoint: &Url) -> Option<String>;
+}
 
 /// Which authorities are trusted besides the listed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use crate::setup::edit::{EditError, toml as edit};
 use crate::setup::host::{HostRoot, ProgramVersion};
 use crate::setup::plan::PlanError;
 
-pub(super) const CONFIG: &str = "/etc/containerd/config.toml";
+pub(crate) const CONFIG: &str = "/etc/containerd/config.toml";
 /// The CRI plugin in files without a version.
 const BARE: &str = "cri";
 /// The CRI plugin in files of version 2.
@@ -238,8 +238,18 @@ impl ContainerdSettings {
         version: Option<&ProgramVersion>,
         read: impl Fn(&Path) -> Result<Option<String>, PlanError>,
     ) -> Result<Self, PlanError> {
+        Self::read_from(Path::new(CONFIG), host, version, read)
+    }
+
+    /// Like [`Self::read`], with the main file at `config`.
+    pub(super) fn read_from(
+        config: &Path,
+        host: &HostRoot,
+        version: Option<&ProgramVersion>,
+        read: impl Fn(&Path) -> Result<Option<String>, PlanError>,
+    ) -> Result<Self, PlanError> {
         let mut files: Vec<ConfigFile> = Vec::new();
-        let mut pending = VecDeque::from([PathBuf::from(CONFIG)]);
+        let mut pending = VecDeque::from([config.to_owned()]);
         while let Some(path) = pending.pop_front() {
             if files.iter().any(|file| file.path == path) {
                 continue;
@@ -302,6 +312,19 @@ impl ContainerdSettings {
         let parts = path.into_iter().flat_map(|path| path.split(':'));
         let parts = parts.filter(|part| !part.is_empty());
         Ok(parts.map(PathBuf::from).collect())
+    }
+
+    /// The longest list of directories that any release reads in these files.
+    pub(super) fn most_directories(&self) -> Vec<PathBuf> {
+        let lists = self.rules.iter().filter_map(|&rules| {
+            Self {
+                files: self.files.clone(),
+                rules: vec![rules],
+            }
+            .directories()
+            .ok()
+        });
+        lists.max_by_key(Vec::len).unwrap_or_default()
     }
 
     /// The setting, if any, that keeps the CRI plugin from loading once there is a directory of

@@ -16,11 +16,10 @@ use crate::setup::host::HostRoot;
 use crate::setup::options::SetupOptions;
 use crate::setup::plan::{Edit, HostView, OURS, PlanError, TargetFile};
 use crate::setup::runtimes::containerd::HOSTS_FILE;
+use crate::setup::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
 
 /// Certificates and host files by registry.
 pub(super) const DIRECTORY: &str = "/etc/docker/certs.d";
-/// The directory for all registries without a directory of their own.
-const DEFAULT_DIRECTORY: &str = "_default";
 
 /// How to treat the host file of a registry.
 #[derive(Debug, PartialEq, Eq)]
@@ -31,6 +30,7 @@ pub(super) enum HostFile {
     /// The file was not created by darner, and is left without the mirror.
     Foreign {
         names_hosts: bool,
+        obstacle: Obstacle,
     },
     /// The registry must have none, because `insecure-registries` applies only to registries
     /// without one.
@@ -42,7 +42,7 @@ impl HostFile {
     pub(super) fn names_hosts(&self) -> bool {
         match self {
             Self::Write(_) | Self::HasMirror => true,
-            Self::Foreign { names_hosts } => *names_hosts,
+            Self::Foreign { names_hosts, .. } => *names_hosts,
             Self::Insecure => false,
         }
     }
@@ -87,14 +87,27 @@ pub(super) fn plan(
     })?;
     let entry = view.journal.files.get(&path);
     let was_adopted = entry.is_some_and(|entry| entry.kind == FileKind::Hosts);
-    Ok(if has_mirror {
-        HostFile::HasMirror
-    } else if options.adopt || was_adopted {
-        let edit = Edit::Hosts(fields.clone());
-        HostFile::Write(TargetFile { path, edit })
+    let registry = if directory.ends_with(DEFAULT_DIRECTORY) {
+        DEFAULT_DIRECTORY
     } else {
-        let names_hosts = names_hosts(&theirs);
-        HostFile::Foreign { names_hosts }
+        name
+    };
+    let beside = HostList::of_certificates(&view.host.list(&directory));
+    let admitted = match HostList::parse(&theirs) {
+        _ if has_mirror => return Ok(HostFile::HasMirror),
+        _ if !options.adopt && !was_adopted => Err(Obstacle::Foreign),
+        Ok(list) => list.admits_mirror(registry, &beside, &options.upstreams),
+        Err(error) => Err(Obstacle::Unusable(error.to_string())),
+    };
+    Ok(match admitted {
+        Ok(()) => HostFile::Write(TargetFile {
+            path,
+            edit: Edit::Hosts(fields.clone()),
+        }),
+        Err(obstacle) => HostFile::Foreign {
+            names_hosts: names_hosts(&theirs),
+            obstacle,
+        },
     })
 }
 
@@ -165,19 +178,7 @@ fn other_mirror(settings: &DockerSettings, mirror: &str, certificates: &str) -> 
 
 /// The certificates in a directory, in the form of a host file.
 fn certificates(host: &HostRoot, directory: &Path) -> String {
-    let names = host.list(directory);
-    let path = |name: &str| Value::from(directory.join(name).display().to_string());
-    let authorities = names.iter().filter(|name| name.ends_with(".crt"));
-    let authorities: Vec<_> = authorities.map(|name| path(name)).collect();
-    let pairs = names.iter().filter_map(|name| {
-        let key = format!("{}.key", name.strip_suffix(".cert")?);
-        let has_key = names.contains(&key);
-        has_key.then(|| Value::from(vec![path(name), path(&key)]))
-    });
-    let pairs: Vec<_> = pairs.collect();
-    let lines = [("ca", authorities), ("client", pairs)];
-    let lines = lines.into_iter().filter(|(_, values)| !values.is_empty());
-    lines
-        .map(|(key, values)| format!("{key} = {}\n", Value::from(values)))
-        .collect()
+    HostList::of_certificates(&host.list(directory))
+        .moved_from(directory)
+        .text("")
 }

@@ -31,6 +31,7 @@ fn options(registries: &[&str]) -> SetupOptions {
             .collect(),
         only: false,
         adopt: false,
+        upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
     }
@@ -181,6 +182,8 @@ fn a_foreign_host_file_is_left_unless_it_is_adopted() {
     };
     let targets = planned(&host, "28.5.2", &adopt);
     assert!(targets.not_mirrored.is_empty() && has(&targets, HUB_FILE) && has(&targets, FILE));
+    let (_root, cached) = self::host(&[(FILE, "{}"), (HUB_FILE, theirs)]);
+    assert_eq!(planned(&cached, "28.5.2", &adopt).not_mirrored, [HUB]);
 }
 
 #[test]

@@ -1,0 +1,129 @@
+//! Finds the mirror by the given settings, and asks it for those that it runs with and for its view of registries.
+
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use darner_mirror::frontends::diagnosis::{CHECK_PATH, MirrorDescription};
+use darner_mirror::sources::upstream::diagnosis::{RegistryCheck, RegistryDescription};
+use darner_mirror::sources::upstream::{Access, Upstreams};
+use darner_proto::oci::ImageName;
+use darner_proto::pulls::TOKEN_FILE;
+use darner_service::identity::local::{AUTHORITY, DIRECTORY};
+use darner_service::settings::Settings;
+use reqwest::Method;
+use reqwest::header::HeaderValue;
+use rustix::fs::{Mode, OFlags};
+
+use super::finding::Finding;
+use crate::pull::connection::{authorized, bearer};
+use crate::pull::{MirrorConnection, PullError};
+use crate::setup::test_pull::MirrorProbeError;
+use crate::up::reachable;
+
+const MAX_TOKEN: u64 = 256;
+
+/// What answers at `[registry] listen`.
+#[derive(Debug)]
+pub(super) struct FoundMirror {
+    pub(super) listen: SocketAddr,
+    /// `None` if no mirror answers.
+    pub(super) connection: Option<MirrorConnection>,
+    /// Also `None` for a mirror of an earlier version.
+    pub(super) description: Option<MirrorDescription>,
+    pub(super) findings: Vec<Finding>,
+}
+
+/// The process in which the mirror's checks of registries run.
+#[derive(Debug)]
+pub(super) enum RegistryChecker<'a> {
+    Mirror(&'a MirrorConnection, &'a MirrorDescription),
+    /// This one, before a mirror has started.
+    Local(Box<Upstreams>),
+}
+
+impl FoundMirror {
+    pub(super) async fn find(given: &Settings) -> Self {
+        let listen = reachable(given.registry.listen);
+        let url = format!("http://{listen}");
+        let connected = connect(given, listen).await.map_err(MirrorProbeError::from);
+        let mut findings = vec![match &connected {
+            Ok(_) => Finding::ok("mirror", &url, "answers"),
+            Err(MirrorProbeError::Unreachable { why, .. }) => {
+                Finding::failure("mirror", &url, format!("does not answer: {why}"))
+                    .fix("start it: `darner up`, or `darner mirror` as a service")
+            }
+            Err(error) => Finding::failure("mirror", &url, error.to_string())
+                .fix("another program listens there; stop it, or set registry.listen"),
+        }];
+        let mut description = None;
+        if let Ok(connection) = &connected {
+            let token = operator_token(&given.data_dir).filter(|_| !listen.ip().is_loopback());
+            description = connection.describe(token.as_ref()).await.ok();
+        }
+        if description.is_none() {
+            let found = "no running mirror tells its own, so those of this command are checked, with its environment";
+            findings.push(Finding::note("settings", "", found));
+        }
+        Self {
+            listen,
+            connection: connected.ok(),
+            description,
+            findings,
+        }
+    }
+}
+
+/// Uses plain HTTP if the mirror accepts that.
+async fn connect(given: &Settings, listen: SocketAddr) -> Result<MirrorConnection, PullError> {
+    let connection = if given.registry.tls && !given.registry.listen.ip().is_loopback() {
+        let ca = fs::read_to_string(given.data_dir.join(DIRECTORY).join(AUTHORITY)).ok();
+        MirrorConnection::new(&format!("https://{listen}"), ca.as_deref())?
+    } else {
+        MirrorConnection::new(&format!("http://{listen}"), None)?
+    };
+    connection.ping().await?;
+    Ok(connection)
+}
+
+/// Follows no link: the mirror names the directory and owns it, while this command may run as root.
+fn operator_token(data_dir: &Path) -> Option<HeaderValue> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = rustix::fs::open(data_dir.join(TOKEN_FILE), flags, Mode::empty()).ok()?;
+    bearer(
+        std::io::read_to_string(File::from(file).take(MAX_TOKEN))
+            .ok()?
+            .trim(),
+    )
+}
+
+impl RegistryChecker<'_> {
+    pub(super) fn registries(&self) -> Vec<RegistryDescription> {
+        match self {
+            Self::Mirror(_, description) => description.registries.clone(),
+            Self::Local(upstreams) => upstreams.describe(),
+        }
+    }
+
+    /// `None` if the mirror does not serve the image's registry.
+    pub(super) async fn check(
+        &self,
+        image: &ImageName,
+    ) -> Result<Option<RegistryCheck>, PullError> {
+        match self {
+            Self::Mirror(mirror, description) => {
+                let token = operator_token(&description.settings.data_dir);
+                let request = mirror.request(Method::GET, CHECK_PATH).query(&[
+                    ("ns", image.repository.registry.to_string()),
+                    ("repository", image.repository.name.to_string()),
+                    ("reference", image.reference.to_string()),
+                ]);
+                mirror
+                    .json("the mirror's check", authorized(request, token.as_ref()))
+                    .await
+            }
+            Self::Local(upstreams) => Ok(upstreams.check(image, Access::Configured).await),
+        }
+    }
+}

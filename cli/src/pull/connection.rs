@@ -1,0 +1,334 @@
+//! The one HTTP client with which `pull`, `verify`, `setup` and `doctor` speak to a mirror. It follows challenges as a
+//! runtime without a login does.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use darner_mirror::frontends::diagnosis::{DESCRIPTION_PATH, MirrorDescription};
+use darner_proto::name::RegistryName;
+use http_auth::ChallengeParser;
+use oci_distribution::errors::OciEnvelope;
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use reqwest::{
+    Certificate, Client, ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url, redirect,
+};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::error::{Detail, PullError};
+
+/// A mirror is on this host or the next one.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A mirror answers within ten seconds, and then bytes keep moving.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// For requests that a mirror answers without a registry.
+pub(crate) const LOCAL_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_JSON: usize = 1 << 20;
+/// How much of an error response's body is read.
+const MAX_ERROR_BODY: usize = 16 << 10;
+/// How much of an error response's message is shown.
+const MAX_DETAIL: usize = 500;
+/// The `service` in a challenge that a mirror of darner makes itself.
+const OWN_SERVICE: &str = "darner";
+
+/// Clones share their connections.
+#[derive(Debug, Clone)]
+pub(crate) struct MirrorConnection {
+    http: Client,
+    via: Url,
+}
+
+#[derive(Deserialize)]
+struct TokenResponse {
+    token: Option<String>,
+    access_token: Option<String>,
+}
+
+impl MirrorConnection {
+    /// `ca` is the only authority to trust, in PEM; without it the system's.
+    pub(crate) fn new(via: &str, ca: Option<&str>) -> Result<Self, PullError> {
+        let via = Url::parse(via).map_err(|error| malformed(via, error))?;
+        // A mirror never redirects, and is near enough to need no proxy.
+        let mut builder = builder().redirect(redirect::Policy::none()).no_proxy();
+        if ca.is_some() || via.scheme() == "http" {
+            let ca = Certificate::from_pem_bundle(ca.unwrap_or_default().as_bytes());
+            builder = builder.tls_certs_only(ca.map_err(PullError::Client)?);
+        }
+        let http = builder.build().map_err(PullError::Client)?;
+        Ok(Self { http, via })
+    }
+
+    pub(crate) fn url(&self) -> &str {
+        self.via.as_str().trim_end_matches('/')
+    }
+
+    pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        self.http.request(method, format!("{}{path}", self.url()))
+    }
+
+    /// A `GET` that the mirror answers without a registry.
+    pub(crate) fn local(&self, path: &str) -> RequestBuilder {
+        self.request(Method::GET, path).timeout(LOCAL_TIMEOUT)
+    }
+
+    /// Checks that a mirror responds.
+    pub(crate) async fn ping(&self) -> Result<(), PullError> {
+        let subject = "GET /v2/";
+        let response = self.local("/v2/").send().await;
+        let response = response.map_err(|error| self.unreachable(error))?;
+        // A mirror that clients can log in to demands a token from each.
+        let is_own = |url: Url| {
+            url.query_pairs()
+                .any(|(name, value)| name == "service" && value == OWN_SERVICE)
+        };
+        if token_url(response.headers(), "").is_some_and(is_own) {
+            return Ok(());
+        }
+        successful(subject, response).await.map(drop)
+    }
+
+    /// Whether the mirror serves a registry. Any client may ask so, at a mirror of any version: the mirror checks the
+    /// registry's name before the digest, which is invalid here, and sends no request upstream.
+    pub(crate) async fn serves(&self, registry: &RegistryName) -> Result<bool, PullError> {
+        let request = self
+            .local("/v2/any/blobs/none")
+            .query(&[("ns", registry.as_str())]);
+        Ok(self.send(registry.as_str(), request).await?.status() != StatusCode::NOT_FOUND)
+    }
+
+    /// The settings that the mirror runs with. A program on another machine needs the operator's `token`.
+    pub(crate) async fn describe(
+        &self,
+        token: Option<&HeaderValue>,
+    ) -> Result<MirrorDescription, PullError> {
+        self.json(
+            DESCRIPTION_PATH,
+            authorized(self.local(DESCRIPTION_PATH), token),
+        )
+        .await
+    }
+
+    /// The body of a successful response.
+    pub(crate) async fn json<T: DeserializeOwned>(
+        &self,
+        subject: &str,
+        request: RequestBuilder,
+    ) -> Result<T, PullError> {
+        let response = self.send(subject, request).await?;
+        read_json(subject, successful(subject, response).await?).await
+    }
+
+    /// The response, with any status.
+    pub(crate) async fn send(
+        &self,
+        subject: &str,
+        request: RequestBuilder,
+    ) -> Result<Response, PullError> {
+        match request.send().await {
+            Ok(response) => Ok(response),
+            Err(error) if error.is_connect() => Err(self.unreachable(error)),
+            Err(error) => Err(cut(subject, error)),
+        }
+    }
+
+    /// An anonymous token for the challenge in `refusal`; `None` if it names no token service, or that wants a login.
+    pub(super) async fn token(
+        &self,
+        refusal: &HeaderMap,
+        scope: &str,
+    ) -> Result<Option<HeaderValue>, PullError> {
+        let Some(url) = token_url(refusal, scope) else {
+            return Ok(None);
+        };
+        let subject = format!("a token of {}", url.origin().ascii_serialization());
+        let answer = if url.origin() == self.via.origin() {
+            self.json(&subject, self.http.get(url)).await
+        } else {
+            // The registry's own service is reached as the runtime reaches it: with the system's authorities and proxy.
+            let failed = |error: reqwest::Error| PullError::TokenService {
+                subject: subject.clone(),
+                source: error.without_url(),
+            };
+            let request = builder()
+                .build()
+                .map_err(failed)?
+                .get(url)
+                .timeout(READ_TIMEOUT);
+            let response = request.send().await.map_err(failed)?;
+            async { read_json(&subject, successful(&subject, response).await?).await }.await
+        };
+        let TokenResponse {
+            token,
+            access_token,
+        } = match answer {
+            Err(PullError::Private { .. } | PullError::Denied { .. }) => return Ok(None),
+            answer => answer?,
+        };
+        let token = [access_token, token]
+            .into_iter()
+            .flatten()
+            .find(|it| !it.is_empty());
+        let header = token.as_deref().and_then(bearer);
+        header
+            .map(Some)
+            .ok_or_else(|| malformed(&subject, "the response has no usable token"))
+    }
+
+    fn unreachable(&self, error: reqwest::Error) -> PullError {
+        PullError::Unreachable {
+            via: self.url().to_owned(),
+            source: error.without_url(),
+        }
+    }
+}
+
+fn builder() -> ClientBuilder {
+    Client::builder()
+        .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+}
+
+/// The `Authorization` header with a token.
+pub(crate) fn bearer(token: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
+    header.set_sensitive(true);
+    Some(header)
+}
+
+pub(crate) fn authorized(request: RequestBuilder, token: Option<&HeaderValue>) -> RequestBuilder {
+    match token {
+        Some(token) => request.header(AUTHORIZATION, token),
+        None => request,
+    }
+}
+
+/// Where a Bearer challenge sends the client. `scope` applies if the challenge names none.
+fn token_url(headers: &HeaderMap, scope: &str) -> Option<Url> {
+    let values = headers.get_all(WWW_AUTHENTICATE).iter();
+    let texts = values.filter_map(|value| value.to_str().ok());
+    let mut challenges = texts.flat_map(|text| ChallengeParser::new(text).map_while(Result::ok));
+    let challenge = challenges.find(|it| it.scheme.eq_ignore_ascii_case("bearer"))?;
+    let parameter = |name: &str| {
+        let found = challenge
+            .params
+            .iter()
+            .find(|(key, _)| key.eq_ignore_ascii_case(name));
+        found
+            .map(|(_, value)| value.to_unescaped())
+            .filter(|it| !it.is_empty())
+    };
+    let mut url = Url::parse(&parameter("realm")?).ok()?;
+    let scopes = parameter("scope").unwrap_or_else(|| scope.to_owned());
+    url.query_pairs_mut()
+        .extend_pairs(parameter("service").map(|it| ("service", it)))
+        .extend_pairs(scopes.split_whitespace().map(|it| ("scope", it)));
+    matches!(url.scheme(), "http" | "https").then_some(url)
+}
+
+/// Turns a refusal into an error with the mirror's reason.
+pub(super) async fn successful(subject: &str, response: Response) -> Result<Response, PullError> {
+    let status = response.status();
+    if matches!(status, StatusCode::OK | StatusCode::PARTIAL_CONTENT) {
+        return Ok(response);
+    }
+    let detail = detail(subject, response).await;
+    Err(PullError::refused(subject.to_owned(), status, detail))
+}
+
+pub(crate) async fn read_json<T: DeserializeOwned>(
+    subject: &str,
+    response: Response,
+) -> Result<T, PullError> {
+    let body = read_all(subject, response, MAX_JSON).await?;
+    serde_json::from_slice(&body).map_err(|_| malformed(subject, "it is not the expected JSON"))
+}
+
+fn malformed(subject: &str, why: impl ToString) -> PullError {
+    PullError::Malformed {
+        subject: subject.to_owned(),
+        why: why.to_string(),
+    }
+}
+
+/// The error for a response that ended early.
+fn cut(subject: &str, source: reqwest::Error) -> PullError {
+    PullError::Cut {
+        subject: subject.to_owned(),
+        source: Some(source.without_url()),
+    }
+}
+
+pub(super) async fn read_all(
+    subject: &str,
+    mut response: Response,
+    limit: usize,
+) -> Result<Bytes, PullError> {
+    let mut body = BytesMut::new();
+    while let Some(chunk) = response
+        .chunk()
+        .await
+        .map_err(|error| cut(subject, error))?
+    {
+        if body.len() + chunk.len() > limit {
+            return Err(PullError::Malformed {
+                subject: subject.to_owned(),
+                why: format!("it is larger than {limit} bytes"),
+            });
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body.freeze())
+}
+
+/// The message of an error response, sanitised for a terminal.
+async fn detail(subject: &str, response: Response) -> Detail {
+    let body = read_all(subject, response, MAX_ERROR_BODY).await;
+    let body = body.unwrap_or_default();
+    let envelope = serde_json::from_slice::<OciEnvelope>(&body).ok();
+    let message = envelope.and_then(|envelope| envelope.errors.into_iter().next());
+    let message = message.map(|error| error.message);
+    let detail = message.map(|message| {
+        let printable = message.chars().filter(|letter| !letter.is_control());
+        printable.take(MAX_DETAIL).collect::<String>()
+    });
+    Detail(detail.filter(|text| !text.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHALLENGE: &str =
+        r#"Basic realm="r", bearer realm="https://a.test/t?k=v",service="s",scope="x y""#;
+
+    fn url_of(challenge: &[u8]) -> Option<String> {
+        let value = HeaderValue::from_bytes(challenge).ok()?;
+        token_url(&HeaderMap::from_iter([(WWW_AUTHENTICATE, value)]), "own").map(String::from)
+    }
+
+    #[test]
+    fn a_challenge_leads_to_its_token_service() {
+        for (challenge, expected) in [
+            (
+                CHALLENGE,
+                Some("https://a.test/t?k=v&service=s&scope=x&scope=y"),
+            ),
+            (
+                r#"Bearer realm="http://a.test/t""#,
+                Some("http://a.test/t?scope=own"),
+            ),
+            (r#"Bearer realm="file:///t""#, None),
+            (r#"Basic realm="https://a.test""#, None),
+        ] {
+            assert_eq!(url_of(challenge.as_bytes()).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn mutated_challenges_lead_only_to_web_servers() {
+        darner_mutate::each("command-challenges", &[CHALLENGE.as_bytes()], |bytes| {
+            assert!(url_of(bytes).is_none_or(|url| url.starts_with("http")));
+        });
+    }
+}

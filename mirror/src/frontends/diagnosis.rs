@@ -1,0 +1,162 @@
+//! Serves the settings that this mirror runs with, and its view of a registry, for `darner doctor` and `darner setup`.
+//!
+//! Programs on this machine may ask. A check uses the operator's credentials only for a request with the token in the data
+//! directory, since it shows which private images exist.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use axum::Json;
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Method, Response, StatusCode};
+use axum::response::IntoResponse as _;
+use darner_proto::name::Repository;
+use darner_proto::oci::ImageName;
+use darner_service::config::{ProcessCommand, listeners};
+use darner_service::settings::Settings;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use url::form_urlencoded;
+
+use crate::frontends::files::FileRefusal;
+use crate::frontends::records::OperatorToken;
+use crate::sources::upstream::diagnosis::RegistryDescription;
+use crate::sources::upstream::{Access, Upstreams};
+
+/// Returns a [`MirrorDescription`].
+pub const DESCRIPTION_PATH: &str = "/darner/settings";
+/// Returns the check of the image in the parameters `ns`, `repository` and `reference`, or `null` if the mirror does not serve its registry.
+pub const CHECK_PATH: &str = "/darner/check";
+/// Further checks wait.
+pub const MAX_CONCURRENT_CHECKS: usize = 16;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MirrorDescription {
+    pub settings: HostSettings,
+    /// With those of the manager's rules.
+    pub registries: Vec<RegistryDescription>,
+}
+
+/// The settings of a mirror that concern its host. They contain no secret.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct HostSettings {
+    pub node: String,
+    pub data_dir: PathBuf,
+    pub capacity: Option<u64>,
+    /// The listeners of the whole process, by their settings.
+    pub listeners: Vec<(String, SocketAddr)>,
+    pub admin: SocketAddr,
+    pub advertise: Option<String>,
+    pub has_tls: bool,
+    pub host_root: Option<PathBuf>,
+    /// The forward proxy, if it intercepts HTTPS.
+    pub intercepting_proxy: Option<SocketAddr>,
+    /// By registry or pattern.
+    pub open_repositories: Vec<(String, Vec<String>)>,
+}
+
+impl HostSettings {
+    pub fn of(command: ProcessCommand, settings: &Settings) -> Self {
+        let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        let listeners = listeners(command, settings).into_iter();
+        let opened = settings
+            .upstreams
+            .iter()
+            .filter(|it| !it.open_repositories.is_empty());
+        let proxy = &settings.proxy;
+        Self {
+            node: settings.node.id.to_string(),
+            data_dir: absolute(&settings.data_dir),
+            capacity: settings.store.capacity,
+            listeners: listeners.map(|(name, at)| (name.to_owned(), at)).collect(),
+            admin: settings.admin.listen,
+            advertise: settings.pieces.advertise.clone(),
+            has_tls: settings.registry.tls,
+            host_root: settings.runtimes.host_root.as_ref().map(absolute),
+            intercepting_proxy: proxy.listen.filter(|_| proxy.authority.is_some()),
+            open_repositories: opened
+                .map(|it| {
+                    (
+                        format!("{} ({})", it.name, it.url),
+                        it.open_repositories.clone(),
+                    )
+                })
+                .collect(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct DiagnosisFront {
+    settings: HostSettings,
+    upstreams: Upstreams,
+    token: OperatorToken,
+    checks: Semaphore,
+}
+
+pub(crate) fn is_ours(path: &str) -> bool {
+    matches!(path, DESCRIPTION_PATH | CHECK_PATH)
+}
+
+impl DiagnosisFront {
+    pub(crate) fn new(settings: HostSettings, upstreams: &Upstreams, token: OperatorToken) -> Self {
+        Self {
+            settings,
+            upstreams: upstreams.clone(),
+            token,
+            checks: Semaphore::new(MAX_CONCURRENT_CHECKS),
+        }
+    }
+
+    pub(crate) async fn serve(&self, request: Parts) -> Response<Body> {
+        self.answer(&request)
+            .await
+            .unwrap_or_else(FileRefusal::into_response)
+    }
+
+    async fn answer(&self, request: &Parts) -> Result<Response<Body>, FileRefusal> {
+        self.token.admit(request)?;
+        if request.method != Method::GET {
+            return Err(FileRefusal::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "this path accepts only GET",
+            ));
+        }
+        if request.uri.path() == DESCRIPTION_PATH {
+            let description = MirrorDescription {
+                settings: self.settings.clone(),
+                registries: self.upstreams.describe(),
+            };
+            return Ok(Json(description).into_response());
+        }
+        let image = image_in(request.uri.query().unwrap_or_default()).ok_or_else(|| {
+            FileRefusal::new(
+                StatusCode::BAD_REQUEST,
+                "ns, repository and reference must name an image",
+            )
+        })?;
+        let access = if self.token.is_in(request) {
+            Access::Configured
+        } else {
+            Access::Anonymous
+        };
+        let _permit = self.checks.acquire().await;
+        Ok(Json(self.upstreams.check(&image, access).await).into_response())
+    }
+}
+
+fn image_in(query: &str) -> Option<ImageName> {
+    let parameter = |wanted| {
+        form_urlencoded::parse(query.as_bytes())
+            .find_map(|(name, value)| (name == wanted).then_some(value))
+    };
+    let repository = Repository {
+        registry: parameter("ns")?.parse().ok()?,
+        name: parameter("repository")?.parse().ok()?,
+    };
+    Some(ImageName::new(
+        repository,
+        parameter("reference")?.parse().ok()?,
+    ))
+}
