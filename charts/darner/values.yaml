@@ -42,6 +42,13 @@ unnamedRegistries: true
 # The registry for requests that do not name one, such as those of dockerd.
 defaultUpstream: docker.io
 
+# The proxy through which mirrors and seeds reach registries. Give them the one that containerd has:
+#   https: http://proxy.example:3128     # with a password: { secret: company-proxy, key: url }
+#   http: http://proxy.example:3128      # for registries without TLS
+#   noProxy: [.corp.example, 10.0.0.0/8] # or one text with commas; traffic within Darner and to Kubernetes needs no entry
+# Traces use the proxy too, unless noProxy has their collector.
+proxy: {}
+
 identity:
   # The manager gives every process a certificate, for the join token of its role. The tokens are in this Secret,
   # under the keys `scheduler`, `seed` and `mirror`. The manager makes those that are missing, and reads the
@@ -123,8 +130,8 @@ test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 #     log.filter: info,darner_mirror=debug
 #     limits.upload: 50MB/s
 #     node.labels.pool: gpu
-#   env:                                 # as in a pod; only requests to registries use a proxy
-#     - { name: HTTPS_PROXY, value: "http://proxy.example:3128" }
+#   env:                                 # as in a pod; these override the variables of `proxy`
+#     - { name: AWS_REGION, value: eu-west-1 }
 #   envFrom: []
 #   podAnnotations: {}
 #   podLabels: {}
@@ -252,7 +259,8 @@ mirror:
     configure: true
     certsDir: /etc/containerd/certs.d
     # Also adds the mirror to existing hosts.toml files, and removes it when the mirror stops. Without this, registries
-    # with their own directory in certsDir bypass the mirror.
+    # with their own directory in certsDir bypass the mirror. A file that names other hosts, such as a cache, is adopted only
+    # if the registry's entry in `upstreams` has the same ones.
     adopt: false
     # Where containerd keeps its data; k3s: /var/lib/rancher/k3s/agent/containerd, RKE2 the same with rke2. Mirrors serve
     # its layers to other nodes, and keep no second copy of them. Set "" if the nodes have another runtime.

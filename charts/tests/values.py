@@ -9,6 +9,7 @@ import yaml
 
 HERE = Path(__file__).parent
 USUAL = f"--values={HERE}/usual.yaml"
+MIRROR = "DaemonSet/darner-mirror"
 SEED = "StatefulSet/darner-seed"
 
 
@@ -82,6 +83,27 @@ def the_relay_is_one_seed_and_all_nodes_of_a_site_use_it() -> None:
     assert [it["address"] for it in sections(site)] == ["relay.example.com:7427"] * 2
 
 
+def one_proxy_serves_mirrors_and_seeds() -> None:
+    def variables(values: str) -> list[list]:
+        objects = render(f"--set={values}")
+        pods = [objects[it]["spec"]["template"]["spec"] for it in (MIRROR, SEED, "Deployment/darner-scheduler")]
+        return [[it for it in pod["containers"][0]["env"] if "PROXY" in it["name"].upper()] for pod in pods]
+
+    https, direct = {"name": "HTTPS_PROXY", "value": "http://p:1"}, {"name": "NO_PROXY", "value": "a,b"}
+    for hosts in ("{a,b}", r"a\,b"):
+        assert variables(f"proxy.https=http://p:1,proxy.noProxy={hosts}") == [[https, direct], [https, direct], []]
+    secret = {"name": "HTTP_PROXY", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}}
+    own = variables("proxy.http.secret=s,proxy.http.key=k,seed.env[0].name=http_proxy")
+    assert own == [[secret], [{"name": "http_proxy"}], []]
+    assert variables("proxy=null") == [[], [], []]
+
+
+def mirrors_report_events_with_any_runtime() -> None:
+    objects = render("--set=mirror.containerd.configure=false")
+    (role,) = (it for name, it in objects.items() if name.startswith("ClusterRole/") and name.endswith("-mirror"))
+    assert {"apiGroups": [""], "resources": ["events"], "verbs": ["create"]} in role["rules"]
+
+
 def flow(value: dict) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
 
@@ -92,3 +114,5 @@ capacity_follows_the_volume()
 values_reach_their_fields()
 ordinary_forms_are_taken()
 the_relay_is_one_seed_and_all_nodes_of_a_site_use_it()
+one_proxy_serves_mirrors_and_seeds()
+mirrors_report_events_with_any_runtime()

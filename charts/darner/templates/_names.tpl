@@ -141,7 +141,7 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- if or $follows $untaints (and (eq $role "manager") (or $labels ($values.unpack).enabled)) }}
 - { apiGroups: [""], resources: [nodes], verbs: [list, watch{{ if $untaints }}, get, patch{{ end }}] }
 {{- end }}
-{{- if or $checksRuntime $follows $untaints }}
+{{- if or $checksRuntime (and $labels (eq $role "mirror")) $follows $untaints }}
 - { apiGroups: [""], resources: [events], verbs: [create] }
 {{- end }}
 {{- if $follows }}

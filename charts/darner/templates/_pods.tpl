@@ -99,6 +99,9 @@ volumeMounts:
   {{- if and (eq $role "mirror") (include "darner.watchesContainerd" $root) }}
   - { name: containerd, mountPath: /host/etc/containerd, readOnly: true }
   {{- end }}
+  {{- if and (eq $role "mirror") $values.containerd.configure }}
+  - { name: node-authorities, mountPath: /run/darner-node, readOnly: true }
+  {{- end }}
   {{- if and (eq $role "mirror") $values.containerd.root }}
   - { name: containerd-content, mountPath: /host/containerd/content, readOnly: true }
   {{- end }}
@@ -166,8 +169,25 @@ seccompProfile: { type: RuntimeDefault }
 # Kubernetes gives pods these labels of their node from 1.35 on; before, they are empty.
 - { name: DARNER_NODE__LABELS__ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
 - { name: DARNER_NODE__LABELS__REGION, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/region']" } } }
+{{- if has (index . 1) (list "mirror" "seed") }}
+{{- include "darner.proxy" . }}
+{{- end }}
 {{- with $values.env }}
 {{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{/* The variables for the value `proxy`, except those that the role's own `env` has. */}}
+{{- define "darner.proxy" -}}
+{{- $proxy := (index . 0).Values.proxy | default dict -}}
+{{- $variables := dict "HTTPS_PROXY" $proxy.https "HTTP_PROXY" $proxy.http "NO_PROXY" (join "," $proxy.noProxy) -}}
+{{- range (index (index . 0).Values (index . 1)).env }}{{ $_ := unset $variables (upper .name) }}{{ end -}}
+{{- range $name, $value := $variables }}
+{{- if kindIs "map" $value }}
+- { name: {{ $name }}, valueFrom: { secretKeyRef: { name: {{ quote $value.secret }}, key: {{ quote $value.key }} } } }
+{{- else if $value }}
+- { name: {{ $name }}, value: {{ quote $value }} }
+{{- end }}
 {{- end }}
 {{- end }}
 

@@ -144,20 +144,28 @@ spec:
             - --remove-at-end
             - {{ .adopt | default false | ternary "--adopt" "--leave-foreign" }}
             - --certs-dir=/host/certs.d
+            - --node-certs-dir={{ .certsDir }}
+            - --root=/host
+            - --authorities=/run/darner-node/authorities.json
             - --mirror=http://127.0.0.1:{{ $.Values.mirror.registryPort }}
           volumeMounts:
             - { name: certs, mountPath: /host/certs.d }
+            # For containerd's settings, its other directories of host files, and the authorities that these name.
+            - { name: node-etc, mountPath: /host/etc, readOnly: true }
+            - { name: node-authorities, mountPath: /run/darner-node }
         {{- end }}
         {{- end }}
       volumes:
         {{- include "darner.volumes" (list . "mirror") | nindent 8 }}
         - name: data
           hostPath: { path: {{ .Values.mirror.hostPath }}, type: DirectoryOrCreate }
-        {{- if .Values.mirror.nodeTrustStore }}
+        {{- if or .Values.mirror.nodeTrustStore .Values.mirror.containerd.configure }}
         - name: node-etc
           hostPath: { path: /etc, type: Directory }
         {{- end }}
         {{- if .Values.mirror.containerd.configure }}
+        - name: node-authorities
+          emptyDir: { medium: Memory, sizeLimit: 16Mi }
         - name: certs
           hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }
         {{- end }}
