@@ -39,8 +39,8 @@ pub(super) struct Clients {
 #[derive(Debug, Clone)]
 pub(super) struct GuardedConnectionPool {
     state: Arc<ConnectionPoolState>,
-    /// Set in the clone that one endpoint uses: a registry's authority must not vouch for the others in the pool.
-    runtime_trust: OnceLock<RuntimeTrust>,
+    /// Each endpoint has its own: a registry's authority must not vouch for the others in the pool.
+    runtime_trust: Arc<OnceLock<RuntimeTrust>>,
 }
 
 /// Where one endpoint of a registry finds the runtime's authorities.
@@ -75,7 +75,7 @@ impl GuardedConnectionPool {
         });
         let pool = Self {
             state,
-            runtime_trust: OnceLock::new(),
+            runtime_trust: Arc::default(),
         };
         // Validate configured certificates at startup.
         let has_authorities = setup.authorities() != Authorities::System;
@@ -87,6 +87,14 @@ impl GuardedConnectionPool {
 
     pub(super) fn guard(&self) -> &DialGuard {
         &self.state.guard
+    }
+
+    /// The same guard and connections for another endpoint.
+    pub(super) fn shared(&self) -> Self {
+        Self {
+            state: self.state.clone(),
+            runtime_trust: Arc::default(),
+        }
     }
 
     /// Also trusts what the runtime trusts, unless the settings name the registry's authorities.

@@ -167,7 +167,7 @@ impl RegistryClientFactory {
         counts: PerRegistryMetrics,
     ) -> Result<RegistryClient, UpstreamError> {
         let requester = |setup: &UpstreamSetup| {
-            let (pool, counts) = (pool.cloned(), counts.clone());
+            let (pool, counts) = (pool.map(GuardedConnectionPool::shared), counts.clone());
             let requester =
                 RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
             let requester = requester.inspect(|it| self.trust_as_runtime(name, it));
