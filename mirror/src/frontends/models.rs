@@ -483,12 +483,29 @@ impl ModelCall<'_> {
         } else if self.expects_repository_url() {
             self.forward_write(body).await
         } else {
-            files.forward(&outgoing, body).await
+            self.forward(&outgoing, body).await
         };
         if self.url.path().contains("/resolve") && answer.status().as_u16() < 400 {
             self.record_problem(PullProblem::PassedOn, "");
         }
         accounted.finish_file(self.relocated(answer))
+    }
+
+    /// Sends a request to the hub, unless the hub has named a wait for it.
+    async fn forward(&self, request: &FileRequest<'_>, body: Option<Body>) -> Response<Body> {
+        let sending = self.models.files.forward(request, body).boxed();
+        let Some(call) = self
+            .hub
+            .hub_api_call(request.method, request.url, request.headers)
+        else {
+            return sending.await;
+        };
+        if let Some(refusal) = call.refusal().await {
+            return refusal.map(Body::from);
+        }
+        let (head, body) = sending.await.into_parts();
+        call.answered(head.status, &head.headers).await;
+        Response::from_parts(head, body)
     }
 
     fn file_request(&self) -> FileRequest<'_> {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
-use axum::http::{HeaderMap, Response, StatusCode, header};
+use axum::http::{Response, StatusCode};
 use darner_proto::digest::Digest;
 use serde::Deserialize;
 
@@ -15,6 +15,7 @@ use crate::cache::LazyCache;
 use crate::content::service::Freshness;
 use crate::sources::upstream::gzip::unpacked;
 use crate::sources::upstream::hub::MAX_DOCUMENT;
+use crate::sources::upstream::hub::api_waits::credentials;
 use crate::sources::upstream::hub::request::ModelRequest;
 
 const MAX_CACHED_BYTES: u64 = 8 << 20;
@@ -89,16 +90,4 @@ impl ModelCall<'_> {
         let token = credentials(&self.head.headers);
         Digest::sha256(&[self.url.as_str().as_bytes(), b" ", &token].concat())
     }
-}
-
-fn credentials(headers: &HeaderMap) -> Vec<u8> {
-    let values = [header::AUTHORIZATION, header::COOKIE].into_iter();
-    let values = values.flat_map(|name| {
-        headers
-            .get_all(name)
-            .iter()
-            .map(|it| it.as_bytes())
-            .collect::<Vec<_>>()
-    });
-    values.collect::<Vec<_>>().join(&b'\n')
 }

@@ -174,7 +174,7 @@ impl ModelCall<'_> {
             headers,
             ..self.file_request()
         };
-        let response = self.models.files.forward(&request, None).await;
+        let response = self.forward(&request, None).await;
         if response.status() != StatusCode::OK {
             return HubVerdict::of(&response);
         }

@@ -124,7 +124,7 @@ impl ModelCall<'_> {
             headers,
             ..self.file_request()
         };
-        self.models.files.forward(&head, None).await
+        self.forward(&head, None).await
     }
 }
 

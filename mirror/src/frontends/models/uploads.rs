@@ -31,7 +31,7 @@ impl ModelCall<'_> {
             headers: &headers,
             ..self.file_request()
         };
-        let (mut head, body) = self.models.files.forward(&request, body).await.into_parts();
+        let (mut head, body) = self.forward(&request, body).await.into_parts();
         let Ok(body) = axum::body::to_bytes(body, MAX_RESPONSE).await else {
             let message = "the hub's response broke off, or is larger than 4 MiB; the hub may have made the change";
             return FileRefusal::new(StatusCode::BAD_GATEWAY, message).into_response();

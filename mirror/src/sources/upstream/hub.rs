@@ -12,6 +12,7 @@
 //! Which repository stands for which revision is defined in [`darner_proto::hub`]. A manifest is made of the hub's own
 //! responses, see [`listing`]. [`revisions`] checks access, and [`trees`] reads the lists of files.
 
+pub(crate) mod api_waits;
 pub(crate) mod listing;
 pub(crate) mod request;
 mod revisions;
@@ -38,6 +39,7 @@ use super::origin::redirected;
 use super::sign_in::RegistryAccount;
 use super::validate::CONTENT_DIGEST;
 use crate::cache::LazyCache;
+use api_waits::HubApiWaits;
 use listing::HubManifest;
 use revisions::HubRevisions;
 use trees::HubTrees;
@@ -63,6 +65,7 @@ pub(super) struct Hub {
     revision_fresh_for: Duration,
     revisions: HubRevisions,
     trees: HubTrees,
+    api_waits: HubApiWaits,
     /// The paths of public files that clients have requested.
     public_paths: LazyCache<(Revision, Digest), String>,
 }
@@ -142,6 +145,7 @@ impl Hub {
             revision_fresh_for: settings.tag_ttl.min(MANIFEST_FRESH_FOR),
             revisions: HubRevisions::default(),
             trees: HubTrees::default(),
+            api_waits: HubApiWaits::default(),
             public_paths: LazyCache::recently_used(
                 MAX_PUBLIC_PATH_BYTES,
                 |path: &String| size_of::<(Revision, Digest)>() + path.len(),
@@ -190,7 +194,8 @@ impl Hub {
 
     /// Checks that the hub is up and accepts the caller's credentials.
     async fn probe(&self, caller: &HubCaller<'_>, is_ping: bool) -> Result<Response, HubFailure> {
-        let answer = caller.get(self.at("api/whoami-v2")).await?;
+        let request = caller.request(&Method::GET, self.at("api/whoami-v2"));
+        let answer = self.send(caller, request).await?;
         let status = answer.status();
         if is_unavailable(status) {
             return Err(answer.into());
@@ -286,7 +291,7 @@ impl Hub {
     ) -> Result<Response, HubFailure> {
         for _ in 0..=MAX_REDIRECTS {
             let mut next = request.try_clone().ok_or_else(invalid)?;
-            let answer = caller.client.execute(request).await?;
+            let answer = self.send(caller, request).await?;
             let location = answer.headers().get(LOCATION);
             let location = location.filter(|_| answer.status().is_redirection());
             let Some(url) = location.and_then(|to| redirected(next.url(), to)) else {
@@ -299,6 +304,19 @@ impl Hub {
             request = next;
         }
         Err(invalid())
+    }
+
+    /// Sends a request, unless the hub has named a wait for it.
+    async fn send(&self, caller: &HubCaller<'_>, request: Request) -> reqwest::Result<Response> {
+        let Some(call) = self.api_call(request.method(), request.url(), request.headers()) else {
+            return caller.client.execute(request).await;
+        };
+        if let Some(refusal) = call.refusal().await {
+            return Ok(refusal.into());
+        }
+        let answer = caller.client.execute(request).await?;
+        call.answered(answer.status(), answer.headers()).await;
+        Ok(answer)
     }
 
     /// Fetches a JSON document.
@@ -358,10 +376,6 @@ impl HubCaller<'_> {
             None => StatusCode::UNAUTHORIZED,
         };
         made(status, &[], Bytes::new()).into()
-    }
-
-    async fn get(&self, url: Url) -> Result<Response, reqwest::Error> {
-        self.client.execute(self.request(&Method::GET, url)).await
     }
 }
 

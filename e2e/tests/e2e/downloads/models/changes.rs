@@ -128,3 +128,38 @@ fn a_stale_branch_answers_only_clients_that_the_hub_does_not() {
         Ok(())
     });
 }
+
+#[test]
+fn a_wait_that_the_hub_names_holds_for_every_call_of_its_api() {
+    scene::run("models_named_wait", async |scene| {
+        let hub = ModelHub::start()?;
+        let node = default_node(scene, &hub).await?;
+        let file = |path| format!("{MODEL}/resolve/main/{path}");
+        ensure!(ask(&node, &file(CONFIG), None).await?.0 == 200);
+        hub.limit(|request| request.is_api_call() && !request.has_token, 0);
+        let calls = || {
+            hub.seen()
+                .into_iter()
+                .filter(HubRequest::is_api_call)
+                .count()
+        };
+        let (before, refs) = (calls(), format!("api/models/{MODEL}/refs"));
+        for (path, status) in [
+            (refs.as_str(), 200),
+            (&refs, 200),
+            (&format!("api/models/{MODEL}"), 200),
+            (&format!("api/models/{MODEL}/tree/main?expand=true"), 200),
+            ("api/models/team/other/revision/main", 429),
+            ("api/models?search=other", 429),
+            (&file(VOCABULARY), 200),
+        ] {
+            let answer = ask(&node, path, None).await?;
+            ensure!(
+                answer.0 == status && calls() == before + 1,
+                "{path}: {answer:?}"
+            );
+        }
+        ensure!(ask(&node, &refs, Some(TOKEN)).await?.0 == 200 && calls() == before + 2);
+        Ok(())
+    });
+}
