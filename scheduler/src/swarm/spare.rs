@@ -35,12 +35,12 @@ impl SchedulerState {
             .sample(mix(session.0, 0), MAX_HOLDERS)
             .filter(is_mirror)
             .count();
-        let mut joined = self
-            .tasks
-            .get(&key)
-            .into_iter()
-            .flat_map(|task| &task.order);
-        if mirrors < HOLDERS_FOR_ONE_TRANSFER || joined.any(|it| !holders.contains(*it)) {
+        // A node with all pieces needs no swarm. It stays in the task until its disk has synced, long after its client's pull.
+        let has_swarm = self.tasks.get(&key).is_some_and(|task| {
+            let mut joined = task.participants.iter();
+            joined.any(|(session, node)| !node.held.is_full() && !holders.contains(*session))
+        });
+        if mirrors < HOLDERS_FOR_ONE_TRANSFER || has_swarm {
             return false;
         }
         let (transfers, now) = (&mut self.searches.spared.0, self.now);

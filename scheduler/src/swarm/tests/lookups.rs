@@ -154,4 +154,7 @@ fn holders_spare_one_transfer_for_two_mirrors_and_none_beside_a_swarm() {
     assert!(is_spared(&mut cluster, "m-4"));
     cluster.join("m-5", join(4, &[]));
     assert!(!is_spared(&mut cluster, "m-4"));
+    // It has not announced the layer yet.
+    cluster.send("m-5", gained(&[0..4]));
+    assert!(is_spared(&mut cluster, "m-4"));
 }
