@@ -38,6 +38,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a registry that has broken off in a blob is retried while it answers with errors, as in a restart. A client that
 /// pulls the blob in one request would not notice that either.
 const RETRY_ERRORS_FOR: Duration = Duration::from_secs(20);
+/// A registry that has responded this shortly before a read was within reach when the pull began.
+const RECENT_RESPONSE: Duration = Duration::from_secs(60);
 /// The backoff starts at one second and grows by one with each retry, up to this many.
 const MAX_BACKOFF_STEPS: u32 = 4;
 /// Part of a piece is exposed early only if no more data is ready, because that costs an extra write and read; or if
@@ -253,6 +255,18 @@ pub(crate) enum ReadError {
 struct ReadOutage {
     since: Instant,
     pauses: u32,
+    /// Whether the last attempt found the way to the registry cut.
+    was_cut: bool,
+}
+
+impl ReadOutage {
+    /// Whether a failed connection shows that a way which worked is cut, and not that this node has none. If the registry has
+    /// responded during the attempt, its storage or token service is out of reach, unless the way has only just come back.
+    fn is_way_cut(&mut self, attempted_at: Instant, responded_at: Option<Instant>) -> bool {
+        let is_cut =
+            responded_at.is_some_and(|at| at < attempted_at && self.since < at + RECENT_RESPONSE);
+        std::mem::replace(&mut self.was_cut, is_cut) || is_cut
+    }
 }
 
 impl Default for ReadOutage {
@@ -260,6 +274,7 @@ impl Default for ReadOutage {
         Self {
             since: Instant::now(),
             pauses: 0,
+            was_cut: false,
         }
     }
 }
@@ -315,17 +330,20 @@ impl UpstreamRangeReader {
         let mut empty_resumes = 0;
         let mut outage = ReadOutage::default();
         while self.offset < self.end {
-            let before = self.offset;
+            let (before, attempted_at) = (self.offset, Instant::now());
             let broke = match self.one_connection(origin).await {
                 Ok(broke) => broke,
                 Err(ReadError::Upstream(error))
-                    if retry_outages && self.may_wait_out(&error, &outage) =>
+                    if retry_outages
+                        && self.may_wait_out(origin, &error, attempted_at, &mut outage) =>
                 {
                     outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
                     let _limited = error
                         .short_limit()
                         .map(|_| self.context.meter.block(self.rate_limit()));
-                    tokio::time::sleep(Duration::from_secs(outage.pauses.into())).await;
+                    // An attempt that has timed out was pause enough. Other nodes take over from a reader that resumes late.
+                    let pause = Duration::from_secs(outage.pauses.into());
+                    tokio::time::sleep(pause.saturating_sub(attempted_at.elapsed())).await;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -352,12 +370,24 @@ impl UpstreamRangeReader {
         Ok(())
     }
 
-    /// A direct pull waits while the registry is silent, but not if it cannot connect in the first place.
-    fn may_wait_out(&self, error: &UpstreamError, outage: &ReadOutage) -> bool {
+    /// A direct pull waits while the registry is silent, but not if it cannot connect in the first place. The reader keeps its
+    /// lease meanwhile: without one, every node would try for itself, and read a copy when the registry is back.
+    fn may_wait_out(
+        &self,
+        origin: &ContentOrigin,
+        error: &UpstreamError,
+        attempted_at: Instant,
+        outage: &mut ReadOutage,
+    ) -> bool {
+        let responded_at = origin
+            .repository()
+            .and_then(|it| self.context.upstreams.get(&it.registry)?.responded_at());
         let (view, lasted) = (self.context.shared.view(), outage.since.elapsed());
         if error.is_silence() {
             let is_connected = error.failure_cause() == FailureCause::TimedOut;
-            return (is_connected || view.has_begun) && lasted < timeouts::SILENT_REGISTRY;
+            let is_cut = outage.is_way_cut(attempted_at, responded_at);
+            return (is_connected || view.has_begun || is_cut)
+                && lasted < timeouts::SILENT_REGISTRY;
         }
         let has_broken_off = !view.read_at.is_empty();
         (has_broken_off || error.short_limit().is_some())
@@ -606,6 +636,24 @@ mod tests {
     use futures_util::stream;
 
     use super::*;
+
+    #[test]
+    fn a_way_counts_as_cut_only_if_the_registry_has_just_fallen_silent() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut outage = ReadOutage {
+            since: at(100),
+            ..ReadOutage::default()
+        };
+        for responded_at in [None, Some(at(30)), Some(at(101))] {
+            assert!(!outage.is_way_cut(at(100), responded_at));
+        }
+        assert!(outage.is_way_cut(at(100), Some(at(99))));
+        assert!(outage.is_way_cut(at(200), Some(at(99))));
+        // The registry is back, and its storage gets one more attempt.
+        assert!(outage.is_way_cut(at(204), Some(at(205))));
+        assert!(!outage.is_way_cut(at(208), Some(at(209))));
+    }
 
     #[tokio::test]
     async fn peeking_loses_no_data() {
