@@ -8,7 +8,7 @@ use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::gossip;
 use darner_proto::id::{Host, HostId};
-use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
+use darner_proto::scheduler::{NodeMessage, SchedulerMessage, split_owners};
 use darner_proto::wire;
 use futures_util::future::try_join_all;
 use http::{Request, header};
@@ -119,7 +119,7 @@ impl MemberQueries {
                 } if response_id == request => {
                     return Ok(holders.into_iter().map(|host| host.id).collect());
                 }
-                SchedulerMessage::Members(current) => *owners = current,
+                SchedulerMessage::Members(current) => *owners = split_owners(&current).0,
                 SchedulerMessage::NoSource { reason, .. } => bail!("no source: {reason:?}"),
                 _ => {}
             }

@@ -223,6 +223,9 @@ pub enum FailureCause {
     InvalidResponse,
     #[error("the registry refuses access to public repositories")]
     RefusesAll,
+    /// The node's settings or its policy on addresses rule the registry out. No failure has this cause.
+    #[error("the mirror may not contact the registry without an [[upstream]] for it")]
+    NotContacted,
     /// A fault of a node or its settings, or a cause that an earlier version did not send.
     #[error("the registry cannot be asked (see the mirror's log)")]
     Other,
@@ -463,6 +466,7 @@ impl From<&ResolveReply> for wire::ResolveReply {
                     FailureCause::TooLarge => (Wire::TooLarge, 0),
                     FailureCause::InvalidResponse => (Wire::InvalidResponse, 0),
                     FailureCause::RefusesAll => (Wire::RefusesAll, 0),
+                    FailureCause::NotContacted => (Wire::NotContacted, 0),
                 };
                 Self {
                     pending: failure.cause == FailureCause::Pending,
@@ -528,6 +532,7 @@ impl TryFrom<wire::ResolveReply> for ResolveReply {
                     Wire::TooLarge => FailureCause::TooLarge,
                     Wire::InvalidResponse => FailureCause::InvalidResponse,
                     Wire::RefusesAll => FailureCause::RefusesAll,
+                    Wire::NotContacted => FailureCause::NotContacted,
                 };
                 Ok(Self::Unavailable {
                     failure: cause.with_detail(reply.detail),

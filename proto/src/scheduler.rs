@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::digest::Digest;
 use crate::geometry::{COMMON_MAX_SIZE, Geometry, MAX_SIZE};
-use crate::id::{Host, HostId, SigningKey, TaskId};
+use crate::id::{Host, HostId, Role, SigningKey, TaskId};
 use crate::invalid::Invalid;
 use crate::name::Repository;
 use crate::piece_set::{PieceSet, ranges_from_wire, ranges_to_wire};
@@ -199,6 +199,16 @@ pub enum ReturnReason {
     Reader,
 }
 
+/// Splits [`SchedulerMessage::Members`] into the usual owners, and the mirrors that take the seeds' place for registries that
+/// seeds do not contact. Without seeds, the mirrors are the usual owners.
+pub fn split_owners(members: &[Host]) -> (Vec<Host>, Vec<Host>) {
+    let has_seeds = members.iter().any(|host| host.role == Role::Seed);
+    members
+        .iter()
+        .cloned()
+        .partition(|host| !has_seeds || host.role == Role::Seed)
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub enum SchedulerMessage {
     Welcome {
@@ -206,7 +216,7 @@ pub enum SchedulerMessage {
         /// The largest content that the scheduler accepts.
         max_size: u64,
     },
-    /// The seeds among which each repository's owner is found.
+    /// The seeds and some mirrors, among which each repository's owner is found. See [`split_owners`].
     Members(Vec<Host>),
     /// The parents of a task; replaces those assigned before.
     Parents {
@@ -215,6 +225,8 @@ pub enum SchedulerMessage {
         parents: Vec<Parent>,
         /// The hosts whose piece maps are trusted.
         signers: Vec<(HostId, SigningKey)>,
+        /// Only mirrors hold the content and no node reads it, so no further host will sign its pieces.
+        mirrors_only: bool,
     },
     /// The node must read these pieces from upstream; no other node will.
     Lease(Lease),

@@ -353,6 +353,9 @@ pub struct Welcome {
 pub struct Members {
     #[prost(message, repeated, tag = "1")]
     pub owners: ::prost::alloc::vec::Vec<Host>,
+    /// If the owners are seeds: the mirrors that take their place for registries that they do not contact.
+    #[prost(message, repeated, tag = "2")]
+    pub mirrors: ::prost::alloc::vec::Vec<Host>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Parent {
@@ -371,6 +374,9 @@ pub struct Parents {
     /// The hosts whose piece maps are trusted for this task.
     #[prost(message, repeated, tag = "3")]
     pub signers: ::prost::alloc::vec::Vec<Signer>,
+    /// Only mirrors hold the content and no node reads it, so no further host will sign its pieces.
+    #[prost(bool, tag = "4")]
+    pub mirrors_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Signer {
@@ -2532,6 +2538,7 @@ pub enum FailureCause {
     TooLarge = 5,
     InvalidResponse = 6,
     RefusesAll = 7,
+    NotContacted = 8,
 }
 impl FailureCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2548,6 +2555,7 @@ impl FailureCause {
             Self::TooLarge => "FAILURE_CAUSE_TOO_LARGE",
             Self::InvalidResponse => "FAILURE_CAUSE_INVALID_RESPONSE",
             Self::RefusesAll => "FAILURE_CAUSE_REFUSES_ALL",
+            Self::NotContacted => "FAILURE_CAUSE_NOT_CONTACTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2561,6 +2569,7 @@ impl FailureCause {
             "FAILURE_CAUSE_TOO_LARGE" => Some(Self::TooLarge),
             "FAILURE_CAUSE_INVALID_RESPONSE" => Some(Self::InvalidResponse),
             "FAILURE_CAUSE_REFUSES_ALL" => Some(Self::RefusesAll),
+            "FAILURE_CAUSE_NOT_CONTACTED" => Some(Self::NotContacted),
             _ => None,
         }
     }

@@ -162,13 +162,18 @@ impl Resolver {
         self.search(repository, target, asker, !is_seed).await
     }
 
-    /// The last known answer, from this node or another. The registry is not asked.
+    /// The last known answer, from this node or another. It does not wait for the registry.
     pub(crate) async fn last_known(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
-        self.nodes.last_known(repository, target).await
+        let nodes = &self.nodes;
+        let known = nodes.last_known(repository, target).await;
+        if known.is_none() && nodes.ask_if_seeds_decline(repository, target).await {
+            return nodes.last_known(repository, target).await;
+        }
+        known
     }
 
     /// Whether this node's records say that `target` was public, however long ago.
@@ -217,7 +222,7 @@ impl Resolver {
         // A look-up of a fresh record would only answer later callers with it, also after the next report.
         let record = records.store.tag(repository, tag);
         let is_fresh = record.is_some_and(|record| record.checked_ms > latest);
-        if self.nodes.has_seeds() && !is_fresh {
+        if self.nodes.has_seeds(repository) && !is_fresh {
             let key = (
                 repository.clone(),
                 ResolveTarget::Manifest(Reference::Tag(tag.clone())),

@@ -12,6 +12,7 @@ mod last_step;
 mod link;
 pub mod peers;
 mod port_check;
+mod seed_scope;
 pub mod sessions;
 
 use std::collections::HashMap;
@@ -22,7 +23,9 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::gossip::Member;
 use darner_proto::id::{Host, HostId, TaskId};
-use darner_proto::scheduler::{Join, Lease, NodeMessage, SchedulerMessage, WantedNodes};
+use darner_proto::scheduler::{
+    Join, Lease, NodeMessage, SchedulerMessage, WantedNodes, split_owners,
+};
 use darner_proto::timeouts;
 use darner_service::directory::ClusterView;
 use darner_service::identity::{Connector, PeerRole, ProcessIdentity, Protocol};
@@ -40,6 +43,8 @@ pub use last_step::{ClusterCondition, ClusterFinding, ClusterWait, LastStep, Tur
 use link::{SchedulerLinkEvent, SchedulerSession};
 pub use peers::{PeerError, Peers};
 pub use port_check::PortCheck;
+pub use seed_scope::MAX_OWNERS;
+use seed_scope::SeedScope;
 use sessions::{SessionInput, SessionOutput, Sessions, TaskEvent};
 
 /// The length of the driver's input queue. It only routes, so a longer queue would only hide a stall.
@@ -82,6 +87,7 @@ pub struct SwarmHandle {
     me: Arc<Host>,
     inputs: mpsc::Sender<SessionInput>,
     owners: watch::Receiver<Vec<Host>>,
+    seed_scope: Arc<Mutex<SeedScope>>,
     tasks: Arc<Mutex<HashMap<TaskId, mpsc::Sender<TaskEvent>>>>,
     finds: Arc<Mutex<HashMap<u64, oneshot::Sender<Vec<Host>>>>>,
     next_find: Arc<AtomicU64>,
@@ -115,6 +121,7 @@ impl SwarmHandle {
             me: Arc::new(me),
             inputs,
             owners: owners_seen,
+            seed_scope: Arc::default(),
             tasks: Arc::default(),
             finds: Arc::default(),
             next_find: Arc::default(),
@@ -394,7 +401,9 @@ impl SwarmDriver {
                     tracing::warn!("dropping a lease: too many tasks start at once");
                 }
             }
-            SessionOutput::Owners(owners) => {
+            SessionOutput::Owners(members) => {
+                let (owners, mirrors) = split_owners(&members);
+                self.swarm.seed_scope.lock().mirrors = mirrors;
                 self.owners.send_replace(owners);
             }
             SessionOutput::Check(scheduler, key) => {

@@ -133,10 +133,13 @@ impl TryFrom<wire::SchedulerMessage> for SchedulerMessage {
                     max_size: welcome.max_size.max(COMMON_MAX_SIZE),
                 }
             }
-            SchedulerBody::Members(members) => Self::Members(hosts(members.owners)?),
+            SchedulerBody::Members(members) => {
+                Self::Members([hosts(members.owners)?, hosts(members.mirrors)?].concat())
+            }
             SchedulerBody::Parents(parents) => Self::Parents {
                 task: Digest::from_wire(&parents.task)?,
                 parents: collect(parents.parents)?,
+                mirrors_only: parents.mirrors_only,
                 signers: parents
                     .signers
                     .into_iter()

@@ -93,6 +93,7 @@ fn scheduler_messages() -> Vec<SchedulerMessage> {
                 complete: true,
             }],
             signers: vec![(host().id, SigningKey([7; 32]))],
+            mirrors_only: true,
         },
         SchedulerMessage::Lease(Lease {
             task,
@@ -186,4 +187,18 @@ fn a_join_with_impossible_pieces_is_refused() {
         ..wire::Join::default()
     };
     assert!(Join::try_from(join).is_err());
+}
+
+#[test]
+fn earlier_versions_see_no_mirror_as_an_owner_beside_seeds() {
+    let members = [Role::Seed, Role::Mirror].map(|role| Host { role, ..host() });
+    let message = SchedulerMessage::Members(members.to_vec());
+    let sent = crate::wire::SchedulerMessage::from(&message);
+    let Some(crate::wire::scheduler_message::Body::Members(sent)) = sent.body else {
+        panic!("no members");
+    };
+    assert_eq!(
+        [sent.owners, sent.mirrors],
+        members.map(|host| vec![crate::wire::Host::from(&host)])
+    );
 }

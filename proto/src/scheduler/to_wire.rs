@@ -120,17 +120,23 @@ impl From<&SchedulerMessage> for wire::SchedulerMessage {
                 scheduler: scheduler.to_string(),
                 max_size: *max_size,
             }),
-            SchedulerMessage::Members(owners) => SchedulerBody::Members(wire::Members {
-                owners: owners.iter().map(Into::into).collect(),
-            }),
+            SchedulerMessage::Members(members) => {
+                let (owners, mirrors) = super::split_owners(members);
+                SchedulerBody::Members(wire::Members {
+                    owners: owners.iter().map(Into::into).collect(),
+                    mirrors: mirrors.iter().map(Into::into).collect(),
+                })
+            }
             SchedulerMessage::Parents {
                 task,
                 parents,
                 signers,
+                mirrors_only,
             } => SchedulerBody::Parents(wire::Parents {
                 task: wire_digest(task),
                 parents: parents.iter().map(Into::into).collect(),
                 signers: signers.iter().map(wire_signer).collect(),
+                mirrors_only: *mirrors_only,
             }),
             SchedulerMessage::Lease(lease) => SchedulerBody::Lease(lease.into()),
             SchedulerMessage::LeaseRevoked { task, lease } => {

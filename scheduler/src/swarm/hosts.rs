@@ -23,7 +23,7 @@ const MESSAGES_PER_TASK: u64 = 4;
 const MESSAGE_BURST: u64 = 1024;
 /// Seeds named as owners of repositories; a cluster has a few.
 const MAX_SEED_OWNERS: usize = 64;
-/// Mirrors named as owners of repositories where there is no seed.
+/// Mirrors named as owners of repositories in which no seed has a part.
 const MAX_MIRROR_OWNERS: usize = 8;
 /// Limit of remembered host ids. A host that reconnects gets its old number while its id is remembered.
 const MAX_NAMES: usize = 4 * MAX_HOSTS;
@@ -252,18 +252,11 @@ impl Hosts {
         self.unlisted.remove(&session);
     }
 
-    /// The seeds, or without seeds a few mirrors.
+    /// The seeds and a few mirrors.
     pub(super) fn owners(&self) -> Vec<SessionId> {
-        let (ranked, limit) = if self.seeds.is_empty() {
-            (&self.mirrors, MAX_MIRROR_OWNERS)
-        } else {
-            (&self.seeds, MAX_SEED_OWNERS)
-        };
-        ranked
-            .iter()
-            .take(limit)
-            .map(|(_, session)| *session)
-            .collect()
+        let seeds = self.seeds.iter().take(MAX_SEED_OWNERS);
+        let mirrors = self.mirrors.iter().take(MAX_MIRROR_OWNERS);
+        seeds.chain(mirrors).map(|(_, session)| *session).collect()
     }
 
     pub(super) fn silent_since(&self, limit: Duration) -> Vec<SessionId> {

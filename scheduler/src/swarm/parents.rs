@@ -198,7 +198,8 @@ impl SchedulerState {
             .collect();
         let sessions: Vec<_> = nodes.iter().map(|node| node.session()).collect();
         let signers = self.signers(id, task, &sessions);
-        let fingerprint = fingerprint(&sessions, &signers);
+        let mirrors_only = self.is_left_to_mirrors(id, task);
+        let fingerprint = fingerprint(&sessions, &signers, mirrors_only);
         let message = (fingerprint != me.sent_fingerprint).then(|| {
             let holders = self.inventory.holders(id);
             let parents = nodes.iter().map(|node| Parent {
@@ -210,6 +211,7 @@ impl SchedulerState {
                 task: *id,
                 parents: parents.collect(),
                 signers: signers.collect(),
+                mirrors_only,
             }
         });
         let me = self.tasks.get_mut(id)?.participants.get_mut(&child)?;
@@ -258,11 +260,11 @@ impl SchedulerState {
 }
 
 /// A hash of a `Parents` message that ignores the order of the parents.
-fn fingerprint(parents: &[SessionId], signers: &Signers<'_>) -> u64 {
+fn fingerprint(parents: &[SessionId], signers: &Signers<'_>, mirrors_only: bool) -> u64 {
     let mut sorted = parents.to_vec();
     sorted.sort_unstable();
     let mut hasher = DefaultHasher::new();
-    sorted.hash(&mut hasher);
+    (sorted, mirrors_only).hash(&mut hasher);
     for (host, key) in signers {
         host.hash(&mut hasher);
         key.0.hash(&mut hasher);
@@ -281,6 +283,15 @@ const MAX_HOLDER_SIGNERS: usize = 16;
 type Signers<'a> = BTreeMap<&'a HostId, SigningKey>;
 
 impl SchedulerState {
+    /// Whether only mirrors hold the content, and no node has read it for this task. That makes no mirror trusted, since it rests
+    /// on their word. It only spares children the wait for a trusted signer.
+    fn is_left_to_mirrors(&self, id: &TaskId, task: &ScheduledTask) -> bool {
+        let mut seeds = self.hosts.seeds(task.size);
+        task.readers.is_empty()
+            && self.has_holder(id)
+            && !seeds.any(|seed| self.inventory.holds(seed.session(), id))
+    }
+
     /// The trusted signers: hosts that have read the content under a lease, and the [`trusted_hosts`]. Its members are the
     /// child's parents, and some participants and holders.
     fn signers<'a>(

@@ -298,14 +298,10 @@ fn a_new_session_gets_welcome_and_members() {
         ]
     );
     cluster.connect_as("s-1", Role::Seed);
-    let seeds = SchedulerMessage::Members(vec![host("s-1", Role::Seed)]);
-    assert_eq!(
-        cluster.received("m-1").as_slice(),
-        std::slice::from_ref(&seeds)
-    );
+    let both = vec![host("s-1", Role::Seed), host("m-1", Role::Mirror)];
+    assert_eq!(cluster.received("m-1"), [SchedulerMessage::Members(both)]);
     cluster.connect_as("m-2", Role::Mirror);
-    assert_eq!(cluster.received("m-1"), []);
-    assert_eq!(cluster.received("m-2")[1], seeds);
+    assert_eq!(cluster.received("m-1"), cluster.received("m-2")[1..]);
     cluster.disconnect("s-1");
     let SchedulerMessage::Members(owners) = &cluster.received("m-1")[0] else {
         panic!("no members");

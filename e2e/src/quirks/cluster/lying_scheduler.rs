@@ -56,6 +56,7 @@ impl SchedulerLie {
                     task,
                     parents: vec![Parent { host, complete }],
                     signers: Vec::new(),
+                    mirrors_only: false,
                 }
             }
             Self::Leases => SchedulerMessage::Lease(Lease {

@@ -372,7 +372,7 @@ async fn download(
                 if let TaskEvent::Lease(lease) = &mut event {
                     lease.repositories.retain(|_| context.scope.is_public());
                 }
-                driver.update_signers(&event);
+                driver.update_signers(&mut event);
                 DownloadEvent::Scheduler(event)
             }
             Some(event) = events.recv() => event,
@@ -490,18 +490,27 @@ impl DownloadDriver {
     }
 
     /// Trusts the signers that the scheduler names. Without a scheduler, the earlier signers and the owners are
-    /// trusted.
-    fn update_signers(&self, event: &TaskEvent) {
+    /// trusted. So are the parents, as in a cluster without seeds, if the seeds decline every source.
+    fn update_signers(&self, event: &mut TaskEvent) {
+        let key_of = |host: &Host| Some((host.id.clone(), host.signing_key?));
+        let is_declined = |origin: &ContentOrigin| {
+            origin
+                .repository()
+                .is_some_and(|it| self.context.swarm.seeds_decline(it))
+        };
+        let origins = self.state.origins();
         let mut trusted = self.context.signers.write();
         match event {
-            TaskEvent::Parents { signers, .. } => {
+            TaskEvent::Parents {
+                signers, parents, ..
+            } => {
+                if !origins.is_empty() && origins.iter().all(is_declined) {
+                    signers.extend(parents.iter().filter_map(|parent| key_of(&parent.host)));
+                }
                 trusted.0.extend(signers.iter().cloned());
             }
             TaskEvent::NoScheduler { owners, .. } => {
-                let keys = owners
-                    .iter()
-                    .filter_map(|owner| Some((owner.id.clone(), owner.signing_key?)));
-                trusted.0.extend(keys);
+                trusted.0.extend(owners.iter().filter_map(key_of));
             }
             _ => {}
         }

@@ -126,10 +126,10 @@ impl Downloads {
                 swarm.find_nodes(&task, WantedNodes::SpareHolders).await
             }
         };
-        let owners = if matches!(scope, DownloadScope::Node) {
-            Vec::new()
-        } else {
-            swarm.owners().to_vec()
+        let owners = match (&scope, origin.repository()) {
+            (DownloadScope::Node, _) => Vec::new(),
+            (_, Some(repository)) => swarm.owners_for(repository),
+            (_, None) => swarm.owners(),
         };
         let signers = signers(&owners, &holders);
         let meter = self.measure(*digest, Some(origin));

@@ -626,6 +626,8 @@ fn sign(
 fn reason_of(error: &UpstreamError) -> ReturnReason {
     match error.kind() {
         UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound => ReturnReason::Refused,
+        // The registry has not failed, so the next reader needs no backoff.
+        _ if error.failure_cause() == FailureCause::NotContacted => ReturnReason::Reader,
         UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid => ReturnReason::Unavailable,
     }
 }

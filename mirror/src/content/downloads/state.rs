@@ -61,6 +61,8 @@ pub struct DownloadState {
     exchange: PeerExchange,
     /// The scheduler's newest list, until the download has a use for parents.
     new_parents: Option<Vec<Parent>>,
+    /// The scheduler knows of no seed or reader that could yet sign pieces.
+    mirrors_only: bool,
     upstream: UpstreamReader,
     wait: ClusterWait,
     /// The number of the probe that is under way.
@@ -129,6 +131,7 @@ impl DownloadState {
         Self {
             exchange: PeerExchange::new(&core),
             new_parents: None,
+            mirrors_only: false,
             upstream: UpstreamReader::new(&core, origins),
             wait: ClusterWait::new(now),
             probe: None,
@@ -292,6 +295,9 @@ impl DownloadState {
                 if is_needless && self.wait.yields(now) {
                     self.upstream.end_own_read(core);
                 }
+                if self.expects_no_trusted_hashes() {
+                    self.accept_untrusted_hashes();
+                }
             }
             DownloadEvent::LinkClosed { parent, failure } => {
                 // Nothing is gained by waiting for an owner that cannot be reached.
@@ -378,7 +384,12 @@ impl DownloadState {
                 self.fallback = Some(NoSchedulerFallback::new(core, owners, expected));
                 self.fall_back_without_scheduler();
             }
-            TaskEvent::Parents { parents, signers } => {
+            TaskEvent::Parents {
+                parents,
+                signers,
+                mirrors_only,
+            } => {
+                self.mirrors_only = mirrors_only;
                 self.new_parents = Some(parents);
                 self.follow_new_parents();
                 // A new signer may be a new reader.
@@ -528,8 +539,8 @@ impl DownloadState {
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
         self.upstream.return_lease_without_source(&mut self.core);
-        if self.untrusted_hashes_are_due() {
-            self.exchange.accept_untrusted_hashes(&mut self.core);
+        if self.expects_no_trusted_hashes() || self.are_trusted_hashes_late() {
+            self.accept_untrusted_hashes();
         }
         self.take_last_step();
         if self.wait.gives_up(now, self.upstream.is_reading()) {
@@ -540,18 +551,28 @@ impl DownloadState {
         }
     }
 
+    /// Files have no digest that would catch wrong hashes.
+    fn accept_untrusted_hashes(&mut self) {
+        if self.core.id.is_of_content() && self.is_idle() {
+            self.exchange.accept_untrusted_hashes(&mut self.core);
+        }
+    }
+
+    /// A holder may still have the hashes of a seed that has evicted the content, so each is heard first.
+    fn expects_no_trusted_hashes(&self) -> bool {
+        self.mirrors_only && self.exchange.holders_lack_trusted_hashes()
+    }
+
     /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would be believed before the seed
-    /// has its first byte from upstream. Files have no digest that would catch wrong hashes.
-    fn untrusted_hashes_are_due(&self) -> bool {
+    /// has its first byte from upstream.
+    fn are_trusted_hashes_late(&self) -> bool {
         let is_small = self.core.geometry.size() <= SMALL_CONTENT;
         let timeout = if is_small && self.exchange.all_parents_announced() {
             TRUSTED_HASHES_OF_SMALL
         } else {
             timeouts::TRUSTED_HASHES
         };
-        self.core.id.is_of_content()
-            && self.is_idle()
-            && self.wait.without_contact_for(self.core.now) >= timeout
+        self.wait.without_contact_for(self.core.now) >= timeout
     }
 
     fn fall_back_without_scheduler(&mut self) {

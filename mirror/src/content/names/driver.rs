@@ -1,5 +1,6 @@
 //! Carries out the actions of one [`Lookup`], and waits for their events.
 
+use darner_proto::id::Role;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 use darner_proto::timeouts;
@@ -62,18 +63,20 @@ impl Resolver {
     ) -> LookupPlan {
         let failures = self.nodes.swarm.failures();
         let has_failed = failures.has_failed(ClusterService::Lookups, Some(&repository.registry));
+        let owners = if asks_owners {
+            self.nodes.owners(repository, target)
+        } else {
+            Vec::new()
+        };
         LookupPlan {
             is_tag: digest_of(target).is_none(),
             reads_manifest: asker == Asker::ClientWithGet
                 && matches!(target, ResolveTarget::Manifest(_)),
             checks_refusals: asker != Asker::ClientWithOwnRequest,
             accepts_removed: asker != Asker::Peer && self.nodes.records.keeps_removed(repository),
-            owners: if asks_owners {
-                self.nodes.owners(repository, target)
-            } else {
-                Vec::new()
-            },
-            has_seeds: self.nodes.has_seeds(),
+            has_seeds: owners.iter().any(|owner| owner.role == Role::Seed),
+            owners,
+            is_for_peer: asker == Asker::Peer,
             head_start: ClusterWait::head_start_of_owners(has_failed),
             check_time: timeouts::OWNER_LOOKUP,
             starting_until: self

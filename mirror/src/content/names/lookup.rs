@@ -30,6 +30,7 @@ pub(super) struct LookupPlan {
     pub(super) owners: Vec<Host>,
     /// Seeds may have a way to the registry that this node lacks. Without them, the owners are mirrors like this one.
     pub(super) has_seeds: bool,
+    pub(super) is_for_peer: bool,
     /// How long the owners have before the registry is probed.
     pub(super) head_start: Duration,
     /// How long the check of an owner's bad news may take. Mirrors may have no way to the registry.
@@ -225,6 +226,11 @@ impl Lookup {
             return;
         };
         match answer {
+            // The registry may be up, so an old answer would mislead the other node.
+            LookupAnswer::Unavailable(LookupFailure {
+                cause: FailureCause::NotContacted,
+                ..
+            }) if self.plan.is_for_peer => self.conclude(answer),
             LookupAnswer::Unavailable(failure) => {
                 (self.failure, self.registry) = (failure, RegistryProgress::Failed)
             }

@@ -34,7 +34,14 @@ pub(super) struct OtherNodes {
 impl OtherNodes {
     /// The nodes that this one trusts to ask upstream about `target`, in order.
     pub(super) fn owners(&self, repository: &Repository, target: &ResolveTarget) -> Vec<Host> {
-        let trusted = owners::trusted(target, self.swarm.owners());
+        // An outage makes this node trust mirrors with tags, so the seeds are asked whether they still decline.
+        let candidates =
+            if self.swarm.seeds_have_just_declined(repository) && !self.is_down(repository) {
+                self.swarm.owners_for(repository)
+            } else {
+                self.swarm.owners()
+            };
+        let trusted = owners::trusted(target, candidates);
         owners::owners(repository, &trusted, &self.swarm.me().id)
     }
 
@@ -71,7 +78,7 @@ impl OtherNodes {
         let swarm = &self.swarm;
         let request = self.request(repository, target, ResolveMode::Recheck);
         if swarm.me().role != Role::Seed {
-            let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
+            let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
             let asked = owners
                 .iter()
                 .map(|owner| self.exchange(owner, &request, timeouts::HELD_RECORD));
@@ -87,16 +94,38 @@ impl OtherNodes {
         }
     }
 
+    /// Finds out whether the seeds decline a registry that no setting names, where no look-up has asked them.
+    pub(super) async fn ask_if_seeds_decline(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> bool {
+        if !self.has_seeds(repository) || self.records.upstreams.is_named(&repository.registry) {
+            return false;
+        }
+        let (seeds, request) = (
+            self.owners(repository, target),
+            self.request(repository, target, ResolveMode::Owner),
+        );
+        join_all(
+            seeds
+                .iter()
+                .map(|seed| self.exchange(seed, &request, timeouts::HELD_RECORD)),
+        )
+        .await;
+        self.swarm.seeds_decline(repository)
+    }
+
     /// The last known answer, from this node or another.
     pub(super) async fn last_known(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
-        if !self.has_seeds() {
+        if !self.has_seeds(repository) {
             // The owners may not have been asked, and one may know that the target is withdrawn.
             let swarm = &self.swarm;
-            let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
+            let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
             let request = self.request(repository, target, ResolveMode::Held);
             join_all(
                 owners
@@ -152,7 +181,7 @@ impl OtherNodes {
         digest: &Digest,
     ) -> Option<PublicContent> {
         let swarm = &self.swarm;
-        let owners = owners::owners(repository, &swarm.owners(), &swarm.me().id);
+        let owners = owners::owners(repository, &swarm.owners_for(repository), &swarm.me().id);
         let mirror = owners.into_iter().find(|host| host.role != Role::Seed)?;
         let target = ResolveTarget::Manifest(Reference::Digest(*digest));
         let request = self.request(repository, &target, ResolveMode::Owner);
@@ -201,7 +230,8 @@ impl OtherNodes {
             .map_or(FailureCause::Other.into(), LookupAnswer::Found)
     }
 
-    /// Sends a request to another node, and records the rate limit and the withdrawal that the node reports.
+    /// Sends a request to another node, and records the rate limit and the withdrawal that the node reports. `None` if
+    /// the node fails, or declines the registry.
     pub(super) async fn exchange(
         &self,
         host: &Host,
@@ -222,6 +252,14 @@ impl OtherNodes {
                 return None;
             }
         };
+        if request.mode == ResolveMode::Owner {
+            let has_declined = matches!(&reply, ResolveReply::Unavailable { failure, .. } if failure.cause == FailureCause::NotContacted);
+            self.swarm
+                .owner_replied(host, &repository.registry, has_declined);
+            if has_declined {
+                return None;
+            }
+        }
         if let ResolveReply::Unavailable {
             backoff,
             withdrawal,
@@ -233,7 +271,8 @@ impl OtherNodes {
                 // The registry's rate limit applies to the whole cluster.
                 upstream.record_peer_rate_limit(&repository.name, *backoff);
             }
-            if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds()) {
+            if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds(repository))
+            {
                 self.records
                     .record_withdrawal(repository, target, withdrawal)
                     .await;
@@ -393,19 +432,21 @@ impl OtherNodes {
         }
     }
 
-    pub(super) fn has_seeds(&self) -> bool {
+    /// Whether a seed has a part in the repository.
+    pub(super) fn has_seeds(&self, repository: &Repository) -> bool {
         let swarm = &self.swarm;
         let is_seed = |host: &Host| host.role == Role::Seed;
-        is_seed(swarm.me()) || swarm.owners().iter().any(is_seed)
+        is_seed(swarm.me()) || swarm.owners_for(repository).iter().any(is_seed)
     }
 
-    /// Whether there is no seed and upstream is unreachable. Only then is a mirror's answer about a tag used.
+    /// Whether no seed has a part and upstream is unreachable. Only then is a mirror's answer about a tag used.
     fn is_left_to_mirrors(&self, repository: &Repository) -> bool {
-        !self.has_seeds()
-            && self
-                .records
-                .upstream(repository)
-                .is_some_and(|upstream| upstream.all_endpoints_down())
+        !self.has_seeds(repository) && self.is_down(repository)
+    }
+
+    fn is_down(&self, repository: &Repository) -> bool {
+        let upstream = self.records.upstream(repository);
+        upstream.is_some_and(|upstream| upstream.all_endpoints_down())
     }
 
     /// Asks nodes that hold the repository's records or the content.

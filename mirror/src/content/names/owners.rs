@@ -9,10 +9,8 @@ use darner_proto::peer::ResolveTarget;
 use darner_proto::rendezvous;
 
 use super::answer::digest_of;
+use crate::sources::swarm::MAX_OWNERS;
 
-/// Owners that are tried before this node asks upstream itself. The second covers the time in which the first has
-/// failed and is still listed.
-const MAX_OWNERS: usize = 2;
 /// Holders of records that are asked while upstream is out of reach.
 const MAX_HOLDERS: usize = 4;
 

@@ -110,7 +110,7 @@ impl RegistryChecks {
                 "{} is not configured on the node that was asked",
                 repository.registry
             );
-            return LookupAnswer::Unavailable(FailureCause::Other.with_detail(detail));
+            return LookupAnswer::Unavailable(FailureCause::NotContacted.with_detail(detail));
         };
         if self
             .0

@@ -33,12 +33,10 @@ impl ContentService {
         let downloads = self.own_downloads(content);
         let is_here = || self.is_stored(content) || downloads.running(&content.digest).is_some();
         let has_seeds = || {
-            downloads
-                .parts()
-                .swarm
-                .owners()
-                .iter()
-                .any(|owner| owner.role == Role::Seed)
+            let swarm = &downloads.parts().swarm;
+            let repository = content.origin.as_ref().and_then(|it| it.repository());
+            let owners = repository.map_or_else(|| swarm.owners(), |it| swarm.owners_for(it));
+            owners.iter().any(|owner| owner.role == Role::Seed)
         };
         content.origin.is_some() && !is_here() && self.expects_room(content) && !has_seeds()
     }

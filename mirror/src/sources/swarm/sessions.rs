@@ -30,7 +30,7 @@ use darner_proto::id::{Host, HostId, SigningKey, TaskId};
 use darner_proto::rendezvous;
 use darner_proto::scheduler::{
     FailureKind, Join, Lease, LeaseClaim, NodeMessage, Outcome, Parent, Progress, ReturnReason,
-    SchedulerMessage, WantedNodes,
+    SchedulerMessage, WantedNodes, split_owners,
 };
 
 use finds::Finds;
@@ -140,6 +140,8 @@ pub enum TaskEvent {
         parents: Vec<Parent>,
         /// The hosts whose piece maps are trusted.
         signers: Vec<(HostId, SigningKey)>,
+        /// Only mirrors hold the content and no node reads it, so no further host will sign its pieces.
+        mirrors_only: bool,
     },
     /// Read from upstream.
     Lease(Lease),
@@ -386,16 +388,21 @@ impl Sessions {
             | SchedulerMessage::PingsOrdered { .. }
             | SchedulerMessage::Pinged { .. } => out.push(SessionOutput::Ping(scheduler, message)),
             SchedulerMessage::Members(owners) => {
-                self.owners.clone_from(&owners);
+                self.owners = split_owners(&owners).0;
                 out.push(SessionOutput::Owners(owners));
             }
             SchedulerMessage::Parents {
                 task,
                 parents,
                 signers,
+                mirrors_only,
             } => {
                 if self.is_registered_with(&scheduler, &task) {
-                    let event = TaskEvent::Parents { parents, signers };
+                    let event = TaskEvent::Parents {
+                        parents,
+                        signers,
+                        mirrors_only,
+                    };
                     out.push(SessionOutput::Notify(task, event));
                 }
             }

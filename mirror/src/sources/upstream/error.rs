@@ -347,8 +347,8 @@ impl UpstreamFault {
             | Self::BodyLimit(_)
             | Self::HeaderLimit
             | Self::Changed => FailureCause::InvalidResponse,
-            Self::Unknown
-            | Self::Setup(_)
+            Self::Unknown | Self::ForbiddenAddress => FailureCause::NotContacted,
+            Self::Setup(_)
             | Self::File(..)
             | Self::Pem(..)
             | Self::CredentialsFile(..)
@@ -360,7 +360,6 @@ impl UpstreamFault {
             | Self::Full
             | Self::Stopping
             | Self::PrivateHost
-            | Self::ForbiddenAddress
             | Self::NoCredentials
             | Self::Refused
             | Self::Realm(_)

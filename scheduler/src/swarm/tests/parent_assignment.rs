@@ -76,6 +76,33 @@ fn seeds_are_trusted_signers_and_mere_holders_are_not() {
 }
 
 #[test]
+fn a_child_is_told_if_no_seed_or_reader_has_a_part_in_the_content() {
+    let is_left_to_mirrors = |holders: &[&str], later: &[&str]| {
+        let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2"]);
+        for holder in holders {
+            cluster.list(holder, &[task()]);
+        }
+        cluster.join("m-2", join(10, &[]));
+        for holder in later {
+            cluster.list(holder, &[task()]);
+        }
+        cluster.flush();
+        cluster.received("m-2").iter().any(|message| {
+            matches!(
+                message,
+                SchedulerMessage::Parents {
+                    mirrors_only: true,
+                    ..
+                }
+            )
+        })
+    };
+    assert!(is_left_to_mirrors(&["m-1"], &[]));
+    assert!(!is_left_to_mirrors(&["m-1", "s-1"], &[]));
+    assert!(!is_left_to_mirrors(&[], &["m-1"]));
+}
+
+#[test]
 fn a_lost_parent_is_withdrawn() {
     let mut cluster = with_pieces();
     cluster.received.clear();

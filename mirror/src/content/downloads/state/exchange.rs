@@ -148,6 +148,15 @@ impl PeerExchange {
         connected.all(|link| !link.has.is_empty())
     }
 
+    /// Whether all parents that hold the content have announced it, and no missing piece has a trusted hash.
+    pub(super) fn holders_lack_trusted_hashes(&self) -> bool {
+        let mut holders = self
+            .links
+            .values()
+            .filter(|link| link.is_holder && link.is_connected());
+        self.expected.known().is_empty() && holders.all(|link| !link.untrusted.is_empty())
+    }
+
     /// The scheduler's list replaces the one before, but a parent with requests in flight stays. Returns whether any
     /// parent is new.
     pub(super) fn set_parents(&mut self, core: &mut DownloadCore, parents: Vec<Parent>) -> bool {
@@ -164,7 +173,11 @@ impl PeerExchange {
         });
         let mut added = false;
         for (order, parent) in parents.into_iter().enumerate() {
+            let id = parent.host.id.clone();
             added |= self.add_parent(core, parent.host, order);
+            if let Some(link) = self.links.get_mut(&id) {
+                link.is_holder = parent.complete;
+            }
         }
         added
     }

@@ -68,6 +68,7 @@ pub(super) fn parents(names: &[(&str, Role)]) -> DownloadEvent {
     DownloadEvent::Scheduler(TaskEvent::Parents {
         parents: parents.collect(),
         signers: Vec::new(),
+        mirrors_only: false,
     })
 }
 

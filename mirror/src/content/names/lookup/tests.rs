@@ -76,6 +76,7 @@ fn plan(world: &World) -> LookupPlan {
             .map(|n| host(&format!("{n}"), Role::Seed))
             .collect(),
         has_seeds: true,
+        is_for_peer: false,
         head_start: 3 * SECOND,
         check_time: 3 * SECOND,
         starting_until: Duration::ZERO,

@@ -109,3 +109,44 @@ async fn the_next_seed_knows_a_tag_when_the_one_that_asked_for_it_is_gone() {
     let new = ResolverTestNode::start_as(("new", Role::Mirror), &fake, MINUTE, &seeds).await;
     assert_eq!(found(new.tag("a", "v1").await).digest, image.manifest);
 }
+
+#[tokio::test]
+async fn only_the_word_of_both_owning_seeds_leaves_a_registry_to_mirrors() {
+    let (fake, failing) = (MockRegistry::start(), MockRegistry::start());
+    let (image, repository) = (fake.image("a", 1000), repository_named("a"));
+    failing.fail(Some(StatusCode::BAD_GATEWAY));
+    let declining = async |name, role| {
+        let other = settings::UpstreamSettings {
+            name: "other.test".parse().unwrap(),
+            ..settings_for(&fake, MINUTE)
+        };
+        ResolverTestNode::start_with((name, role), other, &[]).await
+    };
+    let (one, two) = (
+        declining("one", Role::Seed).await,
+        declining("two", Role::Seed).await,
+    );
+    let mirror = declining("mirror", Role::Mirror).await;
+    let cut_off = ResolverTestNode::start("cut-off", &failing, MINUTE, &[]).await;
+    let gone = declining("gone", Role::Seed).await;
+    gone.shutdown.drain();
+    for (second, is_left) in [
+        (&two, true),
+        (&cut_off, false),
+        (&gone, false),
+        (&mirror, false),
+    ] {
+        let owners = [one.host.clone(), second.host.clone()];
+        let node = ResolverTestNode::start_as(("me", Role::Mirror), &fake, MINUTE, &owners).await;
+        found(node.resolver.blob(&repository, &image.layer).await);
+        assert!(!found(node.tag("a", "v1").await).stale);
+        let nodes = &node.resolver.nodes;
+        assert_eq!(nodes.has_seeds(&repository), !is_left, "{}", second.host.id);
+        assert_eq!(nodes.owners(&repository, &v1()).is_empty(), is_left);
+        // The seed has got an entry for the registry.
+        nodes
+            .swarm
+            .owner_replied(&one.host, &repository.registry, false);
+        assert!(nodes.has_seeds(&repository));
+    }
+}

@@ -362,6 +362,7 @@ fn messages_about_a_task_from_other_schedulers_are_ignored() {
             task,
             parents: Vec::new(),
             signers: Vec::new(),
+            mirrors_only: false,
         },
         SchedulerMessage::Lease(lease_of(task)),
         SchedulerMessage::LeaseRevoked { task, lease: 9 },
@@ -380,6 +381,7 @@ fn messages_about_a_task_from_other_schedulers_are_ignored() {
         task,
         parents: Vec::new(),
         signers: Vec::new(),
+        mirrors_only: false,
     };
     let out = sessions.apply(SessionInput::Received(id("s-2"), parents));
     assert!(notified(out), "its own scheduler's word counts");

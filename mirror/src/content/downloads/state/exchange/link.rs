@@ -32,6 +32,8 @@ pub(super) struct ParentLink {
     pub(super) order: usize,
     /// Whether pieces enter the swarm there: it is a seed, or has signed hashes itself, as a mirror with a lease does.
     pub(super) is_source: bool,
+    /// Whether the scheduler lists it with the whole content.
+    pub(super) is_holder: bool,
     pub(super) stream: ParentStreamState,
     /// The missing pieces that it has.
     pub(super) has: PieceSet,
@@ -71,6 +73,7 @@ impl ParentLink {
             is_source: host.role == Role::Seed,
             host: Arc::new(host),
             order,
+            is_holder: false,
             stream: ParentStreamState::Open,
             has: PieceSet::empty(pieces),
             untrusted: BTreeMap::new(),

@@ -36,6 +36,35 @@ fn misled() -> DownloadState {
 }
 
 #[test]
+fn content_that_only_mirrors_hold_costs_no_wait_and_stays_untrusted() {
+    // Whether the second holder's hashes are marked as untrusted, and whether pieces are requested.
+    let outcome = |mirrors_only, has_seeds_hashes| {
+        let mut download = download(100);
+        let parents = [("first", true), ("second", true), ("empty", false)];
+        let parents = parents.map(|(name, complete)| Parent {
+            host: host(name, Role::Mirror),
+            complete,
+        });
+        let event = TaskEvent::Parents {
+            parents: parents.into(),
+            signers: Vec::new(),
+            mirrors_only,
+        };
+        download.apply(at(0), DownloadEvent::Scheduler(event));
+        let actions = download.apply(at(1), offer("first", 0..100, false));
+        assert!(fetches(&actions).is_empty());
+        let actions = download.apply(at(2), offer("second", 0..100, has_seeds_hashes));
+        (
+            actions.contains(&DownloadAction::MarkUntrusted),
+            !fetches(&actions).is_empty(),
+        )
+    };
+    assert_eq!(outcome(true, false), (true, true));
+    assert_eq!(outcome(true, true), (false, true));
+    assert_eq!(outcome(false, false), (false, false));
+}
+
+#[test]
 fn a_trusted_hash_replaces_an_untrusted_one() {
     let mut download = misled();
     let actions = download.apply(at(2000), offer_with_hash("seed", 0..1000, 0, true));
