@@ -16,6 +16,7 @@ use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::ReturnReason;
 use darner_proto::timeouts;
+use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
 use futures_util::stream::{Peekable, StreamExt as _};
@@ -70,7 +71,7 @@ pub(super) async fn read(
     }
     let _reading = context.intake.begin();
     let mut reader = UpstreamRangeReader::new(context, read, pieces);
-    let mut result = Err(ReturnReason::Unavailable);
+    let (mut result, mut may_be_outlasted) = (Err(ReturnReason::Unavailable), false);
     for origin in &origins {
         // Retry only the last source: the next one may answer at once.
         let retry_outages = !is_additional && origins.last() == Some(origin);
@@ -80,6 +81,8 @@ pub(super) async fn read(
             Err(ReadError::Store) => return reader.context.stop(DownloadFailure::Store).await,
             Err(ReadError::Upstream(error)) => {
                 tracing::warn!(task = %reader.context.shared.digest, source = %origin, error = %with_causes(&error), "upstream cannot be read");
+                may_be_outlasted |=
+                    error.is_silence() && reader.was_reached_only_by_another_node(origin);
                 Err(reason_of(&error))
             }
             Err(ReadError::NoCredential) => Err(ReturnReason::Refused),
@@ -98,7 +101,7 @@ pub(super) async fn read(
         return context.stop(DownloadFailure::Store).await;
     }
     context.received(reader.unreported).await;
-    if result == Err(ReturnReason::Unavailable) {
+    if result == Err(ReturnReason::Unavailable) && !may_be_outlasted {
         context.shared.view().found_unavailable = true;
     }
     context
@@ -379,9 +382,7 @@ impl UpstreamRangeReader {
         attempted_at: Instant,
         outage: &mut ReadOutage,
     ) -> bool {
-        let responded_at = origin
-            .repository()
-            .and_then(|it| self.context.upstreams.get(&it.registry)?.responded_at());
+        let responded_at = self.responded_at(origin);
         let (view, lasted) = (self.context.shared.view(), outage.since.elapsed());
         if error.is_silence() {
             let is_connected = error.failure_cause() == FailureCause::TimedOut;
@@ -393,6 +394,26 @@ impl UpstreamRangeReader {
         (has_broken_off || error.short_limit().is_some())
             && error.is_retryable()
             && lasted < RETRY_ERRORS_FOR
+    }
+
+    fn responded_at(&self, origin: &ContentOrigin) -> Option<Instant> {
+        self.context
+            .upstreams
+            .get(&origin.repository()?.registry)?
+            .responded_at()
+    }
+
+    /// Whether another node has just resolved a name of the repository. That node will wait out the silence when it gets the
+    /// lease, so clients should wait too.
+    fn was_reached_only_by_another_node(&self, origin: &ContentOrigin) -> bool {
+        let confirmed_ms = origin
+            .repository()
+            .and_then(|it| self.context.store.public_since(it));
+        let age = confirmed_ms.map(|ms| Duration::from_millis(now_ms().saturating_sub(ms)));
+        age.is_some_and(|age| age < RECENT_RESPONSE)
+            && self
+                .responded_at(origin)
+                .is_none_or(|at| at.elapsed() >= RECENT_RESPONSE)
     }
 
     /// Reads until the connection ends, and returns the error that ended it, if any.
