@@ -66,6 +66,9 @@ const ENTER_RELEASE: &str = r#"
     mkdir -p ".$target" ".$temporary"
     mount --bind "$target" ".$target"
     mount --bind "$temporary" ".$temporary"
+    # No link to /run here. Each containerd 2 needs its own /var/run/nri/nri.sock.
+    mkdir -p var/run
+    mount -t tmpfs tmpfs var/run
 "#;
 /// Gives the entered system its own files and sockets.
 const OWN_FILES: &str = r#"

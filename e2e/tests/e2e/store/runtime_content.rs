@@ -118,6 +118,15 @@ impl<'a> RuntimeContentCluster<'a> {
         join_mirror(self.scene, &self.upstream, &self.cluster.manager, name).await
     }
 
+    /// A client has its last byte before its mirror has synced the layer and told the scheduler.
+    async fn until_downloads_are_announced(&self) -> Result<()> {
+        wait::until("all downloads to end", async || {
+            let metrics = self.cluster.scheduler.metrics().await.ok()?;
+            (metrics.require("darner_scheduler_participants").ok()? == 0.0).then_some(())
+        })
+        .await
+    }
+
     /// Pulls through `mirror`, with no byte of a blob from the registry.
     async fn pull_from_cluster(&self, mirror: &Darner, image: &TestImage) -> Result<()> {
         let request_log = self.upstream.request_log();
@@ -243,6 +252,7 @@ fn held_layers_are_written_once(seeds: usize, is_private: bool) {
             pull(&holder).await?;
             holders.push(holder);
         }
+        rig.until_downloads_are_announced().await?;
         containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
         let login = is_private.then_some(("ann", "secret"));
         containerd.pull_as(&image.reference(NAME), login).await?;
@@ -289,6 +299,7 @@ fn a_download_continues_a_passed_layer_whose_holders_die() {
                 .pull(image)
                 .await?;
         }
+        rig.until_downloads_are_announced().await?;
         // More than the sockets' buffers hold.
         let layer = image.largest()?;
         let request = TestClient::new(&warm, NAME)?.request(Method::GET, &image.blob_path(layer));
