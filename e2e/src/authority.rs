@@ -1,9 +1,13 @@
 //! A certificate authority for tests.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Result;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::scene::Scene;
 
@@ -20,6 +24,16 @@ pub struct TestAuthority {
 pub struct Pair {
     pub certificate: PathBuf,
     pub key: PathBuf,
+}
+
+impl Pair {
+    pub(crate) fn server_config(&self) -> Result<Arc<ServerConfig>> {
+        let tls = ServerConfig::builder().with_no_client_auth();
+        Ok(Arc::new(tls.with_single_cert(
+            vec![CertificateDer::from_pem_file(&self.certificate)?],
+            PrivateKeyDer::from_pem_file(&self.key)?,
+        )?))
+    }
 }
 
 impl TestAuthority {

@@ -310,6 +310,22 @@ pub async fn join_by(
     joining.mirror_with(settings, role, name.to_owned()).await
 }
 
+/// Adds the settings of a member in `role`, for a process that the test starts itself.
+pub fn member_settings(
+    scene: &Scene,
+    manager: &Darner,
+    settings: TestSettings,
+    role: &str,
+) -> Result<TestSettings> {
+    let joining = Joining {
+        scene,
+        manager,
+        plain: false,
+        web: None,
+    };
+    joining.member(settings, role)
+}
+
 /// The settings of a scene's manager.
 pub fn manager_settings(scene: &Scene) -> Result<TestSettings> {
     // A restarted process must have the same address.

@@ -149,6 +149,16 @@ impl ContainerdHost {
         self.start_trusting(None).await
     }
 
+    /// Starts containerd with these environment variables.
+    pub async fn start_in(&self, variables: &[(&str, String)]) -> Result<Containerd> {
+        let mut command = self.command("containerd")?;
+        command.envs(variables.iter().cloned());
+        self.installed
+            .clone()
+            .start(command, self.etc().join("certs.d"))
+            .await
+    }
+
     /// Starts containerd, which trusts only the authority in this file.
     pub async fn start_trusting(&self, authority: Option<&Path>) -> Result<Containerd> {
         let installed = Installed {

@@ -19,6 +19,7 @@ pub mod copier;
 pub mod damage;
 pub mod darner;
 pub mod docker;
+pub mod environments;
 pub mod file_commands;
 pub mod hostile;
 pub mod hub;

@@ -1,4 +1,4 @@
-//! A forward proxy that only tunnels (`CONNECT`), and only to one host.
+//! A forward proxy that only tunnels (`CONNECT`), and only to one server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,17 +23,26 @@ pub struct Tunnel {
 impl Tunnel {
     /// Starts a proxy that connects requests for `host` to `target` and refuses all others.
     pub async fn start(host: &str, target: SocketAddr) -> Result<Self> {
+        Self::start_for(&[host], target).await
+    }
+
+    /// As [`Tunnel::start`], for a server with several names or ports.
+    pub async fn start_for(hosts: &[&str], target: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let heads = Arc::<Mutex<Vec<String>>>::default();
-        let (host, recorded) = (format!("CONNECT {host} "), heads.clone());
+        let allowed: Vec<_> = hosts
+            .iter()
+            .map(|host| format!("CONNECT {host} "))
+            .collect();
+        let recorded = heads.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move {
             let mut tunnels = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let (host, recorded) = (host.clone(), recorded.clone());
+                let (allowed, recorded) = (allowed.clone(), recorded.clone());
                 // Errors of a tunnel concern only its two ends.
-                tunnels.spawn(async move { serve(stream, &host, target, &recorded).await });
+                tunnels.spawn(async move { serve(stream, &allowed, target, &recorded).await });
             }
         });
         Ok(Self {
@@ -61,13 +70,13 @@ impl Tunnel {
 
 async fn serve(
     stream: TcpStream,
-    host: &str,
+    allowed: &[String],
     target: SocketAddr,
     heads: &Mutex<Vec<String>>,
 ) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let head = head(&mut stream).await?;
-    let is_allowed = head.starts_with(host);
+    let is_allowed = allowed.iter().any(|start| head.starts_with(start));
     heads.lock().push(head);
     if !is_allowed {
         let refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n";

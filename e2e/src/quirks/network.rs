@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -151,16 +149,11 @@ impl QuirkyNetwork {
 
         let authority = TestAuthority::new(scene, "authority")?;
         let pair = authority.certify("registry", &[&[HOST], quirk.addresses].concat())?;
-        let tls = ServerConfig::builder().with_no_client_auth();
-        let tls = tls.with_single_cert(
-            vec![CertificateDer::from_pem_file(pair.certificate)?],
-            PrivateKeyDer::from_pem_file(pair.key)?,
-        )?;
         Ok(Self {
             quirk,
             holder,
             authority: authority.file().to_owned(),
-            tls: Arc::new(tls),
+            tls: pair.server_config()?,
         })
     }
 
@@ -204,7 +197,8 @@ impl QuirkyNetwork {
     }
 }
 
-async fn forward(
+/// Ends TLS, after `delay`, and passes the connection on.
+pub(crate) async fn forward(
     client: TcpStream,
     tls: TlsAcceptor,
     delay: Duration,

@@ -2,6 +2,7 @@
 
 mod clouds;
 mod comparison;
+mod environments;
 mod networks;
 mod quirks;
 mod registry_decides;
