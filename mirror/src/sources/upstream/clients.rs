@@ -104,8 +104,8 @@ impl GuardedConnectionPool {
         }
     }
 
-    pub(super) fn uses_proxy_for(&self, url: &url::Url) -> bool {
-        self.0.dialer.proxy(url).is_some()
+    pub(super) fn uses_proxy_for(&self, url: &Url) -> bool {
+        self.state.dialer.proxy(url).is_some()
     }
 
     /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known

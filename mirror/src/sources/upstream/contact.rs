@@ -251,8 +251,8 @@ impl HostContact {
         let Ok(clients) = self.pool.clients() else {
             return;
         };
-        let sent = clients.at(self.role == HostRole::Registry).execute(request);
-        let still_fails = match timeout(timeouts::PROBE, sent).await {
+        let client = clients.at(self.role == HostRole::Registry);
+        let still_fails = match timeout(timeouts::PROBE, client.execute(request)).await {
             Ok(Ok(_)) => return self.answered(),
             Ok(Err(error)) => {
                 self.record(began_at, &UpstreamFault::network(error))

@@ -44,7 +44,6 @@ pub(super) struct RegistryTransport {
     /// Rate limits that other nodes report.
     reported_limits: PeerReportedLimit,
     pub(super) counts: PerRegistryMetrics,
-    responded_at: parking_lot::Mutex<Option<std::time::Instant>>,
 }
 
 /// The answer at the end of the redirects.
@@ -71,13 +70,6 @@ pub(super) struct HostAuthHeaders {
 pub(super) struct RedirectTargetToken {
     pub(super) at: url::Origin,
     pub(super) header: HeaderValue,
-}
-
-impl super::Upstream {
-    /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
-    pub fn responded_at(&self) -> Option<std::time::Instant> {
-        *self.inner.registry.requester.transport.responded_at.lock()
-    }
 }
 
 impl HostAuthHeaders {
@@ -124,7 +116,6 @@ impl RegistryTransport {
             limits: UpstreamRateLimits::default(),
             reported_limits: PeerReportedLimit::default(),
             counts,
-            responded_at: parking_lot::Mutex::default(),
         })
     }
 
@@ -322,7 +313,6 @@ impl RegistryTransport {
         let response = answer.map_err(|error| contact.failed(sent_at, self.failed(error, home)))?;
         contact.answered();
         if self.origin.owns(response.url()) {
-            *self.responded_at.lock() = Some(std::time::Instant::now());
             self.record_quota(response.headers(), repository, class);
         }
         // Clients get this refusal like any other, but it is usually about the node: nginx sends it for a missing certificate.
