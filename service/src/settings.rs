@@ -146,8 +146,8 @@ pub struct UpstreamSettings {
     /// is skipped for a while. Clients' credentials are never sent to them.
     pub mirrors: Vec<String>,
     /// Address of the registry's token service if that is on another host, such as `https://gitlab.example`.
-    /// Credentials are sent there too.
-    /// Public images are read without it. Default: that of a built-in registry.
+    /// The mirror's own credentials are sent there too.
+    /// Public images and clients' logins need no such setting. Default: that of a built-in registry.
     pub token_service: Option<String>,
     /// File with the certificate authorities to trust instead of the system's (PEM).
     pub ca_file: Option<PathBuf>,
