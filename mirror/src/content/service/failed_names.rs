@@ -19,7 +19,11 @@ const FAILURE_TTL: Duration = Duration::from_secs(60);
 const MAX_REPOSITORIES: u64 = 256;
 
 #[derive(Debug)]
-pub(super) struct FailedNames(LazyCache<Repository, FailedName>);
+pub(super) struct FailedNames {
+    by_repository: LazyCache<Repository, FailedName>,
+    /// The manifests that the registry has refused this very node.
+    refused: LazyCache<(Repository, ResolveTarget), ()>,
+}
 
 #[derive(Debug, Clone)]
 struct FailedName {
@@ -30,11 +34,10 @@ struct FailedName {
 
 impl Default for FailedNames {
     fn default() -> Self {
-        Self(LazyCache::recently_used(
-            MAX_REPOSITORIES,
-            |_| 1,
-            10 * FAILURE_TTL,
-        ))
+        Self {
+            by_repository: LazyCache::recently_used(MAX_REPOSITORIES, |_| 1, 10 * FAILURE_TTL),
+            refused: LazyCache::expiring(MAX_REPOSITORIES, FAILURE_TTL),
+        }
     }
 }
 
@@ -46,10 +49,17 @@ impl FailedNames {
         error: Option<&ResolveError>,
         is_public: impl FnOnce() -> bool,
     ) {
-        let has_failed = self.0.contains_key(repository);
+        let has_failed = self.by_repository.contains_key(repository);
         let is_manifest = matches!(target, ResolveTarget::Manifest(_));
+        if is_manifest && let Some(ResolveError::Refused(_)) = error {
+            self.refused
+                .insert((repository.clone(), target.clone()), ())
+                .await;
+        }
         let error = match error {
-            None if has_failed && is_manifest => return self.0.invalidate(repository).await,
+            None if has_failed && is_manifest => {
+                return self.by_repository.invalidate(repository).await;
+            }
             Some(error) if is_manifest || has_failed => error,
             _ => return,
         };
@@ -65,10 +75,22 @@ impl FailedNames {
         };
         if holds_for_layers {
             let (target, error, at) = (target.clone(), error.clone(), Instant::now());
-            self.0
+            self.by_repository
                 .insert(repository.clone(), FailedName { target, error, at })
                 .await;
         }
+    }
+
+    /// Whether the registry has refused this node the manifest since the last call.
+    pub(super) async fn take_refusal(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> bool {
+        self.refused
+            .remove(&(repository.clone(), target.clone()))
+            .await
+            .is_some()
     }
 
     /// The failure of the pull that this request by digest continues.
@@ -77,7 +99,7 @@ impl FailedNames {
         upstream: &Upstream,
         (repository, target): (&Repository, &ResolveTarget),
     ) -> Option<ResolveError> {
-        let failed = self.0.get(repository).await?;
+        let failed = self.by_repository.get(repository).await?;
         let is_blob = matches!(target, ResolveTarget::Blob(_));
         let applies = match (&failed.error, upstream.responded_at()) {
             (ResolveError::Unavailable(_), Some(at)) => is_blob && at <= failed.at,

@@ -299,6 +299,10 @@ impl<'a> ResolveCall<'a> {
         let answer = async {
             if need == Need::Recheck || facts.view == ClientView::Operator && facts.resolves_name {
                 Box::pin(resolver.look_up_now(repository, target, asker)).await
+            } else if facts.view == ClientView::WithoutLogin && self.is_head_of_refused_name().await
+            {
+                // This node would check the owner's refusal again anyway.
+                Box::pin(resolver.look_up_alone(repository, target, asker)).await
             } else {
                 resolver.look_up(repository, target, asker).await
             }
@@ -335,6 +339,11 @@ impl<'a> ResolveCall<'a> {
             lacks_token_service: facts.view == ClientView::BeforeChallenge
                 && self.upstream.lacks_token_service(),
         }
+    }
+
+    async fn is_head_of_refused_name(&self) -> bool {
+        let names = &self.service.0.failed_names;
+        self.caller.is_head && names.take_refusal(self.repository, self.target).await
     }
 
     /// The client's `Authorization` header for the registry.
