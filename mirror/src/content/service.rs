@@ -24,6 +24,7 @@ mod imports;
 mod listed;
 mod no_copy;
 mod no_room;
+mod no_storage;
 mod open;
 pub(crate) mod pass_through;
 mod peek;
@@ -44,6 +45,7 @@ use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
 use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
+use tokio::sync::Semaphore;
 
 use crate::cache::LazyCache;
 use crate::content::access::challenges::Challenges;
@@ -89,6 +91,8 @@ struct ContentServiceInner {
     private_heads: LazyCache<Repository, ()>,
     failed_names: FailedNames,
     logins: ClientLogins,
+    /// The only permit for a download that tests the way to a storage host.
+    storage_probe: Arc<Semaphore>,
     peeks: SentPeeks,
     decisions: DecisionMetrics,
 }
@@ -206,6 +210,7 @@ impl ContentService {
         Self(Arc::new(ContentServiceInner {
             logins: ClientLogins::new(&public.parts().shutdown),
             failed_names: FailedNames::default(),
+            storage_probe: Arc::new(Semaphore::new(1)),
             resolver,
             public,
             private,

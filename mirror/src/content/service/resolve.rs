@@ -242,6 +242,16 @@ impl ContentService {
             Resolved::Failed(error) => return Err(error),
         };
         self.refuse_resolved(repository, target, &content.registry_digest())?;
+        // The hub's clients and the operator have no other source.
+        let can_fall_back = call.kind != CallerKind::Operator && !call.upstream.is_hub();
+        let reads_public_blob =
+            content.manifest.is_none() && !content.is_private && !call.caller.is_head;
+        if can_fall_back
+            && reads_public_blob
+            && self.lacks_storage_for(&call.upstream, &content).await
+        {
+            return Err(ResolveError::Unavailable(FailureCause::Unreachable.into()));
+        }
         Ok(content)
     }
 

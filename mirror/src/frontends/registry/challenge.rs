@@ -54,13 +54,9 @@ impl RegistryFront {
         if let Some(login) = call.sent.login() {
             self.content.logins().forget(repository, login).await;
         }
-        let error = match call.sent {
-            _ if !call.issues_tokens => return,
-            SentLogin::ForRegistry => return,
-            SentLogin::Nothing => "",
-            // With an error containerd fetches one new token. Without, it sends the same one five more times.
-            SentLogin::ForMirror(_) | SentLogin::Invalid => r#",error="invalid_token""#,
-        };
+        if !call.issues_tokens || matches!(call.sent, SentLogin::ForRegistry) {
+            return;
+        }
         let of_registry = UpstreamRefusal {
             challenges: headers
                 .get_all(header::WWW_AUTHENTICATE)
@@ -83,6 +79,8 @@ impl RegistryFront {
             self.upstreams.report_refusal(&upstream, true);
             return;
         }
+        let error = error_for(call.sent, &of_registry.challenges);
+        let error = error.map_or(String::new(), |error| format!(r#",error="{error}""#));
         let path = format!("{TOKEN_PATH}/{}", repository.registry.to_path());
         let more = format!(r#",scope="repository:{}:pull"{error}"#, repository.name);
         if let Some(own) = own_challenge(parts, &path, &more) {
@@ -136,6 +134,24 @@ impl RegistryFront {
         reply.response.headers_mut().extend(challenge);
         Some(reply)
     }
+}
+
+/// The challenge's `error`, which containerd prints. With one it fetches one new token, and without it sends the same five more times.
+fn error_for(sent: &SentLogin, of_registry: &[HeaderValue]) -> Option<&'static str> {
+    const NO_ACCESS: &str = "insufficient_scope";
+    let lacks_access = |one: &HeaderValue| one.to_str().is_ok_and(|text| text.contains(NO_ACCESS));
+    Some(match sent {
+        SentLogin::Nothing | SentLogin::ForRegistry => return None,
+        SentLogin::ForMirror(login)
+            if login.account().is_none() || of_registry.iter().any(lacks_access) =>
+        {
+            NO_ACCESS
+        }
+        SentLogin::ForMirror(_) if of_registry.is_empty() => {
+            "the registry refuses this login (401 Unauthorized)"
+        }
+        SentLogin::ForMirror(_) | SentLogin::Invalid => "invalid_token",
+    })
 }
 
 /// The response to a ping that makes a client send what it has stored for the mirror's address.

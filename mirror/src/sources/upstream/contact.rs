@@ -288,6 +288,25 @@ impl Upstream {
         self.inner.setup.is_unnamed && self.responded_at().is_none()
     }
 
+    /// Whether a client was refused because of a storage host that has never answered this node.
+    pub fn lacks_storage(&self) -> bool {
+        self.missing_storage().is_some()
+    }
+
+    /// Another node has read from that host.
+    pub fn forget_lack_of_storage(&self) {
+        if let Some(contact) = self.missing_storage() {
+            contact.state.lock().forget_failure();
+        }
+    }
+
+    fn missing_storage(&self) -> Option<Arc<HostContact>> {
+        let contact = self.contacts().failing()?;
+        let is_reported = contact.state.lock().is_reported(Instant::now());
+        (is_reported && contact.role == HostRole::Storage && !contact.was_reached())
+            .then_some(contact)
+    }
+
     /// Whether this node can connect to the registry, but not to its token service. A runtime may have a way there.
     pub fn lacks_token_service(&self) -> bool {
         let failing = self.contacts().failing();

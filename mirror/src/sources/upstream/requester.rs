@@ -3,6 +3,7 @@
 
 use backon::{ExponentialBuilder, Retryable as _};
 use darner_service::telemetry::with_causes;
+use futures_util::FutureExt as _;
 use http::header::RANGE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use reqwest::Request;
@@ -149,8 +150,8 @@ impl RegistryRequester {
         &self,
         outgoing: &OutgoingRegistryRequest,
     ) -> Result<UpstreamResponse, UpstreamFault> {
-        // The future is too large for the stack.
-        let answered = Box::pin(self.answered(outgoing));
+        // The future is too large for the stack, and its type too deep for the compiler's checks of its callers.
+        let answered = self.answered(outgoing).boxed();
         let answer = self.stop.run_until_cancelled(answered).await;
         answer.unwrap_or(Err(UpstreamFault::Stopping))
     }

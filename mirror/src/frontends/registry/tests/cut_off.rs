@@ -90,6 +90,37 @@ async fn a_firewall_costs_one_attempt_and_is_reported_until_a_probe_passes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_storage_host_out_of_reach_fails_one_download() {
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let storage = closed.local_addr().unwrap();
+    let fake = MockRegistry::with_quirk(move |request, normal| {
+        if !request.is_blob() {
+            return normal;
+        }
+        darner_mock::MockResponse::new(307, "").with("location", format!("http://{storage}/blob"))
+    });
+    let front = RegistryFront::start(&fake).await;
+    for (size, has_download) in [(1000, true), (2000, false)] {
+        let layer = fake.image(&format!("app{size}"), size).layer;
+        assert_eq!(
+            front
+                .get(&format!("/v2/app{size}/manifests/v1"))
+                .await
+                .status(),
+            200
+        );
+        let refused = front.get(&format!("/v2/app{size}/blobs/{layer}")).await;
+        let reason = refused.text().await.unwrap();
+        assert!(
+            reason.contains(&format!("cannot connect to {storage}")),
+            "{reason}"
+        );
+        assert_eq!(reason.contains("deliver"), has_download, "{reason}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_registry_without_tls_is_named_as_such() {
     let fake = MockRegistry::start();
     let url = format!("https://{}", fake.server.address());
