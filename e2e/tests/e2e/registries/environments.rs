@@ -112,6 +112,15 @@ async fn compare_pulls(site: &CompanySite<'_>, release: Release) -> Result<()> {
         if copies >= ONE_COPY {
             check_status(site, &cluster, &["hosts.toml", "cache"]).await?;
         }
+    } else if of_darner == Some(Obstacle::Name)
+        && of_runtime.is_some()
+        && matches!(
+            environment.registry,
+            RegistryKind::Unnamed | RegistryKind::Internal
+        )
+    {
+        // To a mirror this looks like a user's typing error, which is no problem of the node.
+        check_status(site, &cluster, &["bypassed"]).await?;
     } else if let Some(obstacle) = of_darner {
         check_status(site, &cluster, words_for(obstacle)).await?;
     } else {
