@@ -82,7 +82,7 @@ pub(crate) struct ApiCommandGroup<T: Subcommand> {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the health of the cluster, and how to fix each problem
-    Status(ClusterFlags),
+    Status(ApiCommand<status::StatusArgs>),
     /// List the mirrors, seeds and schedulers
     Nodes(ApiCommand<nodes::NodesArgs>),
     /// List the images on nodes, and remove them
@@ -127,7 +127,7 @@ impl ClusterCommand {
 
     async fn dispatch(self) -> Result<ExitCode, ClientError> {
         match self {
-            Self::Status(flags) => return status::run(&flags.session()?).await,
+            Self::Status(it) => return it.command.run(it.flags).await,
             Self::Preheat(it) => return it.command.run(&it.flags.session()?).await,
             Self::Job(it) => return it.command.run(&it.flags.session()?).await,
             Self::Rollout(it) => return it.command.run(&it.flags.session()?).await,

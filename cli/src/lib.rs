@@ -94,6 +94,8 @@ enum DarnerCommand {
     /// Configure this host's container runtimes to use its mirror
     Setup(Box<setup::SetupArgs>),
     /// Undo `darner setup`
+    ///
+    /// Imported images stay in the mirror's data directory, but this host's runtimes can no longer pull them.
     Teardown(setup::TeardownArgs),
     /// Have this host's container runtime pull for `darner preheat --unpack`
     #[command(hide = true)]

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import socket
 import subprocess
 
@@ -77,3 +78,9 @@ def imports(cluster: Cluster) -> None:
     run("kubectl", "delete", "daemonset/imported")
     cluster.remove_node(new)
     uninstall()
+    directories = [node.disk / "var/lib/darner" for node in cluster.nodes]
+    assert any(any(it.glob("store/blobs/sha256/*")) for it in directories), "the uninstall has deleted the import"
+    # Later scenes expect empty nodes.
+    for directory in directories:
+        (directory / "imports.json").unlink(missing_ok=True)
+        shutil.rmtree(directory / "store", ignore_errors=True)

@@ -301,6 +301,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
     ];
     let admin = vec![
         route!(post, "/imports", imports::add),
+        route!(post, "/imports/recover", imports::recover),
         route!(post, "/nodes/{id}/revoke", join::revoke_node),
         route!(get, "/join-tokens", join::list),
         route!(post, "/join-tokens", join::create),

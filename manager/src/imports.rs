@@ -1,10 +1,15 @@
 //! The list of imported images: changes by administrators go to the database, and from there to all managers and nodes.
+//!
+//! Entries that only nodes know, as after a restore, stay unconfirmed and in memory until an administrator recovers them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::imports::{ChangedImports, ImportList, ImportSelector, ImportedImage};
+use darner_proto::imports::{
+    ChangedImports, ImportExchange, ImportLists, ImportRow, ImportSelector, ImportedImage,
+    RecoveredImports, TagChange,
+};
 use darner_proto::invalid::Invalid;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
@@ -16,12 +21,15 @@ use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
 use crate::membership::MemberKey;
 
+mod reports;
 mod rows;
+
+use reports::NodeReports;
 
 /// The interval between reads of the database, if other managers write to it.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SOLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// A node needs one keep-alive to hear of a change, and one to confirm it.
+/// A node needs one keep-alive to hear of a change, and at most one to confirm it.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,7 +39,9 @@ pub struct Imports(Arc<ImportsShared>);
 
 #[derive(Debug)]
 struct ImportsShared {
-    list: Mutex<Arc<ImportList>>,
+    /// `None` until the database has been read.
+    lists: Mutex<Option<Arc<ImportLists>>>,
+    reports: Mutex<NodeReports>,
     /// The summary that each node has confirmed.
     confirmed: Mutex<BTreeMap<MemberKey, u64>>,
     /// Held while the database is used, so that no change is lost.
@@ -52,7 +62,8 @@ impl Imports {
     /// The list is empty until [`Imports::run`] has read the database. A node takes no empty list for a removal.
     pub fn new(database: ManagerDatabase, members: Members) -> Self {
         Self(Arc::new(ImportsShared {
-            list: Mutex::default(),
+            lists: Mutex::default(),
+            reports: Mutex::default(),
             confirmed: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             database,
@@ -60,8 +71,56 @@ impl Imports {
         }))
     }
 
-    pub(crate) fn list(&self) -> Arc<ImportList> {
-        self.0.list.lock().clone()
+    pub(crate) fn lists(&self) -> Arc<ImportLists> {
+        self.0.lists.lock().clone().unwrap_or_default()
+    }
+
+    pub(crate) fn rows(&self) -> Vec<ImportRow> {
+        let lists = self.lists();
+        let now = Instant::now();
+        let reports = self.0.reports.lock();
+        lists.confirmed().rows(|id| reports.copies(id, now))
+    }
+
+    /// Answers a node, and notes what it reports. `node` is `None` for version 0.2.0, which reports nothing. Returns `None`
+    /// until the database has been read.
+    pub(crate) async fn exchange(
+        &self,
+        node: Option<MemberKey>,
+        mut theirs: ImportExchange,
+    ) -> Option<ImportExchange> {
+        self.0.lists.lock().as_ref()?;
+        if let Some(node) = node {
+            if theirs.summary == self.lists().confirmed().summary() {
+                self.0
+                    .confirmed
+                    .lock()
+                    .entry(node.clone())
+                    .and_modify(|it| *it = theirs.summary);
+            }
+            if !theirs.images.is_empty() {
+                let _turn = self.0.turn.lock().await;
+                let mut lists = (*self.lists()).clone();
+                if let Err(error) = lists.take_unconfirmed(std::mem::take(&mut theirs.images)) {
+                    tracing::warn!(%error, node = %node.id, "an imported image of a node is left out");
+                }
+                self.set(lists);
+            }
+            let lists = self.lists();
+            self.0
+                .reports
+                .lock()
+                .note(&node, &theirs, &lists, Instant::now());
+        }
+        let lists = self.lists();
+        Some(ImportExchange {
+            unconfirmed: Some(lists.unconfirmed().ids()),
+            ..lists.confirmed().answer(&theirs)
+        })
+    }
+
+    fn set(&self, lists: ImportLists) {
+        *self.0.lists.lock() = Some(Arc::new(lists));
     }
 
     /// Notes the summary that a member has confirmed, and returns the current one.
@@ -71,20 +130,19 @@ impl Imports {
             Some(summary) => all.insert(key.clone(), summary),
             None => all.remove(key),
         };
-        self.list().summary()
+        self.lists().confirmed().summary()
     }
 
     pub(crate) async fn add(
         &self,
         images: Vec<ImportedImage>,
+        tags: TagChange,
         actor: &str,
     ) -> Result<ChangedImports, ImportError> {
-        let change = |list: &mut ImportList| list.add(images, now_ms());
-        let added = self.change(actor, "image.import", change).await?;
-        Ok(ChangedImports {
-            items: added.iter().map(ImportedImage::row).collect(),
-            nodes_behind: self.nodes_behind().await,
+        self.change(actor, "image.import", |lists| {
+            lists.add(images, tags, now_ms())
         })
+        .await
     }
 
     pub(crate) async fn remove(
@@ -92,13 +150,61 @@ impl Imports {
         selector: &ImportSelector,
         actor: &str,
     ) -> Result<ChangedImports, ImportError> {
-        let mut items = Vec::new();
-        let change = |list: &mut ImportList| {
-            items.extend(list.selected(selector).map(ImportedImage::row));
-            list.remove(selector, now_ms())
-        };
-        let removed = self.change(actor, "import.remove", change).await?;
-        let nodes_behind = if removed.is_empty() {
+        self.change(actor, "import.remove", |lists| lists.remove(selector))
+            .await
+    }
+
+    /// What a recovery would take back and leave out, and the entries that it would confirm.
+    pub(crate) fn recoverable(
+        &self,
+        with_unverified: bool,
+    ) -> (RecoveredImports, Vec<ImportedImage>) {
+        let nodes = self.0.members.with_state(|members| members.nodes().count());
+        let lists = self.lists();
+        self.0
+            .reports
+            .lock()
+            .recoverable(&lists, nodes, with_unverified)
+    }
+
+    /// Confirms the imports and removals that only nodes know.
+    pub(crate) async fn recover(
+        &self,
+        with_unverified: bool,
+        actor: &str,
+    ) -> Result<RecoveredImports, ImportError> {
+        let (recovered, entries) = self.recoverable(with_unverified);
+        let rows = entries.iter().map(ImportedImage::row).collect();
+        self.change(actor, "import.recover", |lists| {
+            lists.confirm(entries).map(|()| rows)
+        })
+        .await?;
+        Ok(recovered)
+    }
+
+    async fn change(
+        &self,
+        actor: &str,
+        action: &str,
+        change: impl FnOnce(&mut ImportLists) -> Result<Vec<ImportRow>, Invalid>,
+    ) -> Result<ChangedImports, ImportError> {
+        let turn = self.0.turn.lock().await;
+        let (mut lists, stored) = self.read().await?;
+        let items = change(&mut lists)?;
+        if !items.is_empty() {
+            rows::write(
+                &self.0.database,
+                lists.confirmed(),
+                &stored,
+                &items,
+                actor,
+                action,
+            )
+            .await?;
+        }
+        self.set(lists);
+        drop(turn);
+        let nodes_behind = if items.is_empty() {
             0
         } else {
             self.nodes_behind().await
@@ -109,32 +215,15 @@ impl Imports {
         })
     }
 
-    async fn change(
-        &self,
-        actor: &str,
-        action: &str,
-        change: impl FnOnce(&mut ImportList) -> Result<Vec<ImportedImage>, Invalid>,
-    ) -> Result<Vec<ImportedImage>, ImportError> {
-        let _turn = self.0.turn.lock().await;
-        let (mut list, stored) = self.read().await?;
-        let changed = change(&mut list)?;
-        if !changed.is_empty() {
-            let outdated = &stored - &list.ids();
-            rows::write(&self.0.database, &changed, &outdated, actor, action).await?;
+    /// The lists with what other managers have written, and the ids in the database.
+    async fn read(&self) -> Result<(ImportLists, BTreeSet<u64>), DatabaseError> {
+        let mut lists = (*self.lists()).clone();
+        let stored = rows::ids(&self.0.database).await?;
+        let new = rows::read(&self.0.database, &(&stored - &lists.confirmed().ids())).await?;
+        if let Err(error) = lists.confirm(new) {
+            tracing::warn!(%error, "an imported image in the database is left out");
         }
-        *self.0.list.lock() = Arc::new(list);
-        Ok(changed)
-    }
-
-    /// The list with what other managers have written, and the ids in the database.
-    async fn read(&self) -> Result<(ImportList, BTreeSet<u64>), DatabaseError> {
-        let (mut list, stored) = ((*self.list()).clone(), rows::ids(&self.0.database).await?);
-        for image in rows::read(&self.0.database, &(&stored - &list.ids())).await? {
-            if let Err(error) = list.merge(image) {
-                tracing::warn!(%error, "an imported image in the database is left out");
-            }
-        }
-        Ok((list, stored))
+        Ok((lists, stored))
     }
 
     /// Waits for the nodes that report to this manager to confirm the list. Returns the number that have not.
@@ -142,7 +231,7 @@ impl Imports {
         let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
         loop {
             self.forget_absent_nodes();
-            let summary = self.list().summary();
+            let summary = self.lists().confirmed().summary();
             let behind = |all: &BTreeMap<_, u64>| all.values().filter(|it| **it != summary).count();
             let behind = behind(&self.0.confirmed.lock());
             if behind == 0 || Instant::now() >= deadline {
@@ -171,8 +260,9 @@ impl Imports {
         };
         let reload = || async {
             let _turn = self.0.turn.lock().await;
-            let (list, _) = self.read().await?;
-            *self.0.list.lock() = Arc::new(list);
+            let (lists, _) = self.read().await?;
+            self.0.reports.lock().forget_outdated(&lists);
+            self.set(lists);
             self.forget_absent_nodes();
             Ok::<_, DatabaseError>(())
         };

@@ -11,6 +11,7 @@ mod flights;
 pub(crate) mod holdings;
 pub mod imports;
 pub mod names;
+mod own_thread;
 pub(crate) mod patches;
 pub(crate) mod prefetch;
 pub(crate) mod pulls;

@@ -17,6 +17,7 @@ use darner_service::health::{HealthPart, ProcessHealth};
 use darner_service::identity::local::LocalError;
 use darner_service::identity::signer::{SignerError, piece_signer};
 use darner_service::identity::{IdentityError, ProcessIdentity};
+use darner_service::kubernetes::NodeCordon;
 use darner_service::listener;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
@@ -30,7 +31,9 @@ use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::DownloadMetrics;
 use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
 use crate::content::holdings::{HeldImagesReporter, StoreScanner};
-use crate::content::imports::{ImportSpreader, ImportsFileError, KnownImports};
+use crate::content::imports::{
+    ImportReplicator, ImportSpreader, ImportsFile, ImportsFileError, KnownImports, listed_blobs,
+};
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
 use crate::content::removal::Remover;
@@ -86,7 +89,7 @@ pub struct MirrorServer {
     held_images_reporter: HeldImagesReporter,
     runtime: Option<(RuntimeContent, RuntimeImageList, HealthPart)>,
     remover: Remover,
-    imports: (ImportSpreader, ContentService, HealthPart),
+    imports: Arc<ImportReplicator>,
     listening: ListenMetrics,
     part: HealthPart,
     shutdown: ProcessShutdown,
@@ -174,8 +177,7 @@ impl MirrorServer {
         shutdown: &ProcessShutdown,
     ) -> Result<Self, MirrorStartError> {
         let part = health.part("mirror");
-        let store = open_store(settings, metrics).await?;
-        let known_imports = KnownImports::open(&settings.data_dir, &store)?;
+        let (store, known_imports) = open_store(settings, metrics).await?;
         let bandwidth = Bandwidth::new(&settings.limits, metrics);
         let upstreams =
             upstreams(settings, process.authorities, metrics, shutdown)?.limited(bandwidth.clone());
@@ -185,7 +187,7 @@ impl MirrorServer {
         let directory = directory(settings, &me, &identity, shutdown).await?;
         let pieces_metrics = PiecesMetrics::new(metrics);
         let offers = PrivateOffers::default();
-        let held = inventory(&store, &offers, &known_imports, pieces_metrics.clone());
+        let held = inventory(&store, &offers, &known_imports, &me, pieces_metrics.clone());
         let gossip = gossip(settings, &me, &identity, metrics, shutdown);
         let schedulers = schedulers(&directory, gossip.as_ref());
         let rules = AppliedRules::begin(settings, &upstreams, &bandwidth, &directory);
@@ -211,13 +213,21 @@ impl MirrorServer {
         PortCheck::start(&swarm, &peers, health, shutdown);
         let private = PrivateContent::open(settings, &identity, &parts, offers, metrics).await?;
         let downloads = Downloads::new(parts.clone());
-        let imports = ImportSpreader {
-            known: known_imports,
+        let spreader = ImportSpreader {
+            known: known_imports.clone(),
+            copies: Default::default(),
             manager: directory.imports().cloned(),
             gossip,
             swarm: swarm.clone(),
             peers: peers.clone(),
         };
+        let imports = ImportReplicator::new(
+            spreader,
+            &downloads,
+            NodeCordon::of(settings),
+            health,
+            metrics,
+        );
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let blocked = rules.blocked().clone();
         let content = ContentService::new(
@@ -225,7 +235,7 @@ impl MirrorServer {
             downloads.clone(),
             private.clone(),
             blocked,
-            imports.known.clone(),
+            known_imports.clone(),
             metrics,
         );
         let repair = Repair::new(
@@ -238,7 +248,7 @@ impl MirrorServer {
         let scanner = StoreScanner::new(
             &store,
             private.as_ref().map(PrivateContent::store),
-            &imports.known,
+            &known_imports,
             content.pulls(),
         );
         let clients = ClientListeners::bind(
@@ -276,7 +286,7 @@ impl MirrorServer {
             held_images_reporter: HeldImagesReporter::new(scanner, &directory),
             runtime: runtime(settings, health, &store, private.as_ref(), resolver),
             remover: remover(&store, private.as_ref(), &directory),
-            imports: (imports, content.clone(), health.part("imports")),
+            imports,
             store,
             private,
             swarm,
@@ -347,7 +357,7 @@ impl MirrorServer {
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
         shutdown.spawn(held_images_reporter.report_changes(shutdown.clone()));
         shutdown.spawn(remover.carry_out(shutdown.clone()));
-        keep_imports(imports, &shutdown);
+        let handed_over = shutdown.spawn(imports.run());
         if let Some((content, images, health)) = runtime {
             shutdown.spawn(content.follow(health, shutdown.clone()));
             shutdown.spawn(images.learn(shutdown.clone()));
@@ -362,26 +372,12 @@ impl MirrorServer {
             };
             // Running downloads still need the scheduler and their parents.
             tokio::join!(public, OptionFuture::from(private.map(PrivateContent::run)));
+            // So does the hand-over of imported content.
+            let _ = handed_over.await;
             swarm.stop();
             store.flush().await;
         });
     }
-}
-
-/// Follows the list of imported images and keeps their copies, until the process drains.
-fn keep_imports(
-    (imports, content, health): (ImportSpreader, ContentService, HealthPart),
-    shutdown: &ProcessShutdown,
-) {
-    health.ready();
-    let ending = shutdown.clone();
-    shutdown.spawn(async move {
-        tokio::select! {
-            () = imports.run() => {}
-            () = content.keep_copies_of_imports(health) => {}
-            () = ending.draining() => {}
-        }
-    });
 }
 
 /// Follows the container runtime's content, if the settings name its directory.
@@ -456,7 +452,7 @@ fn serving(
     (downloads, parts): (&Downloads, &DownloadDependencies),
     content: &ContentService,
     resolver: Resolver,
-    imports: &ImportSpreader,
+    imports: &Arc<ImportReplicator>,
     metrics: PiecesMetrics,
 ) -> PeerServerState {
     PeerServerState {
@@ -470,7 +466,7 @@ fn serving(
         holds: Arc::new(Semaphore::new(MAX_HOLDS)),
         bandwidth: parts.bandwidth.clone(),
         metrics,
-        gossip: imports.gossip.clone(),
+        gossip: imports.spreader().gossip.clone(),
         imports: imports.clone(),
         shutdown: parts.shutdown.clone(),
     }
@@ -479,10 +475,15 @@ fn serving(
 async fn open_store(
     settings: &Settings,
     metrics: &MetricsRegistry,
-) -> Result<ContentStore, MirrorStartError> {
+) -> Result<(ContentStore, KnownImports), MirrorStartError> {
+    let file = ImportsFile::new(&settings.data_dir);
+    let lists = file.read()?;
     let path = settings.data_dir.join("store");
-    let options = options(settings, path, settings.store.capacity);
-    open_at(options, metrics.clone()).await
+    let options =
+        options(settings, path, settings.store.capacity).with_imported(listed_blobs(&lists));
+    let store = open_at(options, metrics.clone()).await?;
+    let imports = KnownImports::new(file, lists, &store);
+    Ok((store, imports))
 }
 
 pub(crate) fn options(settings: &Settings, path: PathBuf, capacity: Option<u64>) -> StoreOptions {

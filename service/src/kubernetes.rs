@@ -15,6 +15,7 @@ use crate::pem::{self, PemError};
 use crate::settings;
 use crate::text_file::{self, TextFileError};
 
+mod cordon;
 mod daemon_set;
 mod events;
 mod secret;
@@ -24,6 +25,7 @@ pub(crate) mod testing;
 mod tests;
 mod topology;
 
+pub use cordon::NodeCordon;
 pub use daemon_set::DaemonSet;
 pub use events::{KubernetesEvent, NodeEvents, NodeStatus, node_reference, node_status};
 pub(crate) use secret::is_key;

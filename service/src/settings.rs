@@ -90,7 +90,8 @@ pub struct MirrorSettings {
     /// A seed's share of the upstream reads, relative to the other seeds. Default: `100`.
     pub weight: u32,
     /// Kubernetes DaemonSet of this mirror, `name` or `namespace/name`. A mirror that ends after it was deleted
-    /// removes its files from the data directory. The pod's service account must be allowed to get and watch it.
+    /// removes its files from the data directory, except imported images. The pod's service account must be allowed to get
+    /// and watch it.
     pub daemon_set: Option<String>,
 }
 
@@ -498,7 +499,7 @@ pub struct StoreSettings {
     pub private_capacity: Option<u64>,
     /// Percent of the disk to keep free for other programs. The stores evict everything for it, pinned content last.
     /// Default: 20 on a disk of the kubelet or of `runtime_content`, and for a mirror in a pod; elsewhere about 5, and
-    /// pinned content stays.
+    /// pinned content stays. Imported images may take 4.5 points of it.
     pub keep_free: Option<u32>,
     /// How often all content is read again and compared with its digest. Corrupt content is quarantined and
     /// fetched again. `"0s"` turns this off. Default: `"7days"`.
@@ -576,8 +577,8 @@ pub struct IdentityFiles {
 /// `[shutdown]`
 #[derive(Debug, Clone)]
 pub struct ShutdownSettings {
-    /// How long requests in progress may go on after the process was asked to stop. Default: `"30s"`, as long
-    /// as Kubernetes gives a container.
+    /// How long requests in progress, and the hand-over of imported images, may go on after the process was asked to stop.
+    /// Default: `"30s"`, as long as Kubernetes gives a container.
     pub grace: Duration,
 }
 

@@ -1,7 +1,6 @@
 //! `darner images`: which nodes hold which images.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -13,9 +12,8 @@ use serde_json::{Value, json};
 use super::cells::{self, elements, printable, short_digest, tagged_names, text};
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
-use super::imports::{IMPORTS, ImportRegister};
+use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::MirrorFlags;
-use super::pull_source::PullSource;
 use super::table::ColumnFit::{Below, Omit, Shorten};
 use super::table::{CliTable, column, formatted};
 use super::{ClusterFlags, live_names, paths};
@@ -140,7 +138,8 @@ enum ImagesSubcommand {
     /// Remove an image from every node
     ///
     /// Each node removes the manifest and the layers that no other image needs, at once or when it is up again. The
-    /// digest of an index removes the images of all its platforms. An imported image loses its names too.
+    /// digest of an index removes the images of all its platforms. An imported image is removed by its name, or by
+    /// NAME@DIGEST, and cannot be brought back.
     Rm {
         #[command(flatten)]
         image: ImageDigestArg,
@@ -152,11 +151,20 @@ enum ImagesSubcommand {
     Removals,
     /// List the nodes that hold an image or a part of it
     Nodes(ImageDigestArg),
+    /// Take back the imports that nodes know and a restored or new manager lacks
+    Recover {
+        /// Only list them
+        #[arg(long)]
+        dry_run: bool,
+        /// Also those for which neither a seed nor two mirrors vouch; a compromised mirror could have forged them
+        #[arg(long)]
+        unverified: bool,
+    },
 }
 
 impl ImagesCommand {
     pub(super) async fn run(self, flags: ClusterFlags) -> Result<(), ClientError> {
-        let register = self.register(flags.login_file.as_deref()).await?;
+        let register = ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await?;
         let has_manager = matches!(register, ImportRegister::Manager(_));
         match &self.command {
             None if self.imported || !has_manager => {
@@ -183,17 +191,6 @@ impl ImagesCommand {
         self.run_at_manager(&ApiSession { client, output }).await
     }
 
-    /// The manager, unless a mirror says that the cluster has none.
-    async fn register(&self, login: Option<&Path>) -> Result<ImportRegister, ClientError> {
-        match self.mirror.open(login)? {
-            PullSource::Manager(client) => Ok(ImportRegister::Manager(client)),
-            PullSource::Mirror(mirror) => match ImportRegister::of_mirror(&mirror, login).await {
-                Err(_) if !self.mirror.names_a_mirror() => Err(ClientError::NoLogin),
-                register => register,
-            },
-        }
-    }
-
     async fn run_at_manager(self, api: &ApiSession) -> Result<(), ClientError> {
         match self.command {
             None => {
@@ -207,6 +204,10 @@ impl ImagesCommand {
             Some(ImagesSubcommand::Rm { image, wait }) => {
                 remove_everywhere(api, &image.path(api).await?, wait).await?;
             }
+            Some(ImagesSubcommand::Recover {
+                dry_run,
+                unverified,
+            }) => imports::recover(&api.client, &api.output, unverified, dry_run).await?,
             Some(ImagesSubcommand::Removals) => api.print_list(&REMOVALS, NO_FILTER).await?,
             Some(ImagesSubcommand::Nodes(image)) => {
                 let path = format!("{}/nodes", image.path(api).await?);

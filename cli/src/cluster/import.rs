@@ -1,19 +1,16 @@
-//! `darner import`: sends the content of a layout to a mirror, then gives it its names, then has other nodes copy it.
-//!
-//! Until the second step, the content is a set of files that no image name leads to, and that stores evict as any other.
+//! `darner import`: sends the content of a layout to a mirror, then gives it its names, then waits for its copies.
 
-use std::collections::BTreeMap;
+mod upload;
+
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
-use darner_proto::digest::Digest;
-use darner_proto::imports::{COPIES_PATH, ImportCopies, ImportedImage};
-use futures_util::{TryStreamExt as _, stream};
-use reqwest::header::CONTENT_LENGTH;
+use darner_proto::imports::{
+    COPIES_PATH, CountedImports, IMPORTS_PATH, ImportCopies, ImportRow, NodeImports, some_names,
+};
 use reqwest::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -23,13 +20,12 @@ use super::client::ClientError;
 use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::{MirrorClient, MirrorFlags};
 use crate::import::LayoutError;
-use crate::import::layout::{Layout, LayoutFile, LayoutName};
+use crate::import::layout::Layout;
 use crate::import::plan::{self, GivenName};
 use crate::run::say;
-use crate::transfer::progress::Progress;
-use crate::transfer::{TransferEvent, blocking};
+use crate::transfer::blocking;
+use upload::{ImportUpload, UploadFailure};
 
-const CHUNK: usize = 1 << 20;
 /// How long the mirror may take to get the names from the manager.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(20);
 const NAMES_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,6 +38,9 @@ pub(crate) struct ImportArgs {
     /// The repository for its images, in place of the one that the layout names; with a tag, their tag too
     #[arg(long, value_name = "NAME")]
     name: Option<GivenName>,
+    /// Move a tag to its new image even if that lacks a platform of the old one
+    #[arg(long)]
+    replace: bool,
     #[command(flatten)]
     mirror: MirrorFlags,
 }
@@ -49,9 +48,10 @@ pub(crate) struct ImportArgs {
 impl ImportArgs {
     pub(super) async fn run(self, flags: &ClusterFlags) -> Result<ExitCode, ClientError> {
         let mirror = self.mirror.client()?;
-        let register = ImportRegister::of_mirror(&mirror, flags.login_file.as_deref()).await?;
+        // Opened for each request, since the manager closes a connection that is idle during the upload.
+        let register = || ImportRegister::of_mirror(&mirror, flags.login_file.as_deref());
         // A lack of rights shows before the upload.
-        register.add(Vec::new()).await?;
+        register().await?.add(Vec::new(), false).await?;
         let (path, name, spool) = (
             self.path.clone(),
             self.name.clone(),
@@ -62,20 +62,56 @@ impl ImportArgs {
             Ok((plan::images(&layout, name.as_ref())?, layout))
         });
         let (images, layout) = read.await.map_err(|cause| self.fault(cause))?;
-        self.send_contents(&mirror, &layout, &images).await?;
-        let imported = register.add(images.clone()).await?;
-        let mut status = ExitCode::SUCCESS;
-        for image in &images {
-            let ImportCopies { held, needed } = make_copies(&mirror, image).await?;
-            if held < needed {
-                say(format_args!(
-                    "warning: too few nodes have room for {image}, so the loss of a node may lose it; raise [store] capacity, or free disk space"
-                ));
-                status = ExitCode::from(TOO_FEW_COPIES);
-            }
+        let NodeImports { takes_uploads, .. } = mirror.get(IMPORTS_PATH).await?;
+        let upload = ImportUpload::new(&mirror, takes_uploads, self.replace);
+        let import = async {
+            upload
+                .send(&layout, &images)
+                .await
+                .map_err(|failure| match failure {
+                    UploadFailure::Layout(cause) => self.fault(cause),
+                    UploadFailure::Mirror(ClientError::Refused { status, detail })
+                        if status != StatusCode::FORBIDDEN =>
+                    {
+                        ClientError::Failed(format!("{detail}. Nothing was imported"))
+                    }
+                    UploadFailure::Mirror(error) => error,
+                })?;
+            let mut imported = register().await?.add(images, self.replace).await?;
+            wait_for_names(&mirror, &imported.items).await?;
+            let needed = wait_for_copies(&mirror, takes_uploads, &mut imported.items).await?;
+            Ok::<_, ClientError>((imported, needed))
+        };
+        let outcome = tokio::select! {
+            outcome = import => outcome,
+            never = upload.renew() => match never {},
+        };
+        upload.end().await;
+        let (imported, needed) = outcome?;
+        let with_fewer = |copies| {
+            some_names(
+                imported
+                    .items
+                    .iter()
+                    .filter(|it| it.copies < Some(copies))
+                    .map(|it| &it.name),
+            )
+        };
+        let lost = with_fewer(1);
+        if !lost.is_empty() {
+            return Err(ClientError::Failed(format!(
+                "a node with parts of {lost} has left before they were copied; run the import again"
+            )));
         }
         imports::print(&flags.output, &IMPORTS, &imported);
-        Ok(status)
+        let rare = with_fewer(needed);
+        if rare.is_empty() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        say(format_args!(
+            "warning: too few nodes have room for {rare}, so the loss of a node may lose it; raise [store] capacity, or free disk space"
+        ));
+        Ok(ExitCode::from(TOO_FEW_COPIES))
     }
 
     fn fault(&self, cause: LayoutError) -> ClientError {
@@ -84,129 +120,66 @@ impl ImportArgs {
             self.path.display()
         ))
     }
-
-    /// Skips what the cluster holds, so a repeated import goes on where it was interrupted.
-    async fn send_contents(
-        &self,
-        mirror: &MirrorClient,
-        layout: &Layout,
-        images: &[ImportedImage],
-    ) -> Result<(), ClientError> {
-        let contents = images.iter().flat_map(|image| &image.contents);
-        let sizes: BTreeMap<_, _> = contents.map(|it| (it.digest, it.size)).collect();
-        let mut lacking = Vec::new();
-        for (digest, size) in &sizes {
-            if !is_held(mirror, digest, *size).await? {
-                lacking.push((*digest, *size));
-            }
-        }
-        let progress = Arc::new(Progress::new());
-        progress.plan(
-            "blobs",
-            lacking.len(),
-            Some(lacking.iter().map(|it| it.1).sum()),
-        );
-        for (digest, _) in lacking {
-            let gone = || LayoutError::WrongDigest(Box::new(digest));
-            let file = layout
-                .file(LayoutName::Blob(digest))
-                .and_then(|it| it.ok_or_else(gone));
-            let sent = send(
-                mirror,
-                &digest,
-                file.map_err(|it| self.fault(it))?,
-                &progress,
-            )
-            .await;
-            sent.map_err(|error| match error {
-                ClientError::Refused {
-                    status: StatusCode::BAD_REQUEST,
-                    ..
-                } => self.fault(gone()),
-                error => error,
-            })?;
-        }
-        if let Some(line) = progress.finish_total() {
-            progress.say(format_args!("{line}"));
-        }
-        for (digest, size) in &sizes {
-            if !is_held(mirror, digest, *size).await? {
-                return Err(ClientError::Failed(format!(
-                    "the mirror has evicted {digest} again: its store is too small for these images. Raise [store] capacity, or import fewer at a time. Nothing was imported"
-                )));
-            }
-        }
-        Ok(())
-    }
 }
 
-/// Whether any node holds the content.
-async fn is_held(mirror: &MirrorClient, digest: &Digest, size: u64) -> Result<bool, ClientError> {
-    match mirror
-        .send(mirror.request(Method::HEAD, &format!("/file/{digest}")))
-        .await
-    {
-        Ok(response) => Ok(response.headers().get(CONTENT_LENGTH) == Some(&size.into())),
-        Err(ClientError::Refused { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
+fn by_name(rows: &[ImportRow]) -> HashMap<(&str, &str), &ImportRow> {
+    rows.iter()
+        .map(|row| ((&*row.name, &*row.digest), row))
+        .collect()
 }
 
-async fn send(
-    mirror: &MirrorClient,
-    digest: &Digest,
-    file: LayoutFile,
-    progress: &Arc<Progress>,
-) -> Result<(), ClientError> {
-    let (size, name) = (file.size, digest.hex()[..12].to_owned());
-    let opened = TransferEvent::Opened {
-        at: 0,
-        size: Some(size),
-        source: None,
-    };
-    progress.on_event(&name, opened);
-    let chunks = stream::try_unfold(0, move |offset| {
-        let file = file.clone();
-        async move {
-            let chunk = Bytes::from(blocking(move || file.read(offset, CHUNK)).await?);
-            let next = offset + chunk.len() as u64;
-            Ok::<_, std::io::Error>((next > offset).then_some((chunk, next)))
-        }
-    });
-    let (counter, row) = (progress.clone(), name.clone());
-    let chunks = chunks.inspect_ok(move |chunk| {
-        counter.on_event(&row, TransferEvent::Received(chunk.len() as u64))
-    });
-    let request = mirror.request(Method::PUT, &format!("/file/{digest}"));
-    let request = request
-        .header(CONTENT_LENGTH, size)
-        .body(reqwest::Body::wrap_stream(chunks));
-    let sent = mirror.send(request).await;
-    let line = progress.finish(&name);
-    sent.map(|_| progress.log(format_args!("{line}")))
-}
-
-async fn make_copies(
-    mirror: &MirrorClient,
-    image: &ImportedImage,
-) -> Result<ImportCopies, ClientError> {
-    say(format_args!("copying {image} to other nodes"));
+async fn wait_for_names(mirror: &MirrorClient, imported: &[ImportRow]) -> Result<(), ClientError> {
     let deadline = Instant::now() + NAMES_TIMEOUT;
     loop {
-        let request = mirror.request(Method::POST, COPIES_PATH);
-        match mirror
-            .json(request.query(&json!({ "image": image.digest })))
-            .await
-        {
-            Err(error) if error.is_not_found() && Instant::now() < deadline => {
-                sleep(NAMES_INTERVAL).await
-            }
-            Err(error) if error.is_not_found() => {
+        let NodeImports { items, .. } = mirror.get(IMPORTS_PATH).await?;
+        let known = by_name(&items);
+        let is_unknown = |row: &&ImportRow| {
+            known
+                .get(&(&*row.name, &*row.digest))
+                .is_none_or(|it| it.imported_ms < row.imported_ms)
+        };
+        match imported.iter().find(is_unknown) {
+            None => return Ok(()),
+            Some(_) if Instant::now() < deadline => sleep(NAMES_INTERVAL).await,
+            Some(ImportRow { name, .. }) => {
                 return Err(ClientError::Failed(format!(
-                    "the manager has imported {image}, but the mirror that has its content has not heard of that. Check that you are logged in to this mirror's manager, and see darner status"
+                    "the manager has imported {name}, but the mirror that has its content has not heard of that. Check that you are logged in to this mirror's manager, and see darner status"
                 )));
             }
-            copies => return copies,
         }
     }
+}
+
+/// Fills in the copies, and returns how many each image needs. A mirror of version 0.2.0 copies one image for each request.
+async fn wait_for_copies(
+    mirror: &MirrorClient,
+    copies_all: bool,
+    imported: &mut [ImportRow],
+) -> Result<usize, ClientError> {
+    say(format_args!(
+        "copying {} to other nodes",
+        some_names(imported.iter().map(|it| &it.name))
+    ));
+    let mut needed = 1;
+    for row in imported
+        .iter_mut()
+        .take(if copies_all { 1 } else { usize::MAX })
+    {
+        let request = mirror
+            .request(Method::POST, COPIES_PATH)
+            .query(&json!({ "image": row.digest }));
+        let copies: ImportCopies = mirror.json(request).await?;
+        row.copies = Some(copies.held);
+        needed = needed.max(copies.needed);
+    }
+    if copies_all {
+        let CountedImports { items, .. } = mirror.get(COPIES_PATH).await?;
+        let counted = by_name(&items);
+        for row in imported {
+            row.copies = counted
+                .get(&(&*row.name, &*row.digest))
+                .and_then(|it| it.copies);
+        }
+    }
+    Ok(needed)
 }

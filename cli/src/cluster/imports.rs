@@ -4,27 +4,37 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use darner_proto::imports::{
-    ChangedImports, IMPORTS_PATH, ImportRow, ImportedImage, NewImports, NodeImports,
+    COPIES_PATH, ChangedImports, CountedImports, IMPORTS_PATH, ImportRow, ImportSelector,
+    ImportedImage, NewImports, NodeImports, RecoveredImports, some_names,
 };
-use darner_proto::oci::ImageName;
 use reqwest::{Method, RequestBuilder};
 use serde_json::json;
 
 use super::cells;
 use super::client::{ClientError, ManagerApiClient, NO_FILTER, typed};
-use super::mirror_client::MirrorClient;
+use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::output::OutputFlags;
+use super::pull_source::PullSource;
 use super::table::ColumnFit::{Omit, Shorten};
 use super::table::{CliTable, column, formatted};
 use crate::run::say;
 
 const API_PATH: &str = "/api/v1/imports";
+/// The digits that tables show. Fewer could be a slip of the hand, and a removal cannot be undone.
+const MIN_DIGITS: usize = 12;
 
 pub(super) const IMPORTS: CliTable = CliTable {
     id: "name",
     columns: &[
         column("IMPORTED IMAGE", "/name").or(Shorten),
-        formatted("SIZE", "/size_bytes", cells::bytes),
+        column("STATE", "/state"),
+        formatted("PLATFORMS", "/platforms", cells::with_commas).or(Shorten),
+        formatted("COPIES", "/copies", |it| match it.as_u64() {
+            Some(0) => "lost".to_owned(),
+            Some(copies) => copies.to_string(),
+            None => "-".to_owned(),
+        }),
+        formatted("SIZE", "/size_bytes", cells::bytes).or(Omit),
         formatted("IMPORTED", "/imported_ms", cells::ago).or(Omit),
         column("DIGEST", "/digest"),
     ],
@@ -38,12 +48,36 @@ const REMOVED: CliTable = CliTable {
     ],
 };
 
+const RECOVERED: CliTable = CliTable {
+    id: "name",
+    columns: &[
+        column("IMPORTED IMAGE", "/name").or(Shorten),
+        column("STATE", "/state"),
+        formatted("KNOWN TO", "/witnesses", cells::with_commas).or(Shorten),
+        column("DIGEST", "/digest"),
+    ],
+};
+
 pub(super) enum ImportRegister {
     Manager(ManagerApiClient),
     Mirror(MirrorClient),
 }
 
 impl ImportRegister {
+    /// The manager, unless a mirror says that the cluster has none.
+    pub(super) async fn open(
+        flags: &MirrorFlags,
+        login: Option<&Path>,
+    ) -> Result<Self, ClientError> {
+        match flags.open(login)? {
+            PullSource::Manager(client) => Ok(Self::Manager(client)),
+            PullSource::Mirror(mirror) => match Self::of_mirror(&mirror, login).await {
+                Err(_) if !flags.names_a_mirror() => Err(ClientError::NoLogin),
+                register => register,
+            },
+        }
+    }
+
     /// The one from which this mirror takes its list.
     pub(super) async fn of_mirror(
         mirror: &MirrorClient,
@@ -63,55 +97,50 @@ impl ImportRegister {
                 Err(error) if error.is_not_found() => Ok(Vec::new()),
                 items => typed(json!(items?)),
             },
-            Self::Mirror(mirror) => Ok(mirror.get::<NodeImports>(IMPORTS_PATH).await?.items),
+            Self::Mirror(mirror) => match mirror.get::<CountedImports>(COPIES_PATH).await {
+                // Version 0.2.0 counts no copies.
+                Err(ClientError::Refused { .. }) => {
+                    Ok(mirror.get::<NodeImports>(IMPORTS_PATH).await?.items)
+                }
+                counted => Ok(counted?.items),
+            },
         }
     }
 
     pub(super) async fn add(
         &self,
         images: Vec<ImportedImage>,
+        replace: bool,
     ) -> Result<ChangedImports, ClientError> {
-        self.change(Method::POST, |it| it.json(&NewImports { images }))
-            .await
+        self.change(Method::POST, |it| {
+            it.query(&json!({ "replace": replace }))
+                .json(&NewImports { images })
+        })
+        .await
     }
 
-    /// Removes the imports that `given` names, or whose digest begins with it. Returns whether there were any.
+    /// Removes the imports that `given` names. Returns whether there were any.
     pub(super) async fn remove(
         &self,
         given: &str,
         output: &OutputFlags,
     ) -> Result<bool, ClientError> {
-        let (rows, name) = (self.list().await?, given.parse::<ImageName>().ok());
-        let by_name = name
-            .map(|it| it.to_string())
-            .filter(|name| rows.iter().any(|row| row.name == *name));
-        let digits = given
-            .rsplit('@')
-            .next()
-            .unwrap_or(given)
-            .trim_start_matches("sha256:");
-        let has_digits = |digest: &&String| {
-            !digits.is_empty() && digest.split(':').any(|hex| hex.starts_with(digits))
-        };
-        let digests: BTreeSet<_> = rows
-            .iter()
-            .map(|row| &row.digest)
-            .filter(has_digits)
-            .collect();
-        let image = match (by_name, Vec::from_iter(digests).as_slice()) {
-            (Some(name), _) => name,
-            (None, [digest]) => (*digest).clone(),
-            (None, []) => return Ok(false),
-            (None, several) => {
-                let count = several.len();
-                return Err(ClientError::Usage(format!(
-                    "{given} matches {count} imported images; give more digits"
-                )));
-            }
-        };
-        let removed = self
+        let image = with_whole_digest(given, &self.list().await?)?;
+        // A bare digest that is no import's may still be that of a platform, which is not removed alone.
+        if matches!(image.parse(), Err(_) | Ok(ImportSelector::Manifest(_))) {
+            return Ok(false);
+        }
+        let removed = match self
             .change(Method::DELETE, |it| it.query(&json!({ "image": image })))
-            .await?;
+            .await
+        {
+            // A manager of version 0.1.0.
+            Err(error) if error.is_not_found() => return Ok(false),
+            removed => removed?,
+        };
+        if removed.items.is_empty() {
+            return Ok(false);
+        }
         print(output, &REMOVED, &removed);
         Ok(true)
     }
@@ -136,6 +165,64 @@ impl ImportRegister {
     }
 }
 
+/// `NAME@DIGEST` if `given` is, or ends with, the first digits of an import's digest; otherwise `given`.
+fn with_whole_digest(given: &str, rows: &[ImportRow]) -> Result<String, ClientError> {
+    let (name, digest) = given.rsplit_once('@').unwrap_or(("", given));
+    let digits = digest
+        .trim_start_matches("sha256:")
+        .trim_start_matches("sha512:");
+    let has_digits = |row: &&ImportRow| {
+        !digits.is_empty()
+            && row
+                .digest
+                .split_once(':')
+                .is_some_and(|(_, hex)| hex.starts_with(digits))
+    };
+    let whole = |row: &ImportRow| {
+        let name = if name.is_empty() {
+            row.name.split('@').next().unwrap_or_default()
+        } else {
+            name
+        };
+        format!("{name}@{}", row.digest)
+    };
+    let mut matches: BTreeSet<_> = rows.iter().filter(has_digits).map(whole).collect();
+    if matches.len() > 1 || !matches.is_empty() && digits.len() < MIN_DIGITS {
+        let names = some_names(rows.iter().filter(has_digits).map(|row| &row.name));
+        return Err(ClientError::Usage(format!(
+            "{given} matches the imported {names}, which may have no other copy. Give the name to remove, or NAME@DIGEST with at least {MIN_DIGITS} digits"
+        )));
+    }
+    Ok(matches.pop_first().unwrap_or_else(|| given.to_owned()))
+}
+
+/// `darner images recover`
+pub(super) async fn recover(
+    client: &ManagerApiClient,
+    output: &OutputFlags,
+    unverified: bool,
+    dry_run: bool,
+) -> Result<(), ClientError> {
+    let request = client.request(Method::POST, &format!("{API_PATH}/recover"));
+    let whole = client
+        .json(request.query(&json!({ "unverified": unverified, "dry_run": dry_run })))
+        .await?;
+    let RecoveredImports { items, skipped } = typed(whole.clone())?;
+    let rows = items.iter().map(|item| {
+        let mut row = json!(item.image);
+        row["witnesses"] = json!(item.witnesses);
+        row
+    });
+    output.rows(&RECOVERED, &whole, &Vec::from_iter(rows));
+    if skipped.is_empty() {
+        return Ok(());
+    }
+    let names = some_names(skipped.iter().map(|it| &it.image.name));
+    Err(ClientError::Failed(format!(
+        "neither a seed nor two mirrors vouch for {names}. Check the digests with --unverified --dry-run. Then take them back with --unverified, or remove them with darner images rm"
+    )))
+}
+
 pub(super) fn print(output: &OutputFlags, table: &CliTable, changed: &ChangedImports) {
     let whole = json!(changed);
     output.rows(table, &whole, cells::elements(&whole["items"]));
@@ -144,5 +231,33 @@ pub(super) fn print(output: &OutputFlags, table: &CliTable, changed: &ChangedImp
         say(format_args!(
             "note: not all nodes have confirmed this yet ({count} behind); they get it when they can"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn digits_remove_an_import_only_if_they_are_many_and_mean_one_name() {
+        let digest = |digit: &str| format!("sha256:{}", digit.repeat(64));
+        let row = |name, digit| json!({"name": name, "digest": digest(digit), "size_bytes": 1, "imported_ms": 1});
+        let rows: Vec<ImportRow> = typed(json!([
+            row("r/one:1", "a"),
+            row("r/two:1", "a"),
+            row("r/one:2", "b")
+        ]))
+        .unwrap();
+        for (given, expected) in [
+            ("bb", None),
+            ("r/one@sha256:bb", None),
+            (&digest("a"), None),
+            ("bbbbbbbbbbbb", Some(format!("r/one:2@{}", digest("b")))),
+            ("r/two@aaaaaaaaaaaa", Some(format!("r/two@{}", digest("a")))),
+            ("r/one:1", Some("r/one:1".to_owned())),
+            ("sha", Some("sha".to_owned())),
+        ] {
+            assert_eq!(with_whole_digest(given, &rows).ok(), expected, "{given}");
+        }
     }
 }

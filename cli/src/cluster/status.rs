@@ -2,13 +2,18 @@
 
 use std::process::ExitCode;
 
+use clap::Args;
 use darner_manager::pulls::views::{count_text, size_text};
+use darner_proto::imports::{COPIES_PATH, CountedImports};
 use serde_json::{Value, json};
 
+use super::ClusterFlags;
 use super::cells::{self, elements, printable, text};
 use super::client::ClientError;
 use super::collection::ApiSession;
-use super::output::print_line;
+use super::imports::ImportRegister;
+use super::mirror_client::{MirrorClient, MirrorFlags};
+use super::output::{OutputFlags, print_line};
 use super::paths::OVERVIEW;
 use super::pulls::print_remedy;
 use super::table::{CliTable, column, formatted};
@@ -38,7 +43,56 @@ const STATUS: CliTable = CliTable {
     ],
 };
 
-pub(super) async fn run(api: &ApiSession) -> Result<ExitCode, ClientError> {
+const NODE_STATUS: CliTable = CliTable {
+    id: "health",
+    columns: &[
+        column("HEALTH", "/health"),
+        column("NODE", "/node"),
+        column("IMPORTED IMAGES", "/imported_images"),
+    ],
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    mirror: MirrorFlags,
+}
+
+impl StatusArgs {
+    pub(super) async fn run(self, flags: ClusterFlags) -> Result<ExitCode, ClientError> {
+        let output = flags.output;
+        match ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await? {
+            ImportRegister::Manager(client) => of_cluster(&ApiSession { client, output }).await,
+            ImportRegister::Mirror(mirror) => of_mirror(&mirror, &output).await,
+        }
+    }
+}
+
+/// Without a manager: the problems of one mirror, and those of the cluster's imported images.
+async fn of_mirror(mirror: &MirrorClient, output: &OutputFlags) -> Result<ExitCode, ClientError> {
+    let CountedImports {
+        node,
+        items,
+        problems,
+    } = mirror.get(COPIES_PATH).await?;
+    let problems = Vec::from_iter(
+        problems
+            .iter()
+            .map(|what| json!({ "severity": "degraded", "what": what, "next": null })),
+    );
+    let is_healthy = problems.is_empty();
+    let health = if is_healthy { "ok" } else { "degraded" };
+    let status = json!({ "health": health, "healthy": is_healthy, "node": node, "imported_images": items.len(), "problems": problems });
+    output.item(&NODE_STATUS, &status);
+    if output.is_text() {
+        problems
+            .iter()
+            .for_each(|problem| print_line(&described(problem)));
+    }
+    Ok(ExitCode::from(if is_healthy { 0 } else { UNHEALTHY }))
+}
+
+async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     let mut overview = api.client.get(OVERVIEW).await?;
     let is_healthy = overview["health"] == "ok";
     overview["healthy"] = json!(is_healthy);

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use darner_proto::digest::Digest;
 use darner_proto::imports::{
-    ImportList, ImportedContent, ImportedImage, MAX_IMAGE_CONTENTS, MAX_IMAGES,
+    ImportLists, ImportedContent, ImportedImage, MAX_IMAGE_CONTENTS, MAX_IMAGES, TagChange,
+    platform_of_config,
 };
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Repository, Tag};
@@ -102,6 +103,7 @@ pub(crate) fn images(
             tag,
             digest,
             changed_ms: 0,
+            removed_ms: None,
             contents: with_referrers(tree, &referrers),
         };
         let name = image.to_string();
@@ -114,8 +116,8 @@ pub(crate) fn images(
     }
     let images = Vec::from_iter(images.into_values());
     // The limits are known before any byte is sent.
-    ImportList::default()
-        .add(images.clone(), 0)
+    ImportLists::default()
+        .add(images.clone(), TagChange::Replace, 0)
         .map_err(invalid("image"))?;
     if images.is_empty() {
         return Err(LayoutError::NoImages);
@@ -200,15 +202,16 @@ fn tree(layout: &Layout, root: &Digest) -> Result<ContentTree, LayoutError> {
         if !seen.insert(digest) || tree.len() > MAX_IMAGE_CONTENTS {
             continue;
         }
-        let Some((content, manifest)) = read_manifest(layout, &digest)? else {
+        let Some((mut content, manifest)) = read_manifest(layout, &digest)? else {
             absent = Some(missing(&digest, root));
             continue;
         };
-        if let Some(config) = manifest.config()
-            && layout.file(LayoutName::Blob(config.digest))?.is_none()
-        {
-            absent = Some(missing(&config.digest, &digest));
-            continue;
+        if let Some(config) = manifest.config() {
+            let Some(file) = layout.file(LayoutName::Blob(config.digest))? else {
+                absent = Some(missing(&config.digest, &digest));
+                continue;
+            };
+            content.platform = platform_of_config(&file.read(0, MAX_MANIFEST)?);
         }
         for blob in manifest.blobs() {
             let file = layout.file(LayoutName::Blob(blob.digest))?;
@@ -220,6 +223,7 @@ fn tree(layout: &Layout, root: &Digest) -> Result<ContentTree, LayoutError> {
                 size: blob.size,
                 media_type: None,
                 subject: None,
+                platform: None,
             });
         }
         has_image |= manifest.manifests().next().is_none();
@@ -257,6 +261,7 @@ fn read_manifest(
         size: file.size,
         media_type: Some(media_type.ok_or_else(untyped)?.to_owned()),
         subject: subject.and_then(|it| Some(it.subject?.digest)),
+        platform: None,
     };
     Ok(Some((content, manifest)))
 }

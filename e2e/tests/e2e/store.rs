@@ -3,6 +3,7 @@
 mod capacity;
 mod crash;
 mod disk_full;
+mod import_histories;
 mod imports;
 mod runtime_content;
 mod scrub;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use darner_proto::id::Role;
+use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
 use serde::Serialize;
 
@@ -154,6 +155,14 @@ pub(crate) fn problems(
         problem(Severity::Degraded, what).page(page)
     }));
     problems.extend(registry_problems(board, now));
+    let unconfirmed = some_names(api.imports.lists().differences());
+    if !unconfirmed.is_empty() {
+        let what = format!(
+            "nodes know imports or removals that this manager lacks, so new nodes may pull other images: {unconfirmed}"
+        );
+        let next = "list them with darner images recover --dry-run, and take them back with darner images recover";
+        problems.push(problem(Severity::Degraded, what).next(next));
+    }
     problems.extend(facts.ineffective_rules.iter().map(|(cluster, rule)| {
         let what = format!("a rule of cluster {cluster} has no effect: {rule}");
         let next = match rule.what {

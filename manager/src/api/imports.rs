@@ -4,7 +4,9 @@ use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use darner_proto::imports::{ChangedImports, ImportRow, ImportedImage, MAX_REQUEST, NewImports};
+use darner_proto::imports::{
+    ChangedImports, ImportRow, MAX_REQUEST, NewImports, RecoveredImports, TagChange,
+};
 use serde::Deserialize;
 
 use super::Api;
@@ -19,9 +21,28 @@ use crate::users::credentials::ApiCaller;
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub(crate) struct ImportQuery {
-    /// A name such as `redis:7`, or the digest of an index or a manifest.
+    /// A name such as `redis:7`, with or without `@DIGEST`; or the digest of an index or a manifest, if only one repository has it.
     #[cfg_attr(test, param(min_length = 1))]
     image: String,
+}
+
+/// How to import.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+pub(crate) struct AdditionQuery {
+    /// Move tags even if they lose a platform.
+    replace: Option<bool>,
+}
+
+/// How to recover imports.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+pub(crate) struct RecoveryQuery {
+    /// Also take back what too few nodes vouch for.
+    unverified: Option<bool>,
+    /// Only list what would be taken back.
+    dry_run: Option<bool>,
 }
 
 /// The imported images, by name
@@ -33,12 +54,7 @@ pub(crate) async fn list(
 ) -> Result<Json<List<ImportRow>>, Problem> {
     let limit = page.limit()?;
     let cursor = |row: &ImportRow| format!("{} {}", row.name, row.digest);
-    let mut rows: Vec<_> = api
-        .imports
-        .list()
-        .images()
-        .map(ImportedImage::row)
-        .collect();
+    let mut rows = api.imports.rows();
     rows.retain(|row| Some(cursor(row)) > page.after);
     rows.sort_by_cached_key(cursor);
     rows.truncate(limit + 1);
@@ -48,12 +64,14 @@ pub(crate) async fn list(
 /// Give names to content that a mirror has received
 ///
 /// `darner import` sends the content, and then this request. Every client can pull these images under their names, whatever
-/// the registry has. The response waits up to ten seconds for the nodes to confirm.
-#[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports", tag = "images", request_body = NewImports,
+/// the registry has. The response waits up to ten seconds for the nodes to confirm. An import that would take a platform from a
+/// tag is refused.
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports", tag = "images", params(AdditionQuery), request_body = NewImports,
     responses((status = 200, body = ChangedImports))))]
 pub(crate) async fn add(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
+    Query(query): Query<AdditionQuery>,
     body: Body,
 ) -> Result<Json<ChangedImports>, Problem> {
     let json = to_bytes(body, MAX_REQUEST).await.map_err(|_| {
@@ -62,7 +80,32 @@ pub(crate) async fn add(
     })?;
     let NewImports { images } =
         serde_json::from_slice(&json).map_err(|error| Problem::bad_request(error.to_string()))?;
-    Ok(Json(api.imports.add(images, &caller.actor()).await?))
+    let tags = match query.replace {
+        Some(true) => TagChange::Replace,
+        Some(false) | None => TagChange::KeepPlatforms,
+    };
+    Ok(Json(api.imports.add(images, tags, &caller.actor()).await?))
+}
+
+/// Take back the imports and removals that only nodes know
+///
+/// A manager that was restored from a backup, or is new, lacks them. It takes those for which a seed or two mirrors vouch.
+#[cfg_attr(test, utoipa::path(post, path = "/api/v1/imports/recover", tag = "images", params(RecoveryQuery),
+    responses((status = 200, body = RecoveredImports))))]
+pub(crate) async fn recover(
+    State(api): State<Api>,
+    Extension(caller): Extension<ApiCaller>,
+    Query(query): Query<RecoveryQuery>,
+) -> Result<Json<RecoveredImports>, Problem> {
+    let with_unverified = query.unverified == Some(true);
+    if query.dry_run == Some(true) {
+        return Ok(Json(api.imports.recoverable(with_unverified).0));
+    }
+    Ok(Json(
+        api.imports
+            .recover(with_unverified, &caller.actor())
+            .await?,
+    ))
 }
 
 /// Remove imported images

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
-use darner_proto::imports::ImportSelector;
+use darner_proto::imports::{ImportSelector, some_names};
 use serde::Serialize;
 
 use super::Api;
@@ -108,9 +108,18 @@ pub(crate) async fn begin(
         catalog.image(visibility, &key).or_else(listed)
     });
     let name = name(&image.ok_or_else(absent)?);
-    // Nodes keep the content of an imported image for as long as it is imported.
-    let imported = ImportSelector::Manifest(key);
-    api.imports.remove(&imported, &caller.actor()).await?;
+    // The caller may mean a cached image with the same digest, and an import cannot be fetched again.
+    let imported = some_names(
+        api.imports
+            .lists()
+            .confirmed()
+            .selected(&ImportSelector::Manifest(key)),
+    );
+    if !imported.is_empty() {
+        return Err(Problem::conflict(format!(
+            "this image is imported as {imported}, and may have no other copy; remove an import by its name: darner images rm NAME"
+        )));
+    }
     create_removal(api, caller, &RemovalRequest { key, name }).await
 }
 

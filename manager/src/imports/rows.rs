@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use darner_proto::imports::ImportedImage;
+use darner_proto::imports::{ImportList, ImportRow, ImportedImage};
 
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::users::audit;
@@ -33,21 +33,23 @@ pub(super) async fn read(
     parsed.map_err(|error| failed(sqlx::Error::Decode(error.into())))
 }
 
-/// Adds entries, each with its line in the audit log, and deletes those with the `outdated` ids.
+/// Replaces the entries with the `stored` ids by those of `list`. Each `changed` image gets a line in the audit log.
 pub(super) async fn write(
     database: &ManagerDatabase,
-    images: &[ImportedImage],
-    outdated: &BTreeSet<u64>,
+    list: &ImportList,
+    stored: &BTreeSet<u64>,
+    changed: &[ImportRow],
     actor: &str,
     action: &str,
 ) -> Result<(), DatabaseError> {
+    let new = Vec::from_iter(list.others_than(stored));
     let mut tx = database.begin().await?;
     let work = async {
-        for id in outdated {
+        for id in stored - &list.ids() {
             let query = sqlx::query("DELETE FROM imported_image WHERE id = $1");
             query.bind(id.cast_signed()).execute(&mut *tx).await?;
         }
-        for image in images {
+        for image in new {
             let entry = serde_json::to_string(image);
             let sql =
                 "INSERT INTO imported_image (id, entry) VALUES ($1, $2) ON CONFLICT DO NOTHING";
@@ -56,8 +58,9 @@ pub(super) async fn write(
                 .bind(entry.map_err(|error| sqlx::Error::Encode(error.into()))?)
                 .execute(&mut *tx)
                 .await?;
-            let (name, digest) = (image.to_string(), image.digest.to_string());
-            audit::add(&mut tx, actor, action, &name, &digest).await?;
+        }
+        for ImportRow { name, digest, .. } in changed {
+            audit::add(&mut tx, actor, action, name, digest).await?;
         }
         Ok(())
     };

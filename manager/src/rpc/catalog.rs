@@ -47,9 +47,21 @@ impl Catalog for CatalogService {
         &self,
         request: Request<wire::ImportsMessage>,
     ) -> Result<Response<wire::ImportsMessage>, Status> {
-        PeerCaller::of(&request).require(PeerRole::NODES)?;
+        let caller = PeerCaller::of(&request);
+        caller.require(PeerRole::NODES)?;
         let theirs = ImportExchange::parse(&request.get_ref().json)?;
-        let json = self.imports.list().answer(&theirs).to_json().into();
+        let node = theirs.node.as_ref().map(|node| {
+            let role = if node.is_seed {
+                wire::Role::Seed
+            } else {
+                wire::Role::Mirror
+            };
+            super::node_key(&caller, &node.id, role)
+        });
+        let answer = self.imports.exchange(node.transpose()?, theirs).await;
+        let answer =
+            answer.ok_or_else(|| Status::unavailable("the database has not been read yet"))?;
+        let json = answer.to_json().into();
         Ok(Response::new(wire::ImportsMessage { json }))
     }
 }

@@ -31,6 +31,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::content::imports::{self, KnownImports};
 use crate::content::names::MAX_MANIFEST;
+use crate::content::own_thread::on_own_thread;
 use crate::content::pulls::PullRecorder;
 use crate::content::store::{ContentStore, RepositoryRecords, StoreEvent};
 use crate::sources::upstream::referrers_subject;
@@ -80,7 +81,11 @@ impl StoreScanner {
     }
 
     pub(crate) fn images(&self) -> HoldingsSnapshot {
-        scan_stores(&self.stores, &self.imports.list(), &mut self.known.lock())
+        scan_stores(
+            &self.stores,
+            self.imports.lists().confirmed(),
+            &mut self.known.lock(),
+        )
     }
 
     pub(crate) fn disk(&self, images: &HoldingsSnapshot) -> DiskUsage {
@@ -111,6 +116,7 @@ impl HeldImagesReporter {
         let mut scan_timer = interval(SCAN_INTERVAL);
         scan_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut disk_due_at = Instant::now();
+        let mut debounce = DEBOUNCE;
         loop {
             tokio::select! {
                 _ = scan_timer.tick() => {}
@@ -123,19 +129,22 @@ impl HeldImagesReporter {
                 () = shutdown.draining() => return,
             }
             tokio::select! {
-                () = tokio::time::sleep(DEBOUNCE) => {}
+                () = tokio::time::sleep(debounce) => {}
                 () = shutdown.draining() => return,
             }
             public = public.resubscribe();
             private = private.map(|events| events.resubscribe());
             let (scanner, is_disk_due) = (self.scanner.clone(), Instant::now() >= disk_due_at);
-            let scanned = tokio::task::spawn_blocking(move || {
+            let began = Instant::now();
+            let scanned = on_own_thread("store-scan", move || {
                 let images = scanner.images();
                 (is_disk_due.then(|| scanner.disk(&images)), images)
             });
-            let Ok((disk, snapshot)) = scanned.await else {
-                return;
+            let Some((disk, snapshot)) = scanned.await else {
+                continue;
             };
+            // Scans take a fifth of the time at most, however many images a node holds.
+            debounce = (began.elapsed() * 4).clamp(DEBOUNCE, SCAN_INTERVAL);
             match disk {
                 Some(disk) => {
                     self.pulls.set_disk(disk);

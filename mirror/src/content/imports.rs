@@ -1,87 +1,135 @@
-//! This node's copy of the list of imported images.
+//! Imported images: this node's copy of their list, and the copies of their content in the cluster.
 //!
-//! The content of these images is in the public store, as files that were put into the cluster are. It belongs to no
-//! repository there, so an import makes nothing else public. The [content service](super::service) serves it and keeps its
-//! copies; [`spreading`] brings the list to all nodes.
+//! The content is in the public store. It belongs to no repository there, so an import makes nothing else public. The
+//! [content service](super::service) serves it.
+//!
+//! | module | does |
+//! |---|---|
+//! | [`spreading`] | brings the list to all nodes |
+//! | [`holder`] | takes copies, and reports which ones this node keeps |
+//! | [`discovery`], [`survey`] | find the other nodes, and ask for their reports |
+//! | [`placement`] | decides which nodes keep a blob |
+//! | [`replicator`], [`transfers`] | carry that out, also while the node stops |
+//! | [`risks`] | names the images that have too few copies |
+//! | [`uploads`] | finds room for the content of `darner import` |
 
+mod discovery;
 mod file;
+mod holder;
+mod placement;
+mod replicator;
+mod risks;
 mod spreading;
+mod survey;
 #[cfg(test)]
 mod tests;
+mod transfers;
+mod uploads;
 
-use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use darner_proto::imports::{ImportList, ImportedImage};
+use darner_proto::imports::{ImportList, ImportLists, ImportedImage};
 use darner_proto::invalid::Invalid;
 use tokio::sync::{Mutex, watch};
 
-use crate::content::store::{ContentStore, RepositoryRecords, TagRecord};
-use file::ImportsFile;
-pub use file::{IMPORTS_FILE, ImportsFileError};
+use crate::content::store::{ContentStore, ListedBlob, ListedBlobs, RepositoryRecords, TagRecord};
+pub(crate) use discovery::announced_keys;
+pub use file::{IMPORTS_FILE, ImportsFile, ImportsFileError};
+pub(crate) use replicator::ImportReplicator;
 pub(crate) use spreading::ImportSpreader;
+pub(crate) use uploads::{ImportUploads, UploadError};
 
-/// Clones share the list.
+/// Clones share the lists.
 #[derive(Debug, Clone)]
 pub(crate) struct KnownImports {
-    list: watch::Sender<Arc<ImportList>>,
+    lists: watch::Sender<Arc<ImportLists>>,
     /// Locked for a whole change, so that the file and the store see changes in their order.
     file: Arc<Mutex<ImportsFile>>,
+    is_stored: Arc<AtomicBool>,
     store: ContentStore,
 }
 
 impl KnownImports {
-    /// Blocks.
-    pub(crate) fn open(data_dir: &Path, store: &ContentStore) -> Result<Self, ImportsFileError> {
-        let file = ImportsFile::new(data_dir);
-        let list = file.read()?;
-        store.set_imported(list.digests());
-        Ok(Self {
-            list: watch::Sender::new(Arc::new(list)),
+    /// `lists` are from `file`, and `store` was opened with their [`listed_blobs`].
+    pub(crate) fn new(file: ImportsFile, lists: ImportLists, store: &ContentStore) -> Self {
+        Self {
+            lists: watch::Sender::new(Arc::new(lists)),
             file: Arc::new(Mutex::new(file)),
+            is_stored: Arc::new(AtomicBool::new(true)),
             store: store.clone(),
-        })
+        }
     }
 
-    pub(crate) fn list(&self) -> Arc<ImportList> {
-        self.list.borrow().clone()
+    pub(crate) fn lists(&self) -> Arc<ImportLists> {
+        self.lists.borrow().clone()
     }
 
-    pub(crate) fn watch(&self) -> watch::Receiver<Arc<ImportList>> {
-        self.list.subscribe()
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<ImportLists>> {
+        self.lists.subscribe()
     }
 
-    /// Returns once the changed list is stored and in use. A full disk costs only the list after a restart.
-    pub(crate) async fn change<T>(
-        &self,
-        change: impl FnOnce(&mut ImportList) -> Result<T, Invalid>,
-    ) -> Result<T, Invalid> {
+    /// Returns once the changed lists are in use, and stored unless the disk fails.
+    pub(crate) async fn change<T>(&self, change: impl FnOnce(&mut ImportLists) -> T) -> T {
         let file = self.file.clone().lock_owned().await;
-        let mut list = (*self.list()).clone();
-        let changed = change(&mut list)?;
-        if list.summary() != self.list().summary() {
+        let summaries =
+            |lists: &ImportLists| (lists.confirmed().summary(), lists.unconfirmed().summary());
+        let mut lists = (*self.lists()).clone();
+        let changed = change(&mut lists);
+        if summaries(&lists) != summaries(&self.lists()) {
             let known = self.clone();
             let applied = tokio::task::spawn_blocking(move || {
-                file.write(&list);
-                known.store.set_imported(list.digests());
-                known.list.send_replace(Arc::new(list));
+                known.is_stored.store(file.write(&lists), Ordering::Relaxed);
+                known.store.set_imported(listed_blobs(&lists));
+                known.lists.send_replace(Arc::new(lists));
             });
             // Fails only while the process ends.
             let _ = applied.await;
         }
-        Ok(changed)
+        changed
     }
 
-    /// Takes the entries of another list.
-    async fn merge(&self, images: Vec<ImportedImage>) {
-        let merged = self.change(|list| {
-            let refused = images.into_iter().filter_map(|it| list.merge(it).err());
-            Ok(refused.last())
-        });
-        if let Ok(Some(error)) = merged.await {
+    /// Retries a write that has failed. Returns whether the lists would survive a restart.
+    pub(crate) async fn ensure_stored(&self) -> bool {
+        if !self.is_stored.load(Ordering::Relaxed) {
+            let file = self.file.clone().lock_owned().await;
+            let known = self.clone();
+            let write = move || {
+                known
+                    .is_stored
+                    .store(file.write(&known.lists()), Ordering::Relaxed)
+            };
+            // Fails only while the process ends.
+            let _ = tokio::task::spawn_blocking(write).await;
+        }
+        self.is_stored.load(Ordering::Relaxed)
+    }
+
+    /// Takes the entries of another process with `take`.
+    async fn merge(
+        &self,
+        images: Vec<ImportedImage>,
+        take: fn(&mut ImportLists, Vec<ImportedImage>) -> Result<(), Invalid>,
+    ) {
+        if !images.is_empty()
+            && let Err(error) = self.change(|lists| take(lists, images)).await
+        {
             tracing::warn!(%error, "an imported image is left out of this node's list");
         }
     }
+}
+
+pub(crate) fn listed_blobs(lists: &ImportLists) -> ListedBlobs {
+    let mut blobs = ListedBlobs::new();
+    for (list, is_confirmed) in [(lists.confirmed(), true), (lists.unconfirmed(), false)] {
+        for content in list.images().flat_map(|image| &image.contents) {
+            blobs.entry(content.digest).or_insert(ListedBlob {
+                size: content.size,
+                is_confirmed,
+            });
+        }
+    }
+    blobs
 }
 
 /// Imported images in the form of the store's records, for reports of what this node holds.

@@ -106,7 +106,8 @@ fn remove(store: &ContentStore, key: &Digest, before: SystemTime) -> Result<u64,
         _ => return Ok(0),
     }
     let mut plan = plan(store, key)?;
-    plan.contents.retain(|digest| !store.is_imported(digest));
+    plan.contents
+        .retain(|digest| store.listed(digest).is_none());
     // Records first, so that no look-up returns an image whose blobs are being removed.
     store.forget(&plan.records)?;
     Ok(store.remove(&plan.contents))

@@ -198,7 +198,9 @@ impl RuntimeContent {
 
         let passed = self.public.clone();
         let is_public = |digest: &Digest| {
-            public.contains(digest) || passed.runtime_evidence().expected_from(digest).is_some()
+            public.contains(digest)
+                || passed.is_imported(digest)
+                || passed.runtime_evidence().expected_from(digest).is_some()
         };
 
         let (mut new, mut duplicates, mut open) = (Vec::new(), Vec::new(), 0);

@@ -10,7 +10,7 @@
 //! | [`resolve`] | turn a name in a repository into a descriptor, if the caller may read the content |
 //! | [`listed`] | describe what a manifest lists |
 //! | [`files`] | describe a file by digest or by URL, `put` a file into the cluster, and list the `holders` of a digest |
-//! | [`imports`] | describe the content of imported images, and keep copies of it |
+//! | [`imports`] | describe the content of imported images |
 //! | [`referrers`] | hold lists of referrers for an outage, and list those of imported images |
 //! | [`relay`] | on a relay, give sites blobs and patches |
 //! | [`open`] | read ranges of content for a client |

@@ -6,13 +6,15 @@
 //! announce; for small content, the index is not waited for, see [`publish`]. After a crash, files
 //! that are not in the index are hashed before they are used. To make room, the least recently used
 //! content is evicted: [`ledger`] selects it and accounts for all space, [`capacity`] limits that space, and
-//! [`shared_disk`] keeps space free for other programs. [`retention`] pins content for a time. Open content can be read to
+//! [`shared_disk`] keeps space free for other programs. [`retention`] pins content for a time, and
+//! [`imports`] keeps that of imported images. Open content can be read to
 //! its end even after eviction. [`scrub`] finds corrupt files. A file that cannot be read is withdrawn
 //! and left in place, since the error says nothing about its bytes.
 //!
 //! The store neither downloads nor serves content. Disk access happens on threads that may block; a
 //! look-up opens one file, and piece maps are read from the index.
 
+mod arriving;
 mod begin;
 mod capacity;
 mod catalog;
@@ -24,6 +26,7 @@ mod error;
 mod failures;
 mod group;
 mod hash_cache;
+mod imports;
 mod index;
 mod inner;
 mod journal;
@@ -68,8 +71,10 @@ pub use content::{ChangeTime, StoredContent};
 pub(crate) use disk::is_same_file_system;
 pub use error::StoreError;
 pub(crate) use hash_cache::MAX_HOT;
+pub(crate) use imports::{ListedBlob, ListedBlobs, OfferedBlob};
 use index::{IndexChange, IndexTable};
 use inner::{StoreInner, StoreNeighbour};
+pub(crate) use ledger::footprint;
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
 pub use removal::RecordsToRemove;
 pub(crate) use reserve::BESIDE_WORKLOADS;
@@ -88,6 +93,7 @@ pub struct StoreOptions {
     runtime_folder: Option<PathBuf>,
     neighbour: Option<StoreNeighbour>,
     scrub: Option<ScrubSchedule>,
+    imported: ListedBlobs,
 }
 
 impl StoreOptions {
@@ -101,6 +107,7 @@ impl StoreOptions {
             runtime_folder: None,
             neighbour: None,
             scrub: None,
+            imported: ListedBlobs::new(),
         }
     }
 
@@ -111,6 +118,12 @@ impl StoreOptions {
     /// Names the container runtime's blobs, whose disk is measured too.
     pub fn beside_runtime(mut self, folder: Option<PathBuf>) -> Self {
         self.runtime_folder = folder;
+        self
+    }
+
+    /// Names the content of imported images, which a store must know before its first eviction.
+    pub(crate) fn with_imported(mut self, blobs: ListedBlobs) -> Self {
+        self.imported = blobs;
         self
     }
 

@@ -1,31 +1,40 @@
 //! Imported images, for `darner import` and `darner images`:
 //!
 //! ```text
-//! GET    /darner/imports                      the list
-//! POST   /darner/imports                      names content that was put into the cluster
-//! DELETE /darner/imports?image=NAME           removes images
-//! POST   /darner/imports/copies?image=DIGEST  returns once other nodes hold the image too
+//! GET    /darner/imports                              the list
+//! POST   /darner/imports[?replace=true]               names content that was uploaded
+//! DELETE /darner/imports?image=NAME                   removes images
+//! POST   /darner/imports/uploads?id=N[&replace=true]  checks images, and lists the content that the cluster lacks
+//! PUT    /darner/imports/uploads?id=N&digest=DIGEST   takes a blob
+//! DELETE /darner/imports/uploads?id=N                 ends an upload
+//! GET    /darner/imports/copies                       the list with its copies, and this node's problems
+//! POST   /darner/imports/copies?image=DIGEST          returns once other nodes hold the images too
 //! ```
 //!
-//! A change needs the token in the data directory. In a cluster with a manager, only the manager takes changes.
+//! A change of the list needs the token in the data directory. In a cluster with a manager, only the manager takes changes.
 
+use std::io;
+use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, to_bytes};
 use axum::http::request::Parts;
-use axum::http::{Method, Response, StatusCode};
+use axum::http::{Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
+use darner_proto::geometry::MAX_SIZE;
 use darner_proto::imports::{
-    COPIES_PATH, ChangedImports, IMPORTS_PATH, ImportList, ImportRow, ImportedImage, MAX_REQUEST,
-    NewImports, NodeImports,
+    COPIES_PATH, ChangedImports, IMPORTS_PATH, ImportLists, ImportRow, LackingContents,
+    MAX_REQUEST, NewImports, NodeImports, TagChange, UPLOADS_PATH,
 };
 use darner_proto::invalid::Invalid;
 use darner_proto::pulls::TOKEN_FILE;
 use darner_service::clock::now_ms;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
-use crate::content::imports::ImportSpreader;
+use crate::content::imports::{ImportReplicator, ImportUploads, UploadError};
 use crate::content::service::ContentService;
 use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
@@ -35,12 +44,13 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct ImportsFront {
     pub(crate) content: ContentService,
-    pub(crate) imports: ImportSpreader,
+    pub(crate) imports: Arc<ImportReplicator>,
+    pub(crate) uploads: ImportUploads,
     pub(crate) token: OperatorToken,
 }
 
 pub(crate) fn is_ours(path: &str) -> bool {
-    matches!(path, IMPORTS_PATH | COPIES_PATH)
+    matches!(path, IMPORTS_PATH | COPIES_PATH | UPLOADS_PATH)
 }
 
 impl ImportsFront {
@@ -51,30 +61,49 @@ impl ImportsFront {
 
     async fn try_serve(&self, request: &Parts, body: Body) -> Result<Response<Body>, FileRefusal> {
         self.token.admit(request)?;
+        let spreader = self.imports.spreader();
         match (&request.method, request.uri.path()) {
-            (&Method::GET, IMPORTS_PATH) => {
-                let items = rows(self.imports.known.list().images());
-                let has_manager = self.imports.manager.is_some();
-                Ok(Json(NodeImports { has_manager, items }).into_response())
-            }
+            (&Method::GET, IMPORTS_PATH) => Ok(Json(NodeImports {
+                has_manager: spreader.manager.is_some(),
+                items: spreader.known.lists().confirmed().rows(|_| None),
+                takes_uploads: true,
+            })
+            .into_response()),
             (&Method::POST, IMPORTS_PATH) => {
                 self.authorise(request)?;
                 let NewImports { images } = read_json(body).await?;
-                self.change("imported", |list| Ok(rows(&list.add(images, now_ms())?)))
-                    .await
+                let response = self
+                    .change("imported", |lists| {
+                        lists.add(images, tag_change(request), now_ms())
+                    })
+                    .await?;
+                let why = "the list of imports cannot be stored, so a restart may lose names; free the mirror's disk, and run the import again";
+                let is_stored = spreader.known.ensure_stored().await;
+                is_stored
+                    .then_some(response)
+                    .ok_or_else(|| FileRefusal::new(StatusCode::INSUFFICIENT_STORAGE, why))
             }
             (&Method::DELETE, IMPORTS_PATH) => {
                 self.authorise(request)?;
-                let selector = image_parameter(request).parse().map_err(bad)?;
-                let remove = |list: &mut ImportList| {
-                    let removed = rows(list.selected(&selector));
-                    list.remove(&selector, now_ms()).map(|_| removed)
+                let selector = parameter(request, "image")?;
+                self.change("removed an imported image", |lists| lists.remove(&selector))
+                    .await
+            }
+            (&Method::POST, UPLOADS_PATH) => self.prepare_upload(request, body).await,
+            (&Method::PUT, UPLOADS_PATH) => self.upload(request, body).await,
+            (&Method::DELETE, UPLOADS_PATH) => {
+                self.uploads.end(parameter(request, "id")?).await;
+                Ok(StatusCode::NO_CONTENT.into_response())
+            }
+            (&Method::GET, COPIES_PATH) => {
+                let overloaded = || {
+                    FileRefusal::new(StatusCode::SERVICE_UNAVAILABLE, "the mirror is overloaded")
                 };
-                self.change("removed an imported image", remove).await
+                Ok(Json(self.imports.count().await.ok_or_else(overloaded)?).into_response())
             }
             (&Method::POST, COPIES_PATH) => {
-                let digest = image_parameter(request).parse().map_err(bad)?;
-                let copies = self.content.copy_import(&digest).await.ok_or_else(|| {
+                let digest = parameter(request, "image")?;
+                let copies = self.imports.wait_for_copies(&digest).await.ok_or_else(|| {
                     FileRefusal::new(StatusCode::NOT_FOUND, "this node knows of no such import")
                 })?;
                 Ok(Json(copies).into_response())
@@ -86,8 +115,52 @@ impl ImportsFront {
         }
     }
 
+    async fn prepare_upload(
+        &self,
+        request: &Parts,
+        body: Body,
+    ) -> Result<Response<Body>, FileRefusal> {
+        let NewImports { images } = read_json(body).await?;
+        // The limits of the list show before the upload.
+        let lists = self.imports.spreader().known.lists();
+        (*lists)
+            .clone()
+            .add(images.clone(), TagChange::Replace, 0)
+            .map_err(bad)?;
+        if tag_change(request) == TagChange::KeepPlatforms {
+            self.content.check_platforms(&images).await.map_err(bad)?;
+        }
+        let lacking = self
+            .uploads
+            .prepare(parameter(request, "id")?, &images)
+            .await?;
+        Ok(Json(LackingContents { lacking }).into_response())
+    }
+
+    async fn upload(&self, request: &Parts, body: Body) -> Result<Response<Body>, FileRefusal> {
+        let digest = parameter(request, "digest")?;
+        self.content
+            .check_digest(&digest)
+            .map_err(|blocked| FileRefusal::new(StatusCode::FORBIDDEN, blocked.to_string()))?;
+        let length = request.headers.get(header::CONTENT_LENGTH);
+        let size = length
+            .and_then(|it| it.to_str().ok()?.parse::<u64>().ok())
+            .filter(|size| *size <= MAX_SIZE);
+        let size = size.ok_or_else(|| {
+            FileRefusal::new(
+                StatusCode::LENGTH_REQUIRED,
+                "a blob needs a Content-Length of at most 1 TiB",
+            )
+        })?;
+        let bytes = body.into_data_stream().map_err(io::Error::other).boxed();
+        self.uploads
+            .store(parameter(request, "id")?, digest, size, bytes)
+            .await?;
+        Ok(StatusCode::CREATED.into_response())
+    }
+
     fn authorise(&self, request: &Parts) -> Result<(), FileRefusal> {
-        let message = if self.imports.manager.is_some() {
+        let message = if self.imports.spreader().manager.is_some() {
             "this cluster has a manager, which alone takes imports: run darner login first"
                 .to_owned()
         } else if !self.token.is_in(request) {
@@ -103,13 +176,16 @@ impl ImportsFront {
     async fn change(
         &self,
         action: &str,
-        change: impl FnOnce(&mut ImportList) -> Result<Vec<ImportRow>, Invalid>,
+        change: impl FnOnce(&mut ImportLists) -> Result<Vec<ImportRow>, Invalid>,
     ) -> Result<Response<Body>, FileRefusal> {
-        let items = self.imports.known.change(change).await.map_err(bad)?;
+        let spreader = self.imports.spreader();
+        // The change must be later than those that this node has missed, whatever the clocks say.
+        spreader.tell_members().await;
+        let items = spreader.known.change(change).await.map_err(bad)?;
         for ImportRow { name, digest, .. } in &items {
             tracing::info!(name, digest, "{action}");
         }
-        let nodes_behind = self.imports.tell_members().await;
+        let nodes_behind = spreader.tell_members().await;
         Ok(Json(ChangedImports {
             items,
             nodes_behind,
@@ -118,20 +194,37 @@ impl ImportsFront {
     }
 }
 
-fn rows<'a>(images: impl IntoIterator<Item = &'a ImportedImage>) -> Vec<ImportRow> {
-    images.into_iter().map(ImportedImage::row).collect()
+impl From<UploadError> for FileRefusal {
+    fn from(error: UploadError) -> Self {
+        let status = match error {
+            UploadError::NoRoom(_) => StatusCode::INSUFFICIENT_STORAGE,
+            UploadError::Corrupt => StatusCode::BAD_REQUEST,
+            UploadError::NotStored(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error.to_string())
+    }
 }
 
 fn bad(why: impl ToString) -> FileRefusal {
     FileRefusal::new(StatusCode::BAD_REQUEST, why.to_string())
 }
 
-fn image_parameter(request: &Parts) -> String {
+fn parameter<T: FromStr<Err: std::fmt::Display>>(
+    request: &Parts,
+    wanted: &str,
+) -> Result<T, FileRefusal> {
     let mut pairs = url::form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
-    let found = pairs.find(|(name, _)| name == "image");
-    found
-        .map(|(_, value)| value.into_owned())
-        .unwrap_or_default()
+    let (_, value) = pairs.find(|(name, _)| name == wanted).unwrap_or_default();
+    value
+        .parse()
+        .map_err(|error| bad(format!("{wanted}: {error}")))
+}
+
+fn tag_change(request: &Parts) -> TagChange {
+    match parameter(request, "replace") {
+        Ok(true) => TagChange::Replace,
+        Ok(false) | Err(_) => TagChange::KeepPlatforms,
+    }
 }
 
 async fn read_json(body: Body) -> Result<NewImports, FileRefusal> {

@@ -56,7 +56,7 @@ use tower::ServiceExt as _;
 
 use crate::content::downloads::Downloads;
 use crate::content::downloads::shared::SharedDownload;
-use crate::content::imports::ImportSpreader;
+use crate::content::imports::ImportReplicator;
 use crate::content::names::Resolver;
 use crate::content::service::ContentService;
 use crate::content::store::{ContentStore, FileSpan, StoredContent};
@@ -94,7 +94,7 @@ pub struct PeerServerState {
     pub resolver: Resolver,
     /// Knows what is blocked.
     pub(crate) content: ContentService,
-    pub(crate) imports: ImportSpreader,
+    pub(crate) imports: Arc<ImportReplicator>,
     /// Decides which files may be read for other nodes.
     pub files: Files,
     /// A seed downloads content that it is asked for and does not have.
@@ -197,8 +197,18 @@ impl PeerListener {
             .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
             .route(&format!("{PATH_PREFIX}/imports"), post(imports::exchange))
             .route(
+                &format!("{PATH_PREFIX}/imports/unconfirmed"),
+                post(imports::take_offer),
+            )
+            .route(
+                &format!("{PATH_PREFIX}/imports/report"),
+                post(imports::report),
+            )
+            .route(
                 &format!("{PATH_PREFIX}/imports/{{digest}}"),
-                get(imports::manifest),
+                get(imports::manifest)
+                    .post(imports::claim)
+                    .put(imports::receive),
             )
             .route(PATH, get(gossip::list).post(gossip::receive))
             .with_state(self.serving);

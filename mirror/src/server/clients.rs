@@ -12,7 +12,7 @@ use darner_service::shutdown::ProcessShutdown;
 use super::MirrorStartError;
 use crate::content::downloads::DownloadDependencies;
 use crate::content::holdings::StoreScanner;
-use crate::content::imports::ImportSpreader;
+use crate::content::imports::{ImportReplicator, ImportUploads};
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
@@ -39,7 +39,7 @@ impl ClientListeners {
         content: &ContentService,
         parts: &DownloadDependencies,
         scanner: &StoreScanner,
-        imports: &ImportSpreader,
+        imports: &Arc<ImportReplicator>,
         metrics: &MetricsRegistry,
     ) -> Result<Self, MirrorStartError> {
         let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
@@ -81,6 +81,7 @@ impl ClientListeners {
             imports: ImportsFront {
                 content: content.clone(),
                 imports: imports.clone(),
+                uploads: ImportUploads::new(imports),
                 token,
             },
             accounting,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use darner_proto::gossip::MemberDetails;
 use darner_proto::id::{DEFAULT_WEIGHT, Host, WEIGHT_LABEL, repository_key};
-use darner_proto::imports::members_key;
 use darner_proto::piece_map::PieceSigner;
 use darner_service::directory::Directory;
 use darner_service::gossip::{self, GossipHandle, GossipMetrics};
@@ -19,7 +18,7 @@ use darner_service::shutdown::ProcessShutdown;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::MirrorStartError;
-use crate::content::imports::KnownImports;
+use crate::content::imports::{KnownImports, announced_keys};
 use crate::content::sharing::offers::PrivateOffers;
 use crate::content::store::{ContentStore, StoreEvent};
 use crate::control::figures;
@@ -137,12 +136,14 @@ pub(super) fn inventory(
     store: &ContentStore,
     offers: &PrivateOffers,
     imports: &KnownImports,
+    me: &Host,
     pieces: PiecesMetrics,
 ) -> InventoryCallbacks {
     let (listed, handle) = (store.clone(), store.clone());
     let (listed_offers, offers) = (offers.clone(), offers.clone());
     let imports = imports.clone();
-    let of_imports = move || (imports.list().summary() != 0).then(members_key);
+    let me = me.id.clone();
+    let of_imports = move || announced_keys(&imports, &me);
     let listed_imports = of_imports.clone();
     InventoryCallbacks {
         sending: Arc::new(move || pieces.sending()),
@@ -156,7 +157,7 @@ pub(super) fn inventory(
         holds: Arc::new(move |key| {
             handle.size_of(key).is_some()
                 || offers.is_stored(key)
-                || of_imports() == Some(*key)
+                || of_imports().contains(key)
                 || handle
                     .repository_names()
                     .iter()

@@ -1,17 +1,31 @@
 //! The list of imported images, and the exchange by which two lists come to agree.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ImportSelector, ImportedContent, ImportedImage, MAX_CONTENTS, MAX_IMAGE_CONTENTS, MAX_IMAGES,
+    ImportRow, ImportSelector, ImportState, ImportedContent, ImportedImage, MAX_CONTENTS,
+    MAX_IMAGE_CONTENTS, MAX_IMAGES, some_names,
 };
 use crate::digest::Digest;
 use crate::invalid::Invalid;
 use crate::name::{Reference, RegistryName, Repository, Tag};
 use crate::peer::ResolveTarget;
+
+/// How far a change is at least after the entries that it has seen, in ms. So of two changes that have not seen each other,
+/// an import outranks a removal, and that outranks the joining of two versions.
+const IMPORT_STEP: u64 = 16;
+const REMOVAL_STEP: u64 = 8;
+const JOIN_STEP: u64 = 1;
+
+/// What an import may do to a tag that means another image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TagChange {
+    KeepPlatforms,
+    Replace,
+}
 
 /// A clone is cheap: it shares the images.
 #[derive(Debug, Clone, Default)]
@@ -39,6 +53,18 @@ pub struct ImportExchange {
     pub ids: Option<BTreeSet<u64>>,
     /// Some of the entries that the receiver lacks.
     pub images: Vec<ImportedImage>,
+    /// The ids of the sender's unconfirmed entries; `None` if it takes no such entries.
+    pub unconfirmed: Option<BTreeSet<u64>>,
+    /// Set in messages to the manager.
+    pub node: Option<ImportSender>,
+    /// For the manager: the ids of entries, each with the copies that the sender has counted.
+    pub copies: Vec<(u64, usize)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportSender {
+    pub id: String,
+    pub is_seed: bool,
 }
 
 impl ImportedImage {
@@ -75,6 +101,51 @@ impl ImportList {
         self.entries().filter(|image| !image.is_removed())
     }
 
+    /// The same, each with its [`ImportedImage::id`].
+    pub fn images_by_id(&self) -> impl Iterator<Item = (u64, &ImportedImage)> {
+        let all = self.all().map(|entry| (entry.id, &*entry.image));
+        all.filter(|(_, image)| !image.is_removed())
+    }
+
+    /// The images for an operator. `copies` takes an id.
+    pub fn rows(&self, copies: impl Fn(u64) -> Option<usize>) -> Vec<ImportRow> {
+        let meanings = self.meanings();
+        let row = |(id, image): (u64, &ImportedImage)| {
+            let mut row = image.row();
+            row.copies = copies(id);
+            let meaning = image
+                .tag
+                .as_ref()
+                .and_then(|tag| meanings.get(&(&image.repository, tag)));
+            if meaning.is_some_and(|it| it.digest != image.digest) {
+                row.state = ImportState::Replaced;
+            }
+            row
+        };
+        self.images_by_id().map(row).collect()
+    }
+
+    /// The image that each tag means.
+    fn meanings(&self) -> HashMap<(&Repository, &Tag), &ImportedImage> {
+        let mut images = Vec::from_iter(self.images());
+        images.sort_by_key(|image| image.changed_ms);
+        let tagged = images
+            .into_iter()
+            .filter_map(|it| Some(((&it.repository, it.tag.as_ref()?), it)));
+        tagged.collect()
+    }
+
+    /// The images that would lose their tags to `images`, each with its successor as it would be listed.
+    pub fn replaced_by(&self, images: &[ImportedImage]) -> Vec<(&ImportedImage, ImportedImage)> {
+        let meanings = self.meanings();
+        let replaced = images.iter().filter_map(|image| {
+            let meaning = *meanings.get(&(&image.repository, image.tag.as_ref()?))?;
+            let meaning = &*self.entry(meaning)?.image;
+            (meaning.digest != image.digest).then(|| (meaning, self.completed(image.clone())))
+        });
+        replaced.collect()
+    }
+
     pub fn images_of(&self, repository: &Repository) -> impl Iterator<Item = &ImportedImage> {
         let entries = self.entries.get(repository).into_iter().flatten();
         let images = entries.map(|(_, entry)| &*entry.image);
@@ -83,12 +154,6 @@ impl ImportList {
 
     pub fn has_registry(&self, registry: &RegistryName) -> bool {
         self.images().any(|it| it.repository.registry == *registry)
-    }
-
-    /// The digests of all manifests and blobs.
-    pub fn digests(&self) -> HashSet<Digest> {
-        let contents = self.images().flat_map(|image| &image.contents);
-        contents.map(|content| content.digest).collect()
     }
 
     /// The imported content that a request names. A tag means the image that was imported last under it.
@@ -111,17 +176,45 @@ impl ImportList {
         }
     }
 
-    /// Imports images, all or none. Returns their entries.
-    pub fn add(
-        &mut self,
+    /// The entries that import `images`. They are later than all that this list has, whatever the clock says.
+    pub(super) fn additions(
+        &self,
         images: Vec<ImportedImage>,
+        tags: TagChange,
         now_ms: u64,
     ) -> Result<Vec<ImportedImage>, Invalid> {
-        if let Some(empty) = images.iter().find(|image| image.is_removed()) {
-            let why = format!("{empty} has no contents");
-            return Err(Invalid::new("imported image", why));
+        for image in &images {
+            image.check()?;
+            if image.is_removed() {
+                let why = format!("{image} has no contents");
+                return Err(Invalid::new("imported image", why));
+            }
         }
-        self.change(images, now_ms)
+        for (replaced, successor) in self.replaced_by(&images) {
+            // The command of version 0.2.0 names no platforms.
+            if tags == TagChange::KeepPlatforms && !successor.platforms().is_empty() {
+                replaced.check_successor(&successor)?;
+            }
+        }
+        let changed_ms = after(self.entries(), IMPORT_STEP).max(now_ms);
+        let entry = |image| ImportedImage {
+            changed_ms,
+            ..self.completed(image)
+        };
+        Ok(images.into_iter().map(entry).collect())
+    }
+
+    /// The image, with all that was imported under its name and digest before.
+    fn completed(&self, mut image: ImportedImage) -> ImportedImage {
+        image.removed_ms = None;
+        if let Some(ImportEntry { image: known, .. }) = self.entry(&image) {
+            image.absorb(known);
+            image.removed_ms = known
+                .is_removed()
+                .then_some(known.changed_ms)
+                .or(known.removed_ms);
+        }
+        image
     }
 
     /// The images that `selector` names.
@@ -129,48 +222,80 @@ impl ImportList {
         self.images().filter(|image| selector.selects(image))
     }
 
-    /// Removes images. Returns the entries that record it.
-    pub fn remove(
-        &mut self,
+    /// The entries that remove images. They take no time from the clock, or one that is ahead would undo later imports.
+    pub(super) fn removals(
+        &self,
         selector: &ImportSelector,
-        now_ms: u64,
     ) -> Result<Vec<ImportedImage>, Invalid> {
-        let removals = self.selected(selector).map(|image| ImportedImage {
+        let repositories: BTreeSet<_> = self.selected(selector).map(|it| &it.repository).collect();
+        if repositories.len() > 1 {
+            let names = some_names(self.selected(selector));
+            let why = format!("is imported as {names}; name the one to remove");
+            return Err(Invalid::new("digest", why));
+        }
+        let changed_ms = after(self.images(), REMOVAL_STEP);
+        let removal = |image: &ImportedImage| ImportedImage {
+            changed_ms,
             contents: Vec::new(),
             ..image.clone()
-        });
-        self.change(removals.collect(), now_ms)
+        };
+        Ok(self.selected(selector).map(removal).collect())
     }
 
-    /// A change is later than all that this list has, whatever the clock says.
-    fn change(
-        &mut self,
-        mut images: Vec<ImportedImage>,
-        now_ms: u64,
-    ) -> Result<Vec<ImportedImage>, Invalid> {
-        let after = self.entries().map(|it| it.changed_ms.saturating_add(1));
-        let changed_ms = after.fold(now_ms, u64::max);
-        let mut changed = self.clone();
-        for image in &mut images {
-            image.changed_ms = changed_ms;
-            changed.merge(image.clone())?;
+    /// This list's version of an entry.
+    pub fn version_of(&self, image: &ImportedImage) -> Option<&ImportedImage> {
+        Some(&self.entry(image)?.image)
+    }
+
+    fn entry(&self, image: &ImportedImage) -> Option<&ImportEntry> {
+        let entries = self.entries.get(&image.repository)?;
+        entries.get(&(image.tag.clone(), image.digest))
+    }
+
+    /// What an entry becomes when it meets this list's version; `None` if that version stays.
+    pub(super) fn joined(&self, image: ImportedImage) -> Option<ImportedImage> {
+        let Some(known) = self.entry(&image) else {
+            return Some(image);
+        };
+        let is_later = (image.changed_ms, image.id()) > (known.image.changed_ms, known.id);
+        let (earlier, later) = if is_later {
+            (&*known.image, &image)
+        } else {
+            (&image, &*known.image)
+        };
+        // The later import may not have known of the earlier one, as at a restored manager.
+        let is_removed = later.is_removed() || later.removed_ms >= Some(earlier.changed_ms);
+        let mut both = later.clone();
+        if !is_removed && both.absorb(earlier) && both.contents.len() <= MAX_IMAGE_CONTENTS {
+            both.changed_ms = both.changed_ms.saturating_add(JOIN_STEP);
+            return Some(both);
         }
-        *self = changed;
-        Ok(images)
+        is_later.then_some(image)
     }
 
-    /// Takes an entry of another list, unless this one has a later version. Fails if it is invalid, or the list is full.
+    pub(super) fn retain(&mut self, keeps: impl Fn(&ImportedImage) -> bool) {
+        let dropped = Vec::from_iter(self.all().filter(|it| !keeps(&it.image)).cloned());
+        dropped.iter().for_each(|entry| self.forget(entry));
+    }
+
+    /// The entries whose ids are not among `ids`.
+    pub fn others_than<'a>(
+        &'a self,
+        ids: &'a BTreeSet<u64>,
+    ) -> impl Iterator<Item = &'a ImportedImage> {
+        let others = self.all().filter(|entry| !ids.contains(&entry.id));
+        others.map(|entry| &*entry.image)
+    }
+
+    /// Takes an entry of another list. Fails if it is invalid, or the list is full.
     pub fn merge(&mut self, image: ImportedImage) -> Result<(), Invalid> {
         image.check()?;
-        let (id, name) = (image.id(), (image.tag.clone(), image.digest));
-        let known = self.entries.get(&image.repository);
-        let known = known.and_then(|entries| entries.get(&name)).cloned();
-        if known
-            .as_ref()
-            .is_some_and(|it| (it.image.changed_ms, it.id) >= (image.changed_ms, id))
-        {
+        let Some(image) = self.joined(image) else {
             return Ok(());
-        }
+        };
+        let id = image.id();
+        let name = (image.tag.clone(), image.digest);
+        let known = self.entry(&image).cloned();
         let freed = known.as_ref().map_or(0, |it| it.image.contents.len());
         let full = || {
             let why = format!(
@@ -241,12 +366,18 @@ impl ImportList {
             summary: self.summary,
             ids: Some(self.ids()),
             images: fitting.map(|entry| (*entry.image).clone()).collect(),
+            ..ImportExchange::default()
         }
     }
 
     fn all(&self) -> impl Iterator<Item = &ImportEntry> {
         self.entries.values().flat_map(BTreeMap::values)
     }
+}
+
+fn after<'a>(entries: impl Iterator<Item = &'a ImportedImage>, step: u64) -> u64 {
+    let latest = entries.map(|it| it.changed_ms).max();
+    latest.map_or(0, |ms| ms.saturating_add(step))
 }
 
 impl ImportExchange {

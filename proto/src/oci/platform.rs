@@ -94,6 +94,11 @@ impl Platform {
         self.rank_on(machine).is_some()
     }
 
+    /// Whether an image for this platform serves the machines of one for `other`, with their own architecture.
+    pub fn can_replace(&self, other: &Self) -> bool {
+        self.runs_on(other) && self.processor().architecture == other.processor().architecture
+    }
+
     /// How well an image for this platform suits `machine`: the lowest is the best, and `None` does not run.
     pub(super) fn rank_on(&self, machine: &Self) -> Option<(usize, bool)> {
         if !self.os.eq_ignore_ascii_case(&machine.os) {

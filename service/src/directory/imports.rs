@@ -51,9 +51,8 @@ impl ManagerImports {
         let _ = announced.wait_for(|it| Some(*it) != self.taken()).await;
     }
 
-    /// The manager's answer; `None` if there is no usable one. A node's own entries are not sent: the manager takes none.
-    pub async fn exchange(&self, mut message: ImportExchange) -> Option<ImportExchange> {
-        message.images.clear();
+    /// The manager's answer; `None` if there is no usable one.
+    pub async fn exchange(&self, message: ImportExchange) -> Option<ImportExchange> {
         let client = CatalogClient::new(self.channel.clone());
         let mut client = client.max_decoding_message_size(MAX_EXCHANGE);
         let json = message.to_json().into();

@@ -22,7 +22,7 @@ use darner_proto::id::Role;
 use darner_proto::imports::IMPORTS_PATH;
 use serde_json::{Value, json};
 
-/// A check of the copies begins every 15 s, and a shortage is reported by the second.
+/// Nodes count the copies every few seconds, and report a shortage once it has lasted.
 const REPAIRED: Duration = Duration::from_secs(120);
 
 /// Copies an image from the registry, with all platforms. `target` is in Skopeo's form.

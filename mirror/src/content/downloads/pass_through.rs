@@ -131,7 +131,14 @@ impl Downloads {
             (_, Some(repository)) => swarm.owners_for(repository),
             (_, None) => swarm.owners(),
         };
-        let signers = signers(&owners, &holders);
+        // No seed can vouch for an import that only mirrors have room for. The caller checks a whole blob against its digest.
+        let is_whole_import = sources == PassThroughSources::Any
+            && bytes == (0..size)
+            && self.parts().store.is_imported(digest);
+        let trusts_holders = is_whole_import
+            && !holders.is_empty()
+            && holders.iter().all(|host| host.role != Role::Seed);
+        let signers = signers(if trusts_holders { &[] } else { &owners }, &holders);
         let meter = self.measure(*digest, Some(origin));
         let origin = Some(origin).filter(|_| sources == PassThroughSources::Any);
         let mut hosts = match sources {

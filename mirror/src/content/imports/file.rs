@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use darner_proto::imports::ImportList;
+use darner_proto::imports::ImportLists;
 use darner_service::replace::replace;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 pub const IMPORTS_FILE: &str = "imports.json";
 const FORMAT: u32 = 1;
@@ -20,24 +20,27 @@ pub enum ImportsFileError {
 }
 
 #[derive(Debug)]
-pub(super) struct ImportsFile(PathBuf);
+pub struct ImportsFile(PathBuf);
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct ImportsJson<Images> {
     format: u32,
     images: Option<Images>,
+    /// Version 0.2.0 ignores these.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unconfirmed: Option<Images>,
 }
 
 impl ImportsFile {
-    pub(super) fn new(data_dir: &Path) -> Self {
+    pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join(IMPORTS_FILE))
     }
 
     /// A damaged file gives an empty list, since the manager or other nodes have the entries too. Blocks.
-    pub(super) fn read(&self) -> Result<ImportList, ImportsFileError> {
+    pub fn read(&self) -> Result<ImportLists, ImportsFileError> {
         let json = match fs::read(&self.0) {
             Ok(json) => json,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ImportList::default()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ImportLists::default()),
             Err(error) => return Err(ImportsFileError::Unreadable(self.0.clone(), error)),
         };
         let head = serde_json::from_slice::<ImportsJson<serde::de::IgnoredAny>>(&json);
@@ -45,23 +48,33 @@ impl ImportsFile {
             return Err(ImportsFileError::NewerFormat(self.0.clone(), newer.format));
         }
         let parsed = serde_json::from_slice::<ImportsJson<Vec<_>>>(&json).ok();
-        let mut list = ImportList::default();
-        let images = parsed.and_then(|it| it.images);
-        if images.is_none_or(|all| all.into_iter().any(|it| list.merge(it).is_err())) {
+        let mut list = ImportLists::default();
+        let taken = parsed.and_then(|it| {
+            let confirmed = list.confirm(it.images?);
+            confirmed
+                .and(list.take_unconfirmed(it.unconfirmed.unwrap_or_default()))
+                .ok()
+        });
+        if taken.is_none() {
             tracing::warn!(path = %self.0.display(), "the list of imported images is damaged; taking it from the cluster again");
         }
         Ok(list)
     }
 
-    /// Blocks.
-    pub(super) fn write(&self, list: &ImportList) {
-        let images = serde_json::to_string(&Vec::from_iter(list.entries()));
-        let written = images.map_err(io::Error::other).and_then(|images| {
-            let json = format!(r#"{{"format":{FORMAT},"images":{images}}}"#);
-            replace(&self.0, json.as_bytes())
+    /// Returns whether the lists are stored. Blocks.
+    pub(super) fn write(&self, lists: &ImportLists) -> bool {
+        let json = serde_json::to_vec(&ImportsJson {
+            format: FORMAT,
+            images: Some(Vec::from_iter(lists.confirmed().entries())),
+            unconfirmed: Some(Vec::from_iter(lists.unconfirmed().entries()))
+                .filter(|it| !it.is_empty()),
         });
-        if let Err(error) = written {
+        let written = json
+            .map_err(io::Error::other)
+            .and_then(|json| replace(&self.0, &json));
+        if let Err(error) = &written {
             tracing::warn!(path = %self.0.display(), %error, "the list of imported images cannot be stored");
         }
+        written.is_ok()
     }
 }

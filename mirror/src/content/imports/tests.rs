@@ -25,6 +25,12 @@ fn the_file_keeps_its_format_and_only_a_newer_one_stops_a_start() {
     file.write(&list);
     assert_eq!(fs::read_to_string(&path).unwrap(), FORMAT_1);
 
+    let unconfirmed = FORMAT_1.replace(r#""images":"#, r#""images":[],"unconfirmed":"#);
+    let list = read(&unconfirmed).unwrap();
+    assert_eq!((list.confirmed().summary(), list.images().count()), (0, 1));
+    assert!(file.write(&list));
+    assert_eq!(fs::read_to_string(&path).unwrap(), unconfirmed);
+
     assert_eq!(read(&FORMAT_1[..100]).unwrap().summary(), 0);
     let newer = read(r#"{"format":2,"images":{}}"#);
     assert!(matches!(newer, Err(ImportsFileError::NewerFormat(_, 2))));

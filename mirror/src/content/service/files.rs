@@ -1,6 +1,6 @@
 //! Files by digest: finds them in the cluster, and takes them from clients. [`version`] describes files by URL.
 
-pub(super) mod replicas;
+pub(in crate::content) mod replicas;
 mod version;
 mod writer;
 
@@ -116,7 +116,6 @@ impl ContentService {
             return Err(PutError::TooLarge);
         }
         let parts = self.0.public.parts();
-        parts.store.forget_release(&digest);
         if parts.store.size_of(&digest) != Some(size) {
             let received = self.receive(digest, size, chunks).await;
             received.map_err(|error| match error {

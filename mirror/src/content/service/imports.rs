@@ -1,11 +1,11 @@
 //! Serves imported images. The registry is not asked, unless the cluster has lost a part: that is then read by its digest.
 
-mod copies;
-
 use bytes::Bytes;
 use darner_proto::digest::Digest;
-use darner_proto::imports::ImportedContent;
+use darner_proto::imports::{ImportedContent, ImportedImage, platform_of_config};
+use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
+use darner_proto::oci::{MAX_MANIFEST, Manifest};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use tokio::time::{Instant, timeout_at};
 
@@ -14,7 +14,7 @@ use crate::content::downloads::ServedFrom;
 
 impl ContentService {
     pub(crate) fn has_imports_of(&self, registry: &RegistryName) -> bool {
-        self.0.imports.list().has_registry(registry)
+        self.0.imports.lists().confirmed().has_registry(registry)
     }
 
     /// The imported manifests that refer to `subject`; `None` if the subject is not imported.
@@ -23,7 +23,8 @@ impl ContentService {
         repository: &Repository,
         subject: &Digest,
     ) -> Option<Vec<Digest>> {
-        let list = self.0.imports.list();
+        let lists = self.0.imports.lists();
+        let list = lists.confirmed();
         list.find(
             repository,
             &ResolveTarget::Manifest(Reference::Digest(*subject)),
@@ -42,7 +43,8 @@ impl ContentService {
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<Result<ImportedContent, ResolveError>> {
-        let list = self.0.imports.list();
+        let lists = self.0.imports.lists();
+        let list = lists.confirmed();
         if let Some(content) = list.find(repository, target) {
             return Some(Ok(content.clone()));
         }
@@ -79,6 +81,43 @@ impl ContentService {
         }
         found.origin = Some(repository.clone().into());
         Ok(found)
+    }
+
+    /// Fails if an import of `images` would take a platform from a tag. Entries of version 0.2.0 name no platforms, so
+    /// theirs are read from their content.
+    pub(crate) async fn check_platforms(&self, images: &[ImportedImage]) -> Result<(), Invalid> {
+        let lists = self.0.imports.lists();
+        for (replaced, mut successor) in lists.confirmed().replaced_by(images) {
+            let mut replaced = replaced.clone();
+            self.add_platforms(&mut replaced).await;
+            if replaced.check_successor(&successor).is_err() {
+                self.add_platforms(&mut successor).await;
+                replaced.check_successor(&successor)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_platforms(&self, image: &mut ImportedImage) {
+        for content in &mut image.contents {
+            if content.is_manifest() && content.platform.is_none() {
+                content.platform = self.read_platform(content).await;
+            }
+        }
+    }
+
+    async fn read_platform(&self, manifest: &ImportedContent) -> Option<String> {
+        let (bytes, _) = self
+            .read_from_cluster(&Descriptor::public(manifest.digest, manifest.size, None))
+            .await?;
+        let manifest = Manifest::parse(&bytes).ok()?;
+        let config = manifest
+            .config()
+            .filter(|it| it.size <= MAX_MANIFEST as u64)?;
+        let (bytes, _) = self
+            .read_from_cluster(&Descriptor::public(config.digest, config.size, None))
+            .await?;
+        platform_of_config(&bytes)
     }
 
     /// Reads a small content from this node or another. That works without room in the store.

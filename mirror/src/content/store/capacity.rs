@@ -77,9 +77,10 @@ impl StoreCapacity {
         *self.bytes.lock()
     }
 
-    /// The bytes that full stores evict down to.
-    pub(super) fn after_eviction(&self) -> u64 {
-        self.bytes() - self.bytes() / 10
+    /// The bytes that irreplaceable content leaves.
+    pub(super) fn room_for_irreplaceable(&self) -> u64 {
+        self.bytes()
+            .saturating_sub(self.stores.sum(Ledger::irreplaceable_bytes))
     }
 
     /// The bytes that each store may keep in its quarantine.
@@ -110,7 +111,7 @@ impl StoreCapacity {
             |ledger: &Ledger| ledger.used() - ledger.evictable() + ledger.used_since(since_ms);
         !fits_beside(self.used())
             && !fits_beside(self.stores.sum(in_use))
-            && fits_beside(self.stores.sum(Ledger::pinned_bytes))
+            && fits_beside(self.stores.sum(Ledger::irreplaceable_bytes))
     }
 
     /// Reserves space in `store` for a file of `size` bytes.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::inner::StoreInner;
-use super::ledger::{EVICTED_LAST, Ledger, Victim};
+use super::ledger::{BlobRank, Ledger, Victim};
 
 /// Keeps no store open. Its methods lock one ledger at a time, so the caller must hold none.
 #[derive(Debug, Default)]
@@ -29,23 +29,23 @@ impl StoreGroup {
         stores.iter().map(|store| of(&store.ledger.lock())).sum()
     }
 
-    /// Evicts the least recently used content of all stores. Returns its size.
+    /// Evicts the least recently used content of the lowest rank in all stores. Returns its size.
     pub(super) fn evict_next(&self) -> Option<u64> {
-        self.evict_used_until(EVICTED_LAST)
+        self.evict_up_to(BlobRank::Preferred)
     }
 
-    /// Like [`Self::evict_next`], for room that is not needed yet: spares content that is evicted last.
+    /// Like [`Self::evict_next`], for room that is not needed yet: spares preferred content.
     pub(super) fn evict_ahead(&self) -> Option<u64> {
-        self.evict_used_until(EVICTED_LAST - 1)
+        self.evict_up_to(BlobRank::Cached)
     }
 
-    fn evict_used_until(&self, latest: u64) -> Option<u64> {
+    fn evict_up_to(&self, highest: BlobRank) -> Option<u64> {
         let stores = self.all();
-        let uses = stores
+        let candidates = stores
             .iter()
-            .filter_map(|store| Some((store.ledger.lock().oldest_use()?, store)))
-            .filter(|(last_use, _)| *last_use <= latest);
-        let (_, store) = uses.min_by_key(|(last_use, _)| *last_use)?;
+            .filter_map(|store| Some((store.ledger.lock().eviction_candidate()?, store)))
+            .filter(|((rank, _, _), _)| *rank <= highest);
+        let (_, store) = candidates.min_by_key(|(candidate, _)| *candidate)?;
         store.evict_one(Ledger::next_victim)
     }
 }

@@ -101,6 +101,7 @@ impl StoreInner {
         let found = found.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let (index, loaded) = opened?;
         let mut recovered = recover::recover(&layout, &loaded, found);
+        recovered.ledger.set_listed(options.imported.clone());
         let space = measure(layout.root())?;
         let neighbour = options.neighbour.as_ref();
         let disk = match neighbour.map(|neighbour| &neighbour.disk) {
@@ -442,7 +443,7 @@ impl StoreInner {
         if measure(self.layout.root()).is_err() {
             return;
         }
-        self.remove_released();
+        self.ledger.lock().expire_uploads(Instant::now());
         let ended = self.take_expired_terms();
         let mut ledger = self.ledger.lock();
         let mut victims = recover::drop_stale(&mut ledger);

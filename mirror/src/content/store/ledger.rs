@@ -2,29 +2,27 @@
 //! the caller removes the files.
 //!
 //! Space is counted in whole blocks. Complete blobs, unverified files and unfinished downloads all
-//! count. Eviction starts with abandoned downloads, then takes unverified files, then blobs, each
-//! in the order of last use. Pinned contents stay. Blobs that are read from
+//! count. Eviction starts with abandoned downloads, then takes unverified files, then blobs by
+//! their [rank](ranks) and their last use. Irreplaceable blobs stay. Blobs that are read from
 //! the container runtime's files take no space, and evicting them would free none.
 //!
 //! [`super::capacity`] and [`super::shared_disk`] decide how much is evicted.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
 use darner_proto::digest::Digest;
 
 use super::encoding::BlobRecord;
 use super::partial;
-use super::retention::RetentionTerms;
+use ranks::BlobClaims;
+pub(super) use ranks::BlobRank;
 
 /// Files take whole blocks of this size on the file systems in use.
 const BLOCK: u64 = 4096;
-/// Stands for the last use of a blob that is evicted last.
-pub(super) const EVICTED_LAST: u64 = u64::MAX;
 
 /// The time of the latest use, in Unix milliseconds. It runs ahead of the clock under load, so ledgers whose uses are
 /// compared must share it.
@@ -57,6 +55,7 @@ pub(super) struct LedgerTotals {
 #[derive(Debug)]
 struct LedgerBlob {
     size: u64,
+    rank: BlobRank,
     /// 0 before the first use.
     last_use: u64,
     file: BlobFile,
@@ -150,22 +149,20 @@ impl Victim {
     }
 }
 
-/// The contents of the store; blobs are sorted by last use.
+/// The contents of the store; blobs are sorted for eviction.
 #[derive(Debug)]
 pub(super) struct Ledger {
     keeps_runtime_files: bool,
     blobs: HashMap<Digest, LedgerBlob>,
-    by_use: BTreeSet<(u64, Digest)>,
+    by_use: BTreeSet<(BlobRank, u64, Digest)>,
     unverified: HashMap<Digest, u64>,
     partials: HashMap<Digest, LedgerDownload>,
-    terms: RetentionTerms,
-    /// Blobs that go only when no other can.
-    evicted_last: HashSet<Digest>,
-    /// The content of imported images, which is evicted last too.
-    imported: HashSet<Digest>,
-    /// What is no longer imported, and until when a copy that arrives late is removed too.
-    released: HashMap<Digest, Instant>,
+    claims: BlobClaims,
     used: u64,
+    /// The part of `used` that irreplaceable blobs take.
+    irreplaceable: u64,
+    /// The part of `used` that is reserved for arriving copies of imported content.
+    pub(super) arriving: u64,
     of_runtime: u64,
     /// The part of `used` that is reserved but not yet allocated on the disk.
     unallocated: u64,
@@ -173,7 +170,7 @@ pub(super) struct Ledger {
 }
 
 /// The disk space of a file with `size` bytes.
-pub(super) fn footprint(size: u64) -> u64 {
+pub(crate) fn footprint(size: u64) -> u64 {
     size.div_ceil(BLOCK).max(1).saturating_mul(BLOCK)
 }
 
@@ -185,10 +182,9 @@ impl Ledger {
             by_use: BTreeSet::new(),
             unverified: HashMap::new(),
             partials: HashMap::new(),
-            terms: RetentionTerms::default(),
-            evicted_last: HashSet::new(),
-            imported: HashSet::new(),
-            released: HashMap::new(),
+            claims: BlobClaims::default(),
+            irreplaceable: 0,
+            arriving: 0,
             used: 0,
             of_runtime: 0,
             unallocated: 0,
@@ -261,7 +257,7 @@ impl Ledger {
         first.into_iter().collect()
     }
 
-    /// Adds the blobs from the index, which are distinct.
+    /// Adds the blobs from the index, which are distinct, before there are any claims.
     pub(super) fn load(&mut self, blobs: Vec<(Digest, BlobRecord)>) {
         self.blobs.reserve(blobs.len());
         let mut by_use = Vec::with_capacity(blobs.len());
@@ -269,8 +265,9 @@ impl Ledger {
             let BlobRecord { size, last_use } = record;
             self.used += footprint(size);
             self.last_stamp.raise(last_use);
-            by_use.push((last_use, digest));
+            by_use.push((BlobRank::Cached, last_use, digest));
             let blob = LedgerBlob {
+                rank: BlobRank::Cached,
                 size,
                 last_use,
                 file: BlobFile::Own(Weak::new()),
@@ -293,13 +290,33 @@ impl Ledger {
             self.used -= footprint(record.size);
             return;
         }
-        self.by_use.insert((record.last_use, digest));
         let blob = LedgerBlob {
+            rank: self.claims.rank(&digest),
             size: record.size,
             last_use: record.last_use,
             file: BlobFile::Own(open),
         };
+        self.attach(digest, blob);
+    }
+
+    fn attach(&mut self, digest: Digest, blob: LedgerBlob) {
+        if blob.room() > 0 {
+            self.by_use.insert((blob.rank, blob.last_use, digest));
+        }
+        if blob.rank == BlobRank::Irreplaceable {
+            self.irreplaceable += blob.room();
+        }
         self.blobs.insert(digest, blob);
+    }
+
+    /// The blob's space stays reserved.
+    fn detach(&mut self, digest: &Digest) -> Option<LedgerBlob> {
+        let blob = self.blobs.remove(digest)?;
+        self.by_use.remove(&(blob.rank, blob.last_use, *digest));
+        if blob.rank == BlobRank::Irreplaceable {
+            self.irreplaceable -= blob.room();
+        }
+        Some(blob)
     }
 
     /// From now on the blob is read from a file of the container runtime. The space of the store's own file is free.
@@ -311,8 +328,9 @@ impl Ledger {
             size,
             last_use,
             file: BlobFile::OfRuntime { path, kept: None },
+            rank: self.claims.rank(&digest),
         };
-        self.blobs.insert(digest, blob);
+        self.attach(digest, blob);
     }
 
     /// The blob, if it is read from a file of the container runtime.
@@ -333,8 +351,8 @@ impl Ledger {
     pub(super) fn touch(&mut self, digest: &Digest, now_ms: u64) -> Option<(BlobRecord, BlobFile)> {
         let last_use = self.stamp(now_ms);
         let blob = self.blobs.get_mut(digest)?;
-        if self.by_use.remove(&(blob.last_use, *digest)) {
-            self.by_use.insert((last_use, *digest));
+        if self.by_use.remove(&(blob.rank, blob.last_use, *digest)) {
+            self.by_use.insert((blob.rank, last_use, *digest));
         }
         blob.last_use = last_use;
         let size = blob.size;
@@ -374,8 +392,7 @@ impl Ledger {
     }
 
     pub(super) fn remove(&mut self, digest: &Digest) -> Option<u64> {
-        let blob = self.blobs.remove(digest)?;
-        self.by_use.remove(&(blob.last_use, *digest));
+        let blob = self.detach(digest)?;
         self.used -= blob.room();
         if let BlobFile::OfRuntime { .. } = blob.file {
             self.of_runtime -= blob.size;
@@ -530,49 +547,57 @@ impl Ledger {
             .values()
             .filter(|partial| !matches!(partial.phase, DownloadPhase::Idle));
         let busy: u64 = busy.map(|partial| footprint(partial.size)).sum();
-        self.used.saturating_sub(busy + self.pinned_bytes())
+        self.used
+            .saturating_sub(busy + self.arriving + self.irreplaceable_bytes())
     }
 
-    /// The space of the blobs that were used at `time_ms` or later, and are not pinned.
+    /// The space of the blobs that were used at `time_ms` or later, and may be evicted.
     pub(super) fn used_since(&self, time_ms: u64) -> u64 {
-        let recent = self.by_use.iter().rev();
-        let recent = recent.take_while(|(last_use, _)| *last_use >= time_ms);
-        let unpinned = recent.filter(|(_, digest)| !self.is_pinned(digest));
-        unpinned
-            .filter_map(|(_, digest)| self.blobs.get(digest))
+        let lowest = Digest::Sha256([0; 32]);
+        let recent = |rank| {
+            self.by_use
+                .range((rank, time_ms, lowest)..(rank, u64::MAX, lowest))
+        };
+        let recent = recent(BlobRank::Cached).chain(recent(BlobRank::Preferred));
+        recent
+            .filter_map(|(_, _, digest)| self.blobs.get(digest))
             .map(LedgerBlob::room)
             .sum()
     }
 
-    /// The next content to evict, and its last use. Abandoned downloads and unverified files count as never used.
-    fn eviction_candidate(&mut self) -> Option<(u64, Digest)> {
-        if let Some((_, digest)) = self.idle().first() {
-            return Some((0, *digest));
-        }
-        let mut unverified = self.unverified.keys();
-        match unverified.find(|digest| !self.is_pinned(digest)) {
-            Some(digest) => Some((0, *digest)),
-            None => self.least_recently_used(),
-        }
-    }
-
-    /// The last use of [`Self::next_victim`].
-    pub(super) fn oldest_use(&mut self) -> Option<u64> {
-        Some(self.eviction_candidate()?.0)
+    /// The next content to evict, with its rank and last use. Abandoned downloads and unverified files count as never used.
+    pub(super) fn eviction_candidate(&self) -> Option<(BlobRank, u64, Digest)> {
+        let idle = self.idle().first().map(|(_, digest)| *digest);
+        let unverified = || {
+            self.unverified
+                .keys()
+                .copied()
+                .find(|it| !self.is_irreplaceable(it))
+        };
+        let unused = idle
+            .or_else(unverified)
+            .map(|digest| (BlobRank::Cached, 0, digest));
+        let next = unused.or_else(|| self.by_use.first().copied());
+        next.filter(|(rank, _, _)| *rank < BlobRank::Irreplaceable)
     }
 
     pub(super) fn next_victim(&mut self) -> Option<Victim> {
-        let (_, digest) = self.eviction_candidate()?;
+        let (_, _, digest) = self.eviction_candidate()?;
         self.drop_idle(&digest).or_else(|| self.take(&digest))
     }
 
-    pub(super) fn next_victim_even_if_pinned(&mut self) -> Option<Victim> {
-        let blobs = self.by_use.iter().map(|(_, digest)| digest);
-        let digest = *self.unverified.keys().chain(blobs).next()?;
+    /// A victim of any rank. A counted copy of an import is none: it has to be handed over and released first.
+    pub(super) fn next_victim_for_workloads(&mut self) -> Option<Victim> {
+        let blobs = self.by_use.iter().map(|(_, _, digest)| digest);
+        let digest = *self
+            .unverified
+            .keys()
+            .chain(blobs)
+            .find(|it| !self.claims.is_counted(it))?;
         self.take(&digest)
     }
 }
 
-mod pins;
+mod ranks;
 #[cfg(test)]
 mod tests;

@@ -56,7 +56,11 @@ pub(super) fn recover(
     }
     known.for_each(|(digest, _)| gone(digest));
     ledger.load(held);
-    *ledger.terms() = RetentionTerms::load(loaded, ledger.last_stamp(), TermClock::now());
+    ledger.load_terms(RetentionTerms::load(
+        loaded,
+        ledger.last_stamp(),
+        TermClock::now(),
+    ));
     let partials = layout.scan_partials().unwrap_or_else(|error| {
         tracing::warn!(%error, "interrupted downloads are not continued");
         Vec::new()

@@ -17,20 +17,34 @@ const GRACE: Duration = Duration::from_secs(5);
 /// frees blocks later. Evicting for them again would empty the store in vain.
 const FREEING_DEADLINE: Duration = Duration::from_secs(10);
 
+/// How far imported content may reach into the reserve, in thousandths of the disk, before other nodes take copies of it and
+/// before it is evicted. The reserve is meant to be five percent above the kubelet's threshold.
+const HAND_OVER_DEPTH: u64 = 20;
+const YIELD_DEPTH: u64 = 45;
+
+/// What other programs need of the room that counted copies of imports take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RoomDemand {
+    /// They may need it soon.
+    pub(crate) is_near: bool,
+    /// They need this much now.
+    pub(crate) bytes: u64,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiskReserve {
     /// Bytes, fixed at the start. Running downloads and pins stay.
     Default(u64),
-    /// Percent of the disk. Everything is evicted for it.
+    /// Percent of the disk. Everything but imported content is evicted for it.
     KeepFree(u32),
 }
 
 /// What an eviction may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EvictionScope {
-    /// Content that is neither pinned nor being downloaded.
+    /// Content that is neither irreplaceable nor being downloaded.
     Cache,
-    /// Then running downloads, and last pinned content.
+    /// Then running downloads, and last irreplaceable content that is not a counted copy of an import.
     Everything,
 }
 
@@ -105,6 +119,33 @@ impl DiskPressure {
         (bytes > 0).then_some((bytes, scope))
     }
 
+    /// The demand that is left once the stores have evicted `others`, which is all but their counted copies.
+    pub(super) fn demand(
+        &self,
+        reserve: DiskReserve,
+        space: DiskSpace,
+        others: u64,
+        now: Instant,
+    ) -> RoomDemand {
+        let (DiskReserve::KeepFree(_), Some(since)) = (reserve, self.short_since) else {
+            return RoomDemand::default();
+        };
+        let free = space.free + others + self.expected.map_or(0, |(bytes, _)| bytes);
+        let wanted = reserve.bytes(space);
+        let lacking = |depth: u64| {
+            let floor = wanted.saturating_sub(space.total / 1000 * depth);
+            floor.max(wanted / 2).saturating_sub(free)
+        };
+        RoomDemand {
+            is_near: lacking(HAND_OVER_DEPTH) > 0,
+            bytes: if now - since >= GRACE {
+                lacking(YIELD_DEPTH)
+            } else {
+                0
+            },
+        }
+    }
+
     /// Evicting `evicted` bytes has raised the free space by `gained`.
     pub(super) fn evicted(&mut self, evicted: u64, gained: u64, now: Instant) {
         if gained < evicted / 2 {
@@ -169,6 +210,26 @@ mod tests {
             assert_eq!(measured(20, GRACE / 2), None);
             assert_eq!(measured(19, GRACE), Some((1, Cache)));
             assert_eq!(measured(19, GRACE * 2), Some((1, last)));
+        }
+    }
+
+    #[test]
+    fn imports_yield_only_just_before_the_kubelet_acts() {
+        let start = Instant::now();
+        let fifth = DiskReserve::KeepFree(20);
+        for (reserve, free, others, lasted, is_near, bytes) in [
+            (fifth, 190, 0, GRACE, false, 0),
+            (fifth, 160, 0, GRACE, true, 0),
+            (fifth, 150, 0, GRACE, true, 5),
+            (fifth, 150, 0, GRACE / 2, true, 0),
+            (fifth, 100, 90, GRACE, false, 0),
+            (DiskReserve::KeepFree(4), 10, 0, GRACE, true, 10),
+            (DiskReserve::Default(200), 0, 0, GRACE, false, 0),
+        ] {
+            let mut pressure = DiskPressure::default();
+            pressure.measured(reserve, space(free, 1000), start);
+            let demand = pressure.demand(reserve, space(free, 1000), others, start + lasted);
+            assert_eq!(demand, RoomDemand { is_near, bytes }, "{reserve:?}, {free}");
         }
     }
 

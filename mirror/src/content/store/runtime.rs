@@ -24,7 +24,7 @@ use super::{ContentStore, StoreError, StoreEvent, disk, layout, recover};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RuntimeFileOutcome {
     Taken,
-    /// The content is pinned or being downloaded; a later attempt may succeed.
+    /// The content is irreplaceable or being downloaded; a later attempt may succeed.
     Busy,
     /// The file differs from the store's copy, which stays.
     Corrupt,
@@ -115,7 +115,10 @@ impl ContentStore {
             return;
         };
         let why = match &blob.kept {
-            Some(file) => match inner.copy_from_runtime(digest, file, blob.size) {
+            Some(file) => match inner
+                .evict_and_reserve_within_capacity(blob.size)
+                .and_then(|()| inner.copy_from_runtime(digest, file, blob.size))
+            {
                 Ok(()) => return,
                 Err(error) => error.to_string(),
             },
@@ -157,7 +160,7 @@ impl ContentStore {
 fn is_busy(ledger: &mut Ledger, digest: &Digest) -> bool {
     ledger.partial(digest).is_some()
         || ledger.unverified(digest).is_some()
-        || ledger.is_pinned(digest)
+        || ledger.is_irreplaceable(digest)
         || ledger.runtime_blob(digest).is_some()
 }
 
@@ -182,8 +185,13 @@ impl StoreInner {
         tracing::error!(%digest, "the container runtime's file of this content is corrupt; remove its images there and pull them again");
     }
 
-    fn copy_from_runtime(&self, digest: &Digest, kept: &File, size: u64) -> Result<(), StoreError> {
-        self.evict_and_reserve_within_capacity(size)?;
+    /// The room for the copy must be reserved.
+    pub(super) fn copy_from_runtime(
+        &self,
+        digest: &Digest,
+        kept: &File,
+        size: u64,
+    ) -> Result<(), StoreError> {
         let path = self.layout.new_file();
         let copied = copy(kept, size, digest, &path);
         self.ledger.lock().allocated(size);

@@ -2,7 +2,8 @@
 //!
 //! The stores keep one reserve free together, and evict for it in one order: the quarantine, abandoned downloads,
 //! unverified files, the least recently used blobs, running downloads, pinned blobs. [`super::reserve`] decides how
-//! much and how far. A thread measures the disk every second.
+//! much and how far. A thread measures the disk every second. It evicts no counted copy of an import: it only states
+//! the [`RoomDemand`], for which the node hands such copies over and releases them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::disk::{self, DiskSpace};
 use super::group::StoreGroup;
 use super::ledger::{Ledger, footprint};
-use super::reserve::{DiskPressure, DiskReserve, EvictionScope};
+use super::reserve::{DiskPressure, DiskReserve, EvictionScope, RoomDemand};
 use super::{StoreError, StoreInner};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,6 +30,8 @@ pub(super) struct SharedDisk {
     reserve: DiskReserve,
     stores: StoreGroup,
     admission: Mutex<()>,
+    /// Locked before any ledger.
+    pub(super) demand: Mutex<RoomDemand>,
     /// The container runtime's blobs, which may be on another disk.
     runtime_folder: OnceLock<PathBuf>,
     _thread: SyncSender<()>,
@@ -42,6 +45,7 @@ impl SharedDisk {
             reserve,
             stores: StoreGroup::default(),
             admission: Mutex::default(),
+            demand: Mutex::default(),
             runtime_folder: OnceLock::new(),
             _thread: thread,
         });
@@ -80,6 +84,33 @@ impl SharedDisk {
     /// The bytes that [`EvictionScope::Cache`] can free.
     pub(super) fn evictable(&self) -> u64 {
         self.stores.sum(Ledger::evictable)
+    }
+
+    /// The bytes that fit above the reserve once all replaceable content is evicted.
+    pub(super) fn room_for_irreplaceable(&self) -> u64 {
+        let replaceable = self.allocated_beside(Ledger::irreplaceable_bytes);
+        disk::space(&self.path).map_or(0, |space| {
+            (space.free + replaceable).saturating_sub(self.reserve.bytes(space))
+        })
+    }
+
+    fn allocated_beside(&self, kept: fn(&Ledger) -> u64) -> u64 {
+        self.stores.sum(|ledger| {
+            ledger
+                .used()
+                .saturating_sub(ledger.unallocated() + kept(ledger))
+        })
+    }
+
+    fn measure_demand(&self, pressure: &DiskPressure) {
+        let mut demand = self.demand.lock();
+        *demand = match disk::space(&self.path) {
+            Ok(space) if self.reserve.shortage(space, 0) > 0 => {
+                let others = self.allocated_beside(Ledger::counted_bytes);
+                pressure.demand(self.reserve, space, others, Instant::now())
+            }
+            Ok(_) | Err(_) => RoomDemand::default(),
+        };
     }
 
     /// [`StoreError::DiskFull`] if eviction cannot restore the reserve.
@@ -183,7 +214,7 @@ impl StoreInner {
 
     fn evict_pinned(&self) -> Option<u64> {
         self.evict_one(|ledger| {
-            let victim = ledger.next_victim_even_if_pinned()?;
+            let victim = ledger.next_victim_for_workloads()?;
             let digest = victim.digest();
             tracing::warn!(%digest, "evicting pinned content, because other programs need the disk");
             Some(victim)
@@ -200,6 +231,7 @@ fn keep_reserve(disk: &Weak<SharedDisk>, stop: &Receiver<()>) {
         if disk.relieve(&mut pressure).is_err() {
             continue;
         }
+        disk.measure_demand(&pressure);
         disk.measure_runtime_disk();
         let problem = disk.problem();
         match &problem {

@@ -4,6 +4,7 @@ mod crash;
 mod damage;
 mod eviction;
 mod files;
+mod imports;
 mod partials;
 mod retention;
 mod runtime;

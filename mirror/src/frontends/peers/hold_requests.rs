@@ -12,7 +12,7 @@ use darner_proto::peer::HELD_BYTES;
 use super::availability::{parse_size, value};
 use super::{PeerServerState, PieceRefusal};
 use crate::content::downloads::OpenedContent;
-use crate::content::store::{MAX_TERM_SECONDS, RetentionTerm, StoreError};
+use crate::content::store::{MAX_TERM_SECONDS, OfferedBlob, RetentionTerm, StoreError};
 
 /// Downloads for such requests at the same time, in addition to those for clients.
 pub const MAX_HOLDS: usize = 16;
@@ -45,6 +45,16 @@ pub(super) async fn hold(
                 let term = RetentionTerm::lasting(Duration::from_secs(seconds), true);
                 serving.store.set_term(&digest, size, term)?;
             }
+            // A node of version 0.2.0 asks for copies of imported content in this way.
+            serving
+                .imports
+                .holder()
+                .claim(OfferedBlob {
+                    digest,
+                    size,
+                    upload: None,
+                })
+                .await;
             size
         }
         None => download_progress(&serving, &digest, size).await?,
@@ -71,9 +81,6 @@ async fn download_progress(
     let short = |held: u64| held.min(size.saturating_sub(1));
     if let Some(running) = serving.downloads.running(digest) {
         return Ok(short(running.held_bytes()));
-    }
-    if serving.store.is_imported(digest) && !serving.store.fits_beside_imports(size) {
-        return Err(PieceRefusal::NoRoom);
     }
     let permit = serving.holds.clone().try_acquire_owned();
     let permit = permit.map_err(|_| PieceRefusal::Busy(RETRY_DELAY))?;

@@ -1,25 +1,106 @@
 //! Requests of other nodes about imported images.
 
+use std::io;
+
+use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
-use axum::extract::{Path, State};
+use axum::extract::{Path, RawQuery, State};
 use darner_proto::digest::Digest;
+use darner_proto::imports::holders::{self, CopyAnswer, HolderReport};
 use darner_proto::imports::{ImportExchange, MAX_EXCHANGE};
 use darner_proto::invalid::Invalid;
+use darner_proto::peer::Priority;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
+use super::availability::{parse_size, value};
 use super::{PeerServerState, PieceRefusal, REQUEST_TIMEOUT};
 use crate::content::names::MAX_MANIFEST;
+use crate::content::store::OfferedBlob;
+use crate::sources::bandwidth::SharedPriority;
 
 /// `POST /imports`: one step of the exchange of lists.
 pub(super) async fn exchange(
     State(serving): State<PeerServerState>,
     body: Body,
 ) -> Result<Vec<u8>, PieceRefusal> {
-    let json = timeout(REQUEST_TIMEOUT, to_bytes(body, MAX_EXCHANGE)).await;
-    let incomplete = || Invalid::new("list of imports", "is too long or incomplete");
-    let json = json.ok().and_then(Result::ok).ok_or_else(incomplete)?;
-    let answer = serving.imports.answer(ImportExchange::parse(&json)?).await;
+    let theirs = ImportExchange::parse(&read(body).await?)?;
+    let answer = serving.imports.spreader().answer(theirs).await;
     Ok(answer.ok_or(PieceRefusal::NotHeld)?.to_json())
+}
+
+/// `POST /imports/unconfirmed`: entries that this node may not get from its manager.
+pub(super) async fn take_offer(
+    State(serving): State<PeerServerState>,
+    body: Body,
+) -> Result<Vec<u8>, PieceRefusal> {
+    let theirs = ImportExchange::parse(&read(body).await?)?;
+    let answer = serving.imports.spreader().take_offer(theirs).await;
+    Ok(answer.ok_or(PieceRefusal::NotHeld)?.to_json())
+}
+
+/// `POST /imports/report`: this node's copies and room.
+pub(super) async fn report(
+    State(serving): State<PeerServerState>,
+    body: Body,
+) -> Result<Json<HolderReport>, PieceRefusal> {
+    let query = holders::parse(&read(body).await?)?;
+    Ok(Json(serving.imports.surveyor.answer(&query)))
+}
+
+/// `POST /imports/<digest>?size=…[&upload=…]`: asks this node to keep a blob.
+pub(super) async fn claim(
+    State(serving): State<PeerServerState>,
+    Path(digest): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<CopyAnswer>, PieceRefusal> {
+    let blob = offered(&digest, &query.unwrap_or_default())?;
+    Ok(Json(serving.imports.holder().claim(blob).await))
+}
+
+/// `PUT` at the same path: the bytes of that blob.
+pub(super) async fn receive(
+    State(serving): State<PeerServerState>,
+    Path(digest): Path<String>,
+    RawQuery(query): RawQuery,
+    body: Body,
+) -> Result<Json<CopyAnswer>, PieceRefusal> {
+    let blob = offered(&digest, &query.unwrap_or_default())?;
+    let limit = serving
+        .bandwidth
+        .download
+        .with_priority(&SharedPriority::new(Priority::Background));
+    let bytes = body
+        .into_data_stream()
+        .map_err(io::Error::other)
+        .and_then(move |chunk| {
+            let limit = limit.clone();
+            async move {
+                limit.take(chunk.len() as u64).await;
+                Ok(chunk)
+            }
+        });
+    Ok(Json(
+        serving.imports.holder().receive(blob, bytes.boxed()).await,
+    ))
+}
+
+fn offered(digest: &str, query: &str) -> Result<OfferedBlob, PieceRefusal> {
+    let upload = value(query, "upload")
+        .ok()
+        .map(|text| text.parse())
+        .transpose();
+    Ok(OfferedBlob {
+        digest: digest.parse()?,
+        size: parse_size(query)?,
+        upload: upload.map_err(|_| Invalid::new("upload", "is not a number"))?,
+    })
+}
+
+async fn read(body: Body) -> Result<Bytes, Invalid> {
+    let json = timeout(REQUEST_TIMEOUT, to_bytes(body, MAX_EXCHANGE)).await;
+    let incomplete = || Invalid::new("message about imports", "is too long or incomplete");
+    json.ok().and_then(Result::ok).ok_or_else(incomplete)
 }
 
 /// `GET /imports/<digest>`: a manifest. Members may read all of the public store, so this node need not know of the import yet.

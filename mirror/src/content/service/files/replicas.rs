@@ -23,7 +23,7 @@ pub(crate) const MAX_REPLICAS: usize = 64;
 
 /// Why a node does not hold the file.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::content::service) enum ReplicaError {
+pub(in crate::content) enum ReplicaError {
     #[error("it received nothing")]
     Stalled,
     #[error(transparent)]
@@ -82,7 +82,7 @@ pub(super) async fn replicate(
 }
 
 /// Has the first `wanted` nodes hold a content, and the next one for each that fails. Returns how many hold it, and the last error.
-pub(in crate::content::service) async fn first_holders<'a, E, F: Future<Output = Result<(), E>>>(
+async fn first_holders<'a, E, F: Future<Output = Result<(), E>>>(
     nodes: Vec<&'a Host>,
     wanted: usize,
     hold: impl Fn(&'a Host) -> F,
@@ -102,14 +102,7 @@ pub(in crate::content::service) async fn first_holders<'a, E, F: Future<Output =
     (held, last_error)
 }
 
-impl ReplicaError {
-    /// Whether the node has not answered, or has made no progress.
-    pub(in crate::content::service) fn is_silence(&self) -> bool {
-        !matches!(self, Self::Refused(PeerError::Status(_)))
-    }
-}
-
-pub(in crate::content::service) async fn replicate_to(
+pub(in crate::content) async fn replicate_to(
     peers: &Peers,
     host: &Host,
     digest: &Digest,

@@ -18,6 +18,8 @@ enum Step {
     Remove(u32),
     Suspect(u32, u64),
     Settle(u32, bool),
+    List(u32),
+    Release(u32),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -30,6 +32,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         (number(), any::<bool>()).prop_map(|(number, held)| Step::End(number, held)),
         number().prop_map(Step::Touch),
         number().prop_map(Step::Remove),
+        number().prop_map(Step::List),
+        number().prop_map(Step::Release),
         (number(), size()).prop_map(|(number, size)| Step::Suspect(number, size)),
         (number(), any::<bool>()).prop_map(|(number, good)| Step::Settle(number, good)),
     ];
@@ -45,6 +49,9 @@ fn evict_and_reserve(ledger: &mut Ledger, size: u64) -> bool {
             return false;
         };
         assert!(footprint(victim.size()) <= evictable);
+        assert!(
+            matches!(victim, Victim::Partial(..)) || !ledger.is_irreplaceable(&victim.digest())
+        );
     }
     ledger.reserve(size);
     ledger.allocated(size);
@@ -78,6 +85,14 @@ fn apply(ledger: &mut Ledger, step: &Step) {
                 ledger.end(&digest(number), held);
             }
         }
+        Step::List(count) => {
+            let blob = crate::content::store::ListedBlob {
+                size: 0,
+                is_confirmed: true,
+            };
+            ledger.set_listed((0..count).map(|number| (digest(number), blob)).collect());
+        }
+        Step::Release(number) => drop(ledger.release_copy(&digest(number))),
         Step::Touch(number) => drop(ledger.touch(&digest(number), 0)),
         Step::Remove(number) => drop(ledger.remove(&digest(number))),
         Step::Suspect(number, size) => {
@@ -108,7 +123,8 @@ proptest! {
             let partials: u64 = ledger.partials.values().map(|partial| footprint(partial.size)).sum();
             prop_assert_eq!(ledger.used, blobs + unverified + partials, "after {:?}", step);
             prop_assert_eq!(ledger.unallocated, 0);
-            let order: Vec<_> = ledger.by_use.iter().map(|(_, digest)| *digest).collect();
+            prop_assert_eq!(ledger.irreplaceable_bytes(), ledger.counted_bytes());
+            let order: Vec<_> = ledger.by_use.iter().map(|(_, _, digest)| *digest).collect();
             prop_assert_eq!(order.len(), ledger.blobs.len());
             prop_assert!(order.iter().all(|digest| ledger.blobs.contains_key(digest)));
         }

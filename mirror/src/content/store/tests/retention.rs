@@ -91,19 +91,3 @@ async fn expired_content_is_removed_unless_a_repository_links_it() {
     assert!(store.size_of(&digests[2]).is_some() && store.size_of(&digests[3]).is_some());
     assert_eq!(store.term(&digests[2]), None);
 }
-
-#[tokio::test]
-async fn a_copy_that_arrives_after_the_removal_of_its_import_is_removed_too() {
-    let fixture = fixture(10 * MIB);
-    let store = &fixture.store;
-    let (late, wanted) = (put(store, MIB, 0).await, put(store, MIB, 1).await);
-    store.set_imported([late, wanted].into());
-    store.set_imported([].into());
-    assert_eq!(store.keys(), []);
-    store.forget_release(&wanted);
-    for seed in 0..2 {
-        put(store, MIB, seed).await;
-    }
-    store.inner.tidy();
-    assert_eq!(store.keys(), [wanted]);
-}

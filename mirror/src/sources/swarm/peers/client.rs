@@ -13,6 +13,7 @@ use darner_proto::timeouts;
 use darner_service::identity::{ConnectError, Connector};
 use http::{Request, Response};
 use http_body_util::Full;
+use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
 use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -33,6 +34,8 @@ pub(super) struct PeerHttpClient {
     /// `None` in plain text, where the version cannot be negotiated.
     http2: Option<Client<Connector, Full<Bytes>>>,
     http1: Client<Connector, Full<Bytes>>,
+    /// For requests whose bodies are streams.
+    pub(super) streaming: Client<Connector, UnsyncBoxBody<Bytes, std::io::Error>>,
     http1_only: Arc<LazyCache<String, ()>>,
 }
 
@@ -49,6 +52,7 @@ impl PeerHttpClient {
             .http2_max_concurrent_reset_streams(MAX_CANCELLED_STREAMS);
         let multiplexed = connector.multiplexed();
         Self {
+            streaming: builder.build(connector.clone()),
             http1: builder.build(connector),
             http2: multiplexed.map(|connector| builder.http2_only(true).build(connector)),
             http1_only: Arc::new(LazyCache::expiring(HTTP1_ONLY.0, HTTP1_ONLY.1)),

@@ -1,14 +1,30 @@
 //! Requests to other nodes about imported images.
 
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::imports::ImportExchange;
+use darner_proto::imports::holders::{self, CopyAnswer, HolderQuery, HolderReport, UploadId};
 use darner_proto::invalid::Invalid;
 use darner_proto::timeouts;
+use darner_service::identity::PeerCaller;
+use futures_util::TryStreamExt as _;
+use futures_util::stream::BoxStream;
 use http::Method;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
-use super::{PeerError, PeerRequest, Peers, read_bounded};
+use super::{PeerError, PeerRequest, Peers, accepted, is_expected_peer, read_bounded};
+
+/// A copy fails if no byte of it moves for this long. The receiver syncs its disk before it answers.
+const COPY_STALL: Duration = Duration::from_secs(30);
 
 impl Peers {
     pub async fn exchange_imports(
@@ -19,6 +35,94 @@ impl Peers {
         let mut request = PeerRequest::new(Method::POST, "/imports".to_owned());
         request.body = message.to_json().into();
         Ok(ImportExchange::parse(&self.read(host, request).await?)?)
+    }
+
+    /// Sends entries that the node takes as unconfirmed. Returns the ids of all that it has.
+    pub async fn offer_imports(
+        &self,
+        host: &Host,
+        message: &ImportExchange,
+    ) -> Result<ImportExchange, PeerError> {
+        let answer = self
+            .post(host, "/imports/unconfirmed".to_owned(), message.to_json())
+            .await?;
+        answer.ok_or(PeerError::NotHeld)
+    }
+
+    /// `None` from a node of version 0.2.0.
+    pub async fn holder_report(
+        &self,
+        host: &Host,
+        query: &HolderQuery,
+    ) -> Result<Option<HolderReport>, PeerError> {
+        // Only maps with keys that are no strings can fail.
+        let json = serde_json::to_vec(query).unwrap_or_default();
+        self.post(host, "/imports/report".to_owned(), json).await
+    }
+
+    /// Asks a node to keep a blob; `None` from a node of version 0.2.0.
+    pub async fn claim_copy(
+        &self,
+        host: &Host,
+        digest: &Digest,
+        size: u64,
+        upload: Option<UploadId>,
+    ) -> Result<Option<CopyAnswer>, PeerError> {
+        self.post(host, copy_path(digest, size, upload), Vec::new())
+            .await
+    }
+
+    pub async fn send_copy(
+        &self,
+        host: &Host,
+        digest: &Digest,
+        size: u64,
+        upload: Option<UploadId>,
+        bytes: BoxStream<'static, io::Result<Bytes>>,
+    ) -> Result<CopyAnswer, PeerError> {
+        let moved = Arc::new(Notify::new());
+        let signal = moved.clone();
+        let frames = bytes.map_ok(move |chunk| {
+            signal.notify_one();
+            Frame::data(chunk)
+        });
+        let path = self.path(&copy_path(digest, size, upload));
+        let request = http::Request::put(format!("{}://{}{path}", self.scheme, host.address))
+            .header(http::header::CONTENT_LENGTH, size)
+            .body(StreamBody::new(frames).boxed_unsync())
+            .map_err(|error| Invalid::new("peer's address", error.to_string()))?;
+        let sending = self.client.streaming.request(request);
+        let answer = async {
+            let response = sending
+                .await
+                .map_err(|error| PeerError::Unreachable(error.into()))?;
+            if let Some(PeerCaller::Known(peer)) = response.extensions().get()
+                && !is_expected_peer(peer, host)
+            {
+                return Err(PeerError::Another(peer.id.clone()));
+            }
+            Ok(holders::parse(&read_bounded(accepted(response)?).await?)?)
+        };
+        let stalled = async { while timeout(COPY_STALL, moved.notified()).await.is_ok() {} };
+        tokio::select! {
+            answer = answer => answer,
+            () = stalled => Err(PeerError::Silent),
+        }
+    }
+
+    /// Version 0.2.0 knows only `GET` below `/imports`, and gives `None`.
+    async fn post<T: DeserializeOwned>(
+        &self,
+        host: &Host,
+        path: String,
+        json: Vec<u8>,
+    ) -> Result<Option<T>, PeerError> {
+        let mut request = PeerRequest::new(Method::POST, path);
+        request.body = json.into();
+        match self.read(host, request).await {
+            Err(PeerError::Status(405)) => Ok(None),
+            answer => Ok(Some(holders::parse(&answer?)?)),
+        }
     }
 
     /// A manifest of an imported image, checked against its digest.
@@ -37,7 +141,12 @@ impl Peers {
 
     async fn read(&self, host: &Host, request: PeerRequest) -> Result<Bytes, PeerError> {
         let body = read_bounded(self.send_with_timeout(host, request).await?);
-        let body = tokio::time::timeout(timeouts::PEER_RESPONSE, body).await;
+        let body = timeout(timeouts::PEER_RESPONSE, body).await;
         body.map_err(|_| PeerError::Silent)?
     }
+}
+
+fn copy_path(digest: &Digest, size: u64, upload: Option<UploadId>) -> String {
+    let upload = upload.map(|id| format!("&upload={id}")).unwrap_or_default();
+    format!("/imports/{digest}?size={size}{upload}")
 }

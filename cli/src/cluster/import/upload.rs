@@ -1,0 +1,216 @@
+//! Sends the content of a layout to a mirror, which finds nodes with room for it.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use darner_proto::digest::Digest;
+use darner_proto::imports::holders::{UPLOAD_LEASE, UploadId};
+use darner_proto::imports::{ImportedImage, LackingContents, UPLOADS_PATH};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use reqwest::header::CONTENT_LENGTH;
+use reqwest::{Method, RequestBuilder, StatusCode};
+use serde_json::json;
+
+use crate::cluster::client::ClientError;
+use crate::cluster::mirror_client::MirrorClient;
+use crate::import::LayoutError;
+use crate::import::layout::{Layout, LayoutFile, LayoutName};
+use crate::transfer::progress::Progress;
+use crate::transfer::{TransferEvent, blocking};
+
+const CHUNK: usize = 1 << 20;
+/// Blobs of one chunk that are sent at the same time. Larger ones go one by one, which suits a spinning disk.
+const MAX_CONCURRENT: usize = 8;
+/// A node may stop or fill up during an upload. Each attempt sends only what is lacking then.
+const ATTEMPTS: usize = 3;
+
+pub(super) struct ImportUpload<'a> {
+    mirror: &'a MirrorClient,
+    /// `None` at a mirror of version 0.2.0, which takes the content as files.
+    id: Option<UploadId>,
+    replace: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UploadFailure {
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
+    #[error(transparent)]
+    Mirror(#[from] ClientError),
+}
+
+impl<'a> ImportUpload<'a> {
+    pub(super) fn new(mirror: &'a MirrorClient, takes_uploads: bool, replace: bool) -> Self {
+        let id = takes_uploads.then(|| RandomState::new().hash_one(std::process::id()));
+        Self {
+            mirror,
+            id,
+            replace,
+        }
+    }
+
+    /// Has the nodes protect the content until this is dropped.
+    pub(super) async fn renew(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(UPLOAD_LEASE / 4).await;
+            // Content that a failure costs is missed by the last check.
+            let _ = self.lacking(&[]).await;
+        }
+    }
+
+    pub(super) async fn end(&self) {
+        if let Some(request) = self.request(Method::DELETE) {
+            // The lease also expires by itself.
+            let _ = self.mirror.send(request.timeout(UPLOAD_LEASE)).await;
+        }
+    }
+
+    /// Skips what the cluster holds, so a repeated import goes on where it was interrupted.
+    pub(super) async fn send(
+        &self,
+        layout: &Layout,
+        images: &[ImportedImage],
+    ) -> Result<(), UploadFailure> {
+        let mut failure = ClientError::Failed(
+            "the mirror has evicted parts again: its store is too small for these images. Raise [store] capacity, or import fewer at a time".to_owned(),
+        );
+        let mut lacking = self.lacking(images).await?;
+        for _ in 0..ATTEMPTS {
+            match self.send_blobs(layout, lacking).await {
+                Err(UploadFailure::Mirror(error)) => failure = error,
+                sent => sent?,
+            }
+            lacking = self.lacking(images).await?;
+            if lacking.is_empty() {
+                return Ok(());
+            }
+        }
+        Err(failure.into())
+    }
+
+    fn request(&self, method: Method) -> Option<RequestBuilder> {
+        Some(
+            self.mirror
+                .request(method, UPLOADS_PATH)
+                .query(&json!({ "id": self.id? })),
+        )
+    }
+
+    /// Digests with their sizes, in the order in which to send them.
+    async fn lacking(&self, images: &[ImportedImage]) -> Result<Vec<(Digest, u64)>, ClientError> {
+        let contents = images.iter().flat_map(|image| &image.contents);
+        let sizes: BTreeMap<_, _> = contents.map(|it| (it.digest, it.size)).collect();
+        if let Some(request) = self.request(Method::POST) {
+            let request = request
+                .query(&json!({ "replace": self.replace }))
+                .json(&BTreeMap::from([("images", images)]));
+            let LackingContents { lacking } = self.mirror.json(request).await?;
+            return Ok(lacking
+                .into_iter()
+                .filter_map(|it| Some((it, *sizes.get(&it)?)))
+                .collect());
+        }
+        let mut lacking = Vec::new();
+        for (digest, size) in sizes {
+            match self
+                .mirror
+                .send(
+                    self.mirror
+                        .request(Method::HEAD, &format!("/file/{digest}")),
+                )
+                .await
+            {
+                Ok(response) if response.headers().get(CONTENT_LENGTH) == Some(&size.into()) => {}
+                Ok(_) | Err(ClientError::Refused { .. }) => lacking.push((digest, size)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(lacking)
+    }
+
+    async fn send_blobs(
+        &self,
+        layout: &Layout,
+        blobs: Vec<(Digest, u64)>,
+    ) -> Result<(), UploadFailure> {
+        let progress = Arc::new(Progress::new());
+        progress.plan(
+            "blobs",
+            blobs.len(),
+            Some(blobs.iter().map(|it| it.1).sum()),
+        );
+        let (large, small): (Vec<_>, Vec<_>) = blobs
+            .into_iter()
+            .partition(|(_, size)| *size > CHUNK as u64);
+        for (blobs, at_a_time) in [(large, 1), (small, MAX_CONCURRENT)] {
+            let sends =
+                stream::iter(blobs).map(|(digest, _)| self.send_blob(layout, digest, &progress));
+            sends
+                .buffer_unordered(at_a_time)
+                .try_collect::<()>()
+                .await?;
+        }
+        if let Some(line) = progress.finish_total() {
+            progress.say(format_args!("{line}"));
+        }
+        Ok(())
+    }
+
+    async fn send_blob(
+        &self,
+        layout: &Layout,
+        digest: Digest,
+        progress: &Arc<Progress>,
+    ) -> Result<(), UploadFailure> {
+        let damaged = || LayoutError::WrongDigest(Box::new(digest));
+        let file = layout.file(LayoutName::Blob(digest))?.ok_or_else(damaged)?;
+        let request = match self.request(Method::PUT) {
+            Some(request) => request.query(&json!({ "digest": digest })),
+            None => self.mirror.request(Method::PUT, &format!("/file/{digest}")),
+        };
+        match send_file(self.mirror, request, &digest, file, progress).await {
+            Err(ClientError::Refused {
+                status: StatusCode::BAD_REQUEST,
+                ..
+            }) => Err(damaged().into()),
+            sent => Ok(sent?),
+        }
+    }
+}
+
+async fn send_file(
+    mirror: &MirrorClient,
+    request: RequestBuilder,
+    digest: &Digest,
+    file: LayoutFile,
+    progress: &Arc<Progress>,
+) -> Result<(), ClientError> {
+    let (size, name) = (file.size, digest.hex()[..12].to_owned());
+    let opened = TransferEvent::Opened {
+        at: 0,
+        size: Some(size),
+        source: None,
+    };
+    progress.on_event(&name, opened);
+    let chunks = stream::try_unfold(0, move |offset| {
+        let file = file.clone();
+        async move {
+            let chunk = Bytes::from(blocking(move || file.read(offset, CHUNK)).await?);
+            let next = offset + chunk.len() as u64;
+            Ok::<_, std::io::Error>((next > offset).then_some((chunk, next)))
+        }
+    });
+    let (counter, row) = (progress.clone(), name.clone());
+    let chunks = chunks.inspect_ok(move |chunk| {
+        counter.on_event(&row, TransferEvent::Received(chunk.len() as u64))
+    });
+    let request = request
+        .header(CONTENT_LENGTH, size)
+        .body(reqwest::Body::wrap_stream(chunks));
+    let sent = mirror.send(request).await;
+    let line = progress.finish(&name);
+    sent.map(|_| progress.log(format_args!("{line}")))
+}
