@@ -223,7 +223,7 @@ seed:
 mirror:
   # Content is kept here on the node, beside what containerd keeps.
   hostPath: /var/lib/darner
-  # Keeps that directory when the chart is uninstalled.
+  # Keeps that directory when the chart is uninstalled. Imported images stay in any case.
   keepData: false
   # Mirrors also trust the certificate authorities of their node. An init container without privileges copies them from /etc.
   nodeTrustStore: true

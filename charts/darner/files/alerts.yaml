@@ -45,6 +45,13 @@ groups:
         annotations:
           summary: The store of {{ $labels.instance }} has failed operations, or corrupt content.
           description: The disk is full or failing. The process's log names the files.
+      - alert: DarnerImportLost
+        expr: max by (image) (darner_import_at_risk{risk="lost"}) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: The imported image {{ $labels.image }} is lost.
+          description: Start the nodes that held it, or import it again.
       - alert: DarnerDatabaseFails
         expr: increase(darner_manager_database_errors_total[10m]) > 0
         for: 5m

@@ -38,6 +38,10 @@ spec:
             - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - { name: DARNER_PIECES__ADVERTISE, value: "[$(POD_IP)]:7421" }
+            {{- if not .Values.seed.persistence.enabled }}
+            # Imported images prefer seeds whose disks outlast their pods.
+            - { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
+            {{- end }}
             {{- include "darner.environment" (list . "seed") | nindent 12 }}
           ports:
             - { name: pieces, containerPort: 7421 }

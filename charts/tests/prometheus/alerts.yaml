@@ -11,6 +11,7 @@ tests:
       - { series: 'darner_upstream_requests_total{registry="r",status="5xx"}', values: "0+8x60" }
       - { series: 'darner_upstream_rate_limited_total{registry="r"}', values: "0+1x60" }
       - { series: 'darner_degraded{instance="a",part="runtime"}', values: "1x60" }
+      - { series: 'darner_import_at_risk{instance="a",image="r/app:1",risk="lost"}', values: "1x60" }
       - { series: 'darner_store_errors_total{instance="a",kind="space"}', values: "0+1x60" }
       - { series: 'darner_manager_database_errors_total{instance="m"}', values: "0+1x60" }
       - { series: 'darner_identity_certificate_expiry_timestamp_seconds{instance="a"}', values: "90000x60" }
@@ -23,6 +24,7 @@ tests:
           - { labels: '{alertname="DarnerCertificateExpires"}', value: 1 }
           - { labels: '{alertname="DarnerDatabaseFails"}', value: 1 }
           - { labels: '{alertname="DarnerDegraded"}', value: 1 }
+          - { labels: '{alertname="DarnerImportLost"}', value: 1 }
           - { labels: '{alertname="DarnerPullsFail"}', value: 1 }
           - { labels: '{alertname="DarnerRegistryFails"}', value: 1 }
           - { labels: '{alertname="DarnerRegistryLimits"}', value: 1 }
