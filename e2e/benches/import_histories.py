@@ -176,6 +176,15 @@ class History:
         for node in lost:
             self.add_node(node.settings["mirror.role"])
 
+    def step_files_deleted(self) -> None:
+        wait_until(lambda: self.site.copies(self.images()) >= 3, "three copies")
+        for node in self.random.sample(self.site.nodes, 2):
+            for digest in self.digests():
+                (node.data / "store/blobs" / digest.replace(":", "/")).unlink(missing_ok=True)
+        # Stores look for their files every ten seconds.
+        time.sleep(12)
+        wait_until(lambda: self.site.copies(self.images()) >= 3, "the deleted copies to be replaced")
+
     def step_pool_replaced(self) -> None:
         old = list(self.site.nodes)
         for node in old:

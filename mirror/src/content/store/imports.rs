@@ -14,6 +14,8 @@ use super::reserve::RoomDemand;
 use super::retention::TermClock;
 use super::{ContentStore, StoreError, StoreInner, blocking};
 
+const FILES_PER_TURN: u64 = 4096;
+
 /// The content of all imported images, held or not.
 pub(crate) type ListedBlobs = HashMap<Digest, ListedBlob>;
 
@@ -89,6 +91,7 @@ impl ContentStore {
     /// Makes a held blob irreplaceable, and copies it if only the container runtime has its file. Returns false if the store
     /// lacks the blob, or a reason to keep it.
     pub(crate) async fn keep_held(&self, blob: OfferedBlob) -> Result<bool, StoreError> {
+        self.inner.withdraw_if_missing(&blob.digest);
         if self.size_of(&blob.digest) != Some(blob.size) {
             return Ok(false);
         }
@@ -147,6 +150,30 @@ impl ContentStore {
 }
 
 impl StoreInner {
+    /// Looks for the files of some counted copies, and of all within a few turns. A copy that no client reads would
+    /// otherwise count until the next scrub.
+    pub(super) fn check_counted_files(&self, turn: u64) {
+        let ledger = self.ledger.lock();
+        let turns = 1 + ledger.counted_copies().count() as u64 / FILES_PER_TURN;
+        let due = ledger
+            .counted_copies()
+            .filter(|it| BlobKey::of(it).0 % turns == turn % turns);
+        let due = Vec::from_iter(due.copied());
+        drop(ledger);
+        due.iter()
+            .for_each(|digest| self.withdraw_if_missing(digest));
+    }
+
+    fn withdraw_if_missing(&self, digest: &Digest) {
+        let is_own = || self.ledger.lock().has_own_file(digest);
+        if is_own()
+            && let Err(error) = self.layout.blob(digest).symlink_metadata()
+            && is_own()
+        {
+            self.read_failed(digest, &error);
+        }
+    }
+
     fn copy_back(&self, digest: &Digest, size: u64) -> Result<(), StoreError> {
         let file = self.blob_file(digest);
         let file = file.map_err(|error| StoreError::io("open", &self.blob_path(digest), error))?;

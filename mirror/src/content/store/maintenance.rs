@@ -28,10 +28,13 @@ pub(super) fn start(store: &Arc<StoreInner>, stop: Receiver<()>) -> Result<(), S
 fn maintain(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     check_sizes(store, stop);
     let mut retries = HashMap::new();
-    loop {
+    for turn in 0.. {
         let more = verify_files(store, stop, &mut retries);
         match store.upgrade() {
-            Some(store) => store.tidy(),
+            Some(store) => {
+                store.tidy();
+                store.check_counted_files(turn);
+            }
             None => return,
         }
         if more {
