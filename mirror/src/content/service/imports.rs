@@ -132,7 +132,12 @@ impl ContentService {
         {
             return Some((bytes, ServedFrom::Store));
         }
-        for host in parts.swarm.find(digest).await {
+        let mut hosts = parts.swarm.find(digest).await;
+        if hosts.is_empty() {
+            // The schedulers may be down, and copies prefer the seeds.
+            hosts = parts.swarm.owners();
+        }
+        for host in hosts {
             if host.id != parts.swarm.me().id
                 && let Ok(bytes) = parts.peers.imported_manifest(&host, digest).await
             {
