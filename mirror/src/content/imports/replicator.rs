@@ -259,6 +259,16 @@ impl ImportReplicator {
     async fn hand_over(&self, left: &mut HashSet<Digest>) {
         let ImportSpreader { known, swarm, .. } = self.spreader();
         let is_held = |digest: &Digest| known.store.size_of(digest).is_some();
+        if known.lists().images().next().is_none() {
+            return;
+        }
+        let query = HolderQuery {
+            stopping: Some(swarm.me().id.to_string()),
+            ..HolderQuery::default()
+        };
+        let mut pause = PAUSES.first;
+        // The holders hear at once that this is no crash, so they wait for its copies and its room.
+        self.surveyor.survey(SurveyScope::Narrow, &query).await;
         if !known
             .lists()
             .images()
@@ -267,13 +277,6 @@ impl ImportReplicator {
         {
             return;
         }
-        let query = HolderQuery {
-            stopping: Some(swarm.me().id.to_string()),
-            ..HolderQuery::default()
-        };
-        let mut pause = PAUSES.first;
-        // The other holders hear at once that this is no crash.
-        self.surveyor.survey(SurveyScope::Narrow, &query).await;
         let mut scope = SurveyScope::Narrow;
         loop {
             self.surveyor.discover().await;
