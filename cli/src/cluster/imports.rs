@@ -125,7 +125,9 @@ impl ImportRegister {
         given: &str,
         output: &OutputFlags,
     ) -> Result<bool, ClientError> {
-        let image = with_whole_digest(given, &self.list().await?)?;
+        let mut rows = self.list().await?;
+        rows.extend(self.unconfirmed().await.into_iter().flatten());
+        let image = with_whole_digest(given, &rows)?;
         // A bare digest that is no import's may still be that of a platform, which is not removed alone.
         if matches!(image.parse(), Err(_) | Ok(ImportSelector::Manifest(_))) {
             return Ok(false);
@@ -143,6 +145,19 @@ impl ImportRegister {
         }
         print(output, &REMOVED, &removed);
         Ok(true)
+    }
+
+    /// The imports that only nodes know; `None` unless a manager shows them to this user.
+    async fn unconfirmed(&self) -> Option<Vec<ImportRow>> {
+        let Self::Manager(client) = self else {
+            return None;
+        };
+        let request = client.request(Method::POST, &format!("{API_PATH}/recover"));
+        let listed = client
+            .json(request.query(&json!({ "unverified": true, "dry_run": true })))
+            .await;
+        let RecoveredImports { items, .. } = typed(listed.ok()?).ok()?;
+        Some(items.into_iter().map(|it| it.image).collect())
     }
 
     async fn change(
