@@ -35,6 +35,10 @@ struct FileSourceLabel {
 impl FileMetrics {
     pub(super) fn new(metrics: &MetricsRegistry) -> Self {
         let new = Self::default();
+        // A family without a series is left out of the exposition.
+        new.answers
+            .get_or_create_owned(&FileOutcomeLabel { outcome: "shared" });
+        new.bytes(ServedFrom::Store);
         metrics.register(|registry| {
             registry.register(
                 "file_requests",
