@@ -8,7 +8,6 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_service::secret::Secret;
 use darner_service::telemetry::with_causes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderValue, Method};
@@ -348,19 +347,34 @@ impl Tokens {
         if let Some(name) = &service.service {
             parameters.push(("service", name.clone()));
         }
-        let request = match login {
-            Some(RegistryCredential::Identity(token)) => refresh(&service.url, &parameters, &token),
+        let request = match &login {
+            Some(RegistryCredential::Identity(token)) => post(
+                &service.url,
+                &parameters,
+                "refresh_token",
+                &[("refresh_token", token.reveal())],
+            ),
             Some(RegistryCredential::Password { username, password }) => {
                 let mut request = query(&service.url, &parameters);
-                let header = transport.basic(&username, &password)?;
+                let header = transport.basic(username, password)?;
                 request.headers_mut().insert(AUTHORIZATION, header);
                 request
             }
             Some(RegistryCredential::Bearer(_)) | None => query(&service.url, &parameters),
         };
-        let response = transport
-            .exchange(request, (UpstreamRequestKind::Token, account))
-            .await?;
+        let labels = (UpstreamRequestKind::Token, account);
+        let mut response = transport.exchange(request, labels).await?;
+        // containerd posts its passwords, so a service for it need not know `GET`.
+        if let Some(RegistryCredential::Password { username, password }) = &login
+            && matches!(response.status().as_u16(), 404 | 405)
+        {
+            let fields = [
+                ("username", username.as_str()),
+                ("password", password.reveal()),
+            ];
+            let request = post(&service.url, &parameters, "password", &fields);
+            response = Box::pin(transport.exchange(request, labels)).await?;
+        }
         if !response.status().is_success() {
             return Err(UpstreamFault::Status(response.status()));
         }
@@ -412,12 +426,17 @@ fn query(service_url: &Url, parameters: &[(&str, String)]) -> Request {
     Request::new(Method::GET, url)
 }
 
-/// An OAuth 2 token request with a refresh token.
-fn refresh(service_url: &Url, parameters: &[(&str, String)], token: &Secret) -> Request {
+/// An OAuth 2 token request.
+fn post(
+    service_url: &Url,
+    parameters: &[(&str, String)],
+    grant_type: &str,
+    login: &[(&str, &str)],
+) -> Request {
     let form = url::form_urlencoded::Serializer::new(String::new())
-        .append_pair("grant_type", "refresh_token")
+        .append_pair("grant_type", grant_type)
         .append_pair("client_id", "darner")
-        .append_pair("refresh_token", token.reveal())
+        .extend_pairs(login)
         .extend_pairs(parameters)
         .finish();
     let mut request = Request::new(Method::POST, service_url.clone());

@@ -111,6 +111,17 @@ async fn a_login_goes_to_the_token_service_of_its_own_registry_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_password_is_posted_to_a_token_service_without_get() {
+    let service = MockServer::start(|request| match request.field("password").as_deref() {
+        Some("secret") => MockResponse::new(200, r#"{"access_token":"good"}"#),
+        _ => MockResponse::refusal(405),
+    });
+    let (_fake, _, front) = with_tokens(service.url(), &["Bearer good"]).await;
+    let token = front.token(Some(PASSWORD)).await;
+    assert_eq!(front.status(Method::HEAD, TAG, &token).await, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stored_login_serves_only_the_registries_that_the_operator_names() {
     let (_fake, _, front) = with_tokens(token_service().url(), &["Bearer good"]).await;
     for (repository, status) in [
