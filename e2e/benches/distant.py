@@ -81,7 +81,8 @@ def main() -> None:
     write("cluster.key", secrets.token_hex(32)).chmod(0o600)
     rig.start_registry(5000)
     ThreadingHTTPServer.request_queue_size = 128
-    threading.Thread(target=ThreadingHTTPServer(("127.0.0.1", 5001), DistantRegistry).serve_forever, daemon=True).start()
+    server = ThreadingHTTPServer(("127.0.0.1", 5001), DistantRegistry)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
     rig.start_containerd()
     node(1, "seed")
     hosts = {"direct": REGISTRY, "first node": node(2, "mirror"), "next node": node(3, "mirror")}

@@ -168,7 +168,15 @@ impl PullsCommand {
                 let items = elements(&bypasses["items"])
                     .iter()
                     .filter(|_| output.is_text());
-                for item in items.filter(|item| text(&item["remedy"]).contains('\n')) {
+                let mut items = items
+                    .filter(|item| text(&item["remedy"]).contains('\n'))
+                    .peekable();
+                if items.peek().is_some() {
+                    print_line(
+                        "\nIf darner doctor reports a failed connection to a registry, mend that first.",
+                    );
+                }
+                for item in items {
                     print_line("");
                     print_remedy(&format!("To mirror {}, ", text(&item["registry"])), item);
                 }

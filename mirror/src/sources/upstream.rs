@@ -86,7 +86,6 @@ use crate::sources::bandwidth::Bandwidth;
 use account::PublicBlobs;
 pub use body::ByteStream;
 pub(crate) use connect::first_to_accept;
-pub use contact::ConnectProblem;
 use contact::ReportedHosts;
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;

@@ -24,7 +24,7 @@ use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::accounting::{BUSY, pulls};
 use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
 use crate::http_server::BodyOutlet;
-use crate::sources::upstream::{ConnectProblem, STALE_WARNING};
+use crate::sources::upstream::STALE_WARNING;
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
@@ -342,11 +342,11 @@ impl RegistryFront {
                 self.failed(RequestFailure::Resolve);
                 let upstream = self.upstreams.get(&repository.registry);
                 let problem = self.connect_problem(call, cause);
-                // The remedy for that is an entry in the settings, which mends no connection.
-                if upstream.is_none_or(|upstream| upstream.is_out_of_reach())
-                    && problem.as_ref().is_none_or(|problem| !problem.is_reported)
-                {
-                    call.record_problem(PullProblem::NotMirrored, &detail);
+                if upstream.is_none_or(|upstream| upstream.is_out_of_reach()) {
+                    call.record_problem(
+                        PullProblem::NotMirrored,
+                        problem.as_ref().unwrap_or(&detail),
+                    );
                 }
                 Err(call.not_held(cause, problem))
             }
@@ -358,7 +358,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         cause: FailureCause,
-    ) -> Option<ConnectProblem> {
+    ) -> Option<String> {
         if !matches!(
             cause,
             FailureCause::Unreachable | FailureCause::TimedOut | FailureCause::Pending
@@ -420,8 +420,8 @@ impl RegistryCall<'_> {
         }
     }
 
-    fn unavailable_by(&self, message: &str, problem: Option<ConnectProblem>) -> RegistryRefusal {
-        let Some(ConnectProblem { text, .. }) = problem else {
+    fn unavailable_by(&self, message: &str, problem: Option<String>) -> RegistryRefusal {
+        let Some(text) = problem else {
             return self.unavailable(message);
         };
         self.record_problem(PullProblem::Unavailable, &text);
@@ -429,11 +429,7 @@ impl RegistryCall<'_> {
     }
 
     /// The refusal in an outage. Its text does not show whether the node has private content of that name.
-    pub(super) fn not_held(
-        &self,
-        cause: FailureCause,
-        problem: Option<ConnectProblem>,
-    ) -> RegistryRefusal {
+    pub(super) fn not_held(&self, cause: FailureCause, problem: Option<String>) -> RegistryRefusal {
         let cause = match cause {
             FailureCause::Pending => FailureCause::TimedOut,
             cause => cause,

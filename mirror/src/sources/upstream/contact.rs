@@ -28,7 +28,6 @@ use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
 use super::timeouts;
 pub(super) use failure::ConnectCause;
-pub use problems::ConnectProblem;
 pub(super) use problems::ReportedHosts;
 use state::{ContactState, FailedAttempt};
 

@@ -20,21 +20,13 @@ const MAX_NAMED: usize = 3;
 #[derive(Debug, Clone, Default)]
 pub(in crate::sources::upstream) struct ReportedHosts(Arc<Mutex<VecDeque<Weak<HostContact>>>>);
 
-/// Why this node cannot connect to a registry, its token service or its storage.
-#[derive(Debug)]
-pub struct ConnectProblem {
-    /// The cause and its remedy.
-    pub text: String,
-    /// False for a name that may be a user's typing error.
-    pub is_reported: bool,
-}
-
 impl Upstreams {
     /// Notes that a client was refused because `upstream` cannot be reached. `is_real` says that the client has shown that the
-    /// registry exists. `None` if no connection has failed.
-    pub fn report_refusal(&self, upstream: &Upstream, is_real: bool) -> Option<ConnectProblem> {
+    /// registry exists. Returns the cause and its remedy; `None` if no connection has failed.
+    pub fn report_refusal(&self, upstream: &Upstream, is_real: bool) -> Option<String> {
         let contact = upstream.contacts().failing()?;
         let (cause, was_reached) = contact.failure()?;
+        // An unknown name may be a user's typing error.
         let is_reported = is_real
             || cause != ConnectCause::UnknownName
             || upstream.responded_at().is_some()
@@ -49,10 +41,7 @@ impl Upstreams {
                 reported.truncate(MAX_REPORTED);
             }
         }
-        Some(ConnectProblem {
-            text: cause.explain(contact.url.authority(), was_reached),
-            is_reported,
-        })
+        Some(cause.explain(contact.url.authority(), was_reached))
     }
 
     /// The check for the node's health.
