@@ -102,7 +102,12 @@ impl FailedNames {
         let failed = self.by_repository.get(repository).await?;
         let is_blob = matches!(target, ResolveTarget::Blob(_));
         let applies = match (&failed.error, upstream.responded_at()) {
-            (ResolveError::Unavailable(_), Some(at)) => is_blob && at <= failed.at,
+            // A registry that refuses connections may be restarting, and another attempt costs nothing.
+            (ResolveError::Unavailable(failure), Some(at)) => {
+                is_blob
+                    && at <= failed.at
+                    && (failure.cause != FailureCause::Unreachable || upstream.is_cut_off())
+            }
             // A manifest may begin a pull of its own. But the first connection is still under way, or has failed after a wait.
             (ResolveError::Unavailable(failure), None) => {
                 is_blob
