@@ -143,6 +143,8 @@ pub(crate) fn problems(
     now: i64,
 ) -> Vec<HealthProblem> {
     let mut problems = member_problems(facts);
+    // A registry that is down comes before the nodes that cannot connect to it.
+    problems.extend(registry_problems(board, now));
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
     shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
     let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
@@ -154,7 +156,6 @@ pub(crate) fn problems(
         };
         problem(Severity::Degraded, what).page(page)
     }));
-    problems.extend(registry_problems(board, now));
     let unconfirmed = some_names(api.imports.lists().differences());
     if !unconfirmed.is_empty() {
         let what = format!(

@@ -662,7 +662,7 @@ async fn watch_an_outage(
     let failing = wait::until("the registry to be named", async || {
         send_request().await.ok()?;
         let line = texts(browser, ".health").await.ok()?.concat();
-        (line.starts_with("Degraded") && line.contains(NAME)).then_some(())
+        (line.starts_with("Degraded") && line.contains(&format!("{NAME}: the last"))).then_some(())
     });
     failing.await?;
     take_screenshots(browser, "degraded").await?;

@@ -280,7 +280,9 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
             images += 1;
             let _ = client.get(&format!("team/new-{images}/manifests/1")).await;
             let (parsed, code) = status(scene).ok()?;
-            (parsed["health"] == "degraded" && code == Some(3)).then_some(parsed)
+            // The mirror may report its own failed connection sooner.
+            let is_of_registry = parsed["problems"][0]["page"] == "/upstreams";
+            (parsed["health"] == "degraded" && code == Some(3) && is_of_registry).then_some(parsed)
         });
         let problem = &named.await?["problems"][0];
         let what = problem["what"].as_str().unwrap_or_default();

@@ -7,8 +7,7 @@ use rustls::CertificateError;
 
 use crate::sources::upstream::connect::NameNotResolved;
 
-const SET_PROXY: &str =
-    "If the runtime uses a proxy, give Darner the same: HTTPS_PROXY, or the chart's proxy.https";
+const SET_PROXY: &str = "Check that it is up. If the runtime uses a proxy, give Darner the same: HTTPS_PROXY, or the chart's proxy.https";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::sources::upstream) enum ConnectCause {

@@ -18,7 +18,14 @@ const MAX_NAMED: usize = 3;
 
 /// The newest first. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub(in crate::sources::upstream) struct ReportedHosts(Arc<Mutex<VecDeque<Weak<HostContact>>>>);
+pub(in crate::sources::upstream) struct ReportedHosts(Arc<Mutex<VecDeque<ReportedHost>>>);
+
+#[derive(Debug)]
+struct ReportedHost {
+    contact: Weak<HostContact>,
+    /// With its registry, if that has another name.
+    name: String,
+}
 
 impl Upstreams {
     /// Notes that a client was refused because `upstream` cannot be reached. `is_real` says that the client has shown that the
@@ -26,6 +33,11 @@ impl Upstreams {
     pub fn report_refusal(&self, upstream: &Upstream, is_real: bool) -> Option<String> {
         let contact = upstream.contacts().failing()?;
         let (cause, was_reached) = contact.failure()?;
+        let name = match (contact.url.authority(), upstream.name().as_str()) {
+            (host, registry) if host == registry => host.to_owned(),
+            (host, registry) => format!("{host} for {registry}"),
+        };
+        let text = cause.explain(&name, was_reached);
         // An unknown name may be a user's typing error.
         let is_reported = is_real
             || cause != ConnectCause::UnknownName
@@ -36,12 +48,15 @@ impl Upstreams {
             contact.state.lock().report(Instant::now());
             contact.keep_probing();
             let (mut reported, weak) = (self.reported.0.lock(), Arc::downgrade(&contact));
-            if !reported.iter().any(|other| other.ptr_eq(&weak)) {
-                reported.push_front(weak);
+            if !reported.iter().any(|other| other.contact.ptr_eq(&weak)) {
+                reported.push_front(ReportedHost {
+                    contact: weak,
+                    name,
+                });
                 reported.truncate(MAX_REPORTED);
             }
         }
-        Some(cause.explain(contact.url.authority(), was_reached))
+        Some(text)
     }
 
     /// The check for the node's health.
@@ -54,12 +69,19 @@ impl Upstreams {
 impl ReportedHosts {
     /// One sentence and one remedy for each cause.
     fn describe(&self) -> Option<String> {
-        let mut left: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
-        left.retain(|contact| contact.state.lock().is_reported(Instant::now()));
+        let current = |host: &ReportedHost| {
+            let contact = host.contact.upgrade()?;
+            let is_reported = contact.state.lock().is_reported(Instant::now());
+            Some((
+                contact.failure().filter(|_| is_reported)?,
+                host.name.clone(),
+            ))
+        };
+        let mut left: Vec<_> = self.0.lock().iter().filter_map(current).collect();
         let mut texts = Vec::new();
-        while let Some((cause, was_reached)) = left.iter().find_map(|contact| contact.failure()) {
-            let alike = left.extract_if(.., |one| one.failure() == Some((cause, was_reached)));
-            let mut hosts: Vec<_> = alike.map(|one| one.url.authority().to_owned()).collect();
+        while let Some(&((cause, was_reached), _)) = left.first() {
+            let alike = left.extract_if(.., |(failure, _)| *failure == (cause, was_reached));
+            let mut hosts: Vec<_> = alike.map(|(_, name)| name).collect();
             hosts.sort();
             hosts.dedup();
             let hosts = match hosts.len().saturating_sub(MAX_NAMED) {
