@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::{Subcommand, ValueEnum};
-use darner_mirror::sources::upstream::credentials_warning;
+use darner_mirror_upstream::credentials_warning;
 use darner_proto::id::Role as Member;
 use darner_service::access::check_directory;
 use darner_service::config::{

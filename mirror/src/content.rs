@@ -1,7 +1,7 @@
 //! Images and files: their names, access control, and their bytes on this node.
 //!
 //! [`service`] is the way in. It uses [`names`], which finds out what anonymous clients get, [`access`], which
-//! authorises reads of private content, and [`downloads`], which brings a blob to the [`store`] once for all clients
+//! authorises reads of private content, and [`downloads`], which brings a blob to the store once for all clients
 //! that wait for it. [`sharing`] decides which other nodes get private blobs.
 
 pub mod access;
@@ -20,4 +20,3 @@ pub(crate) mod repair;
 pub(crate) mod runtime;
 pub(crate) mod service;
 pub(crate) mod sharing;
-pub mod store;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::NodeUpstreamTotals;
-use darner_mirror::sources::swarm::sessions::{SessionInput, Sessions};
+use darner_mirror_exchange::download::NodeUpstreamTotals;
+use darner_mirror_swarm::sessions::{SessionInput, Sessions};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};

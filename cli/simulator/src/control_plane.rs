@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use darner_mirror::content::downloads::state::DownloadEvent as TaskEvent;
-use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
+use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
+use darner_mirror_swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
 use darner_proto::scheduler::{NodeMessage, SchedulerMessage};

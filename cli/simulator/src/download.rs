@@ -3,10 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{
-    DownloadAction, DownloadEvent as TaskEvent, DownloadState,
-};
-use darner_mirror::sources::swarm::sessions::{SessionInput, TaskEvent as SessionTaskEvent};
+use darner_mirror_exchange::download::{DownloadAction, DownloadEvent as TaskEvent, DownloadState};
+use darner_mirror_swarm::sessions::{SessionInput, TaskEvent as SessionTaskEvent};
 use darner_proto::id::{HostId, Role};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};

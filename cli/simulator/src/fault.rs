@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::RequestEnd;
+use darner_mirror_exchange::download::RequestEnd;
 use darner_proto::id::Role;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 

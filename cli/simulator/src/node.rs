@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{DownloadState, NodeUpstreamTotals};
-use darner_mirror::sources::swarm::sessions::Sessions;
+use darner_mirror_exchange::download::{DownloadState, NodeUpstreamTotals};
+use darner_mirror_swarm::sessions::Sessions;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::Repository;

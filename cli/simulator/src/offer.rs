@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use darner_mirror::content::downloads::state::DownloadEvent as TaskEvent;
-use darner_mirror::frontends::peers::uploads::{UploadChildId, UploadEvent as Upload};
+use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
+use darner_mirror_exchange::uploads::{UploadChildId, UploadEvent as Upload};
 use darner_proto::id::Role;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::FailureKind;

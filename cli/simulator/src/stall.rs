@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::MAX_CLOCK_STEP;
+use darner_mirror_exchange::download::MAX_CLOCK_STEP;
 use darner_proto::id::Role;
 use darner_proto::pulls::WaitCause;
 

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use darner_mirror::content::downloads::state::{DownloadEvent as TaskEvent, RequestEnd};
-use darner_mirror::frontends::peers::uploads::UploadEvent as Upload;
+use darner_mirror_exchange::download::{DownloadEvent as TaskEvent, RequestEnd};
+use darner_mirror_exchange::uploads::UploadEvent as Upload;
 use darner_proto::id::HostId;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::FailureKind;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::RequestEnd;
-use darner_mirror::frontends::peers::uploads::{
+use darner_mirror_exchange::download::RequestEnd;
+use darner_mirror_exchange::uploads::{
     Holding, UploadAction, UploadChildId, UploadEvent as Upload, Uploads,
 };
 use darner_proto::peer::Priority;

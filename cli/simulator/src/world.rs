@@ -5,10 +5,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use darner_mirror::content::downloads::state::{
-    DownloadAction, DownloadEvent as TaskEvent, RequestEnd,
-};
-use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput};
+use darner_mirror_exchange::download::{DownloadAction, DownloadEvent as TaskEvent, RequestEnd};
+use darner_mirror_swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{FailureKind, NodeMessage, SchedulerMessage};
 use darner_scheduler::swarm::SessionId;

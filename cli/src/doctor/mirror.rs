@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use darner_mirror::frontends::diagnosis::{CHECK_PATH, MirrorDescription};
-use darner_mirror::sources::upstream::diagnosis::{RegistryCheck, RegistryDescription};
-use darner_mirror::sources::upstream::{Access, Upstreams};
+use darner_mirror_upstream::diagnosis::{RegistryCheck, RegistryDescription};
+use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::oci::ImageName;
 use darner_proto::pulls::TOKEN_FILE;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use darner_mirror::frontends::diagnosis::{HostSettings, MAX_CONCURRENT_CHECKS};
-use darner_mirror::sources::upstream::diagnosis::{
+use darner_mirror_upstream::diagnosis::{
     CheckFault, CheckFaultKind, RegistryCheck, RegistryDescription,
 };
 use darner_proto::name::RegistryName;
@@ -261,7 +261,7 @@ fn skewed(skew: Duration) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use darner_mirror::sources::upstream::Upstreams;
+    use darner_mirror_upstream::Upstreams;
     use darner_service::metrics::MetricsRegistry;
     use darner_service::settings;
     use darner_service::shutdown::ProcessShutdown;

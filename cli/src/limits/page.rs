@@ -4,7 +4,7 @@ use std::fmt::{Debug, Write as _};
 use std::fs;
 
 use darner_manager as manager;
-use darner_mirror::limits as mirror;
+use darner_mirror_limits as mirror;
 use darner_proto::id::Role;
 use darner_proto::{geometry, imports, oci, preheat, pulls};
 use darner_service::config;

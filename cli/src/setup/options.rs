@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use darner_mirror::sources::upstream::diagnosis::RegistryDescription;
+use darner_mirror_upstream::diagnosis::RegistryDescription;
 use darner_proto::name::RegistryName;
 
 use super::plan::{CA_FILE, Edit, OURS, TargetFile};

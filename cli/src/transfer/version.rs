@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use darner_mirror::sources::upstream::{content_range, validator};
+use darner_mirror_upstream::{content_range, validator};
 use darner_proto::digest::Digest;
 use darner_proto::file::Validator;
 use reqwest::StatusCode;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_mirror::sources::upstream::password_in;
+use darner_mirror_upstream::password_in;
 use darner_proto::oci::ImageName;
 use darner_service::printable::printable;
 use darner_service::secret::Secret;

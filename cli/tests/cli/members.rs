@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror::sources::swarm::keepers::SchedulerSelector;
-use darner_mirror::sources::swarm::sessions::{SessionInput, SessionOutput, Sessions};
+use darner_mirror_swarm::keepers::SchedulerSelector;
+use darner_mirror_swarm::sessions::{SessionInput, SessionOutput, Sessions};
 use darner_proto::digest::Digest;
 use darner_proto::gossip::{Member, MemberDetails};
 use darner_proto::id::{Host, HostId, Role};

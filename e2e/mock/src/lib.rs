@@ -10,6 +10,7 @@ mod registry;
 mod request;
 mod response;
 mod server;
+mod values;
 
 pub use fault::{InjectedFault, InjectionRule, InjectionRules};
 pub use network::is_isolated;
@@ -17,3 +18,4 @@ pub use registry::{BLOB, INDEX, MANIFEST, MockImage, MockRegistry, RegistryConte
 pub use request::MockRequest;
 pub use response::{BodyEnd, MockResponse};
 pub use server::MockServer;
+pub use values::{headers, host};

@@ -144,7 +144,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
             "service/src/directory",
             "service/src/identity",
             "service/src/listener",
-            "mirror/src/sources/swarm/link",
+            "mirror/swarm/src/link",
             "scheduler/src/driver",
             "scheduler/src/server",
             "manager/src/authority/rpc",
@@ -384,11 +384,11 @@ fn the_scanner_finds_crate_paths_and_library_names() {
     assert!(names("let x: axum::Body;", "axum"));
     assert!(!names("// axum::Body\nuse axum_extra::X;", "axum"));
     assert!(is_in(
-        Path::new("mirror/src/content/store/index.rs"),
+        Path::new("mirror/store/src/index.rs"),
         "content::store"
     ));
     assert!(is_in(
-        Path::new("mirror/src/content/store.rs"),
+        Path::new("mirror/store/src/lib.rs"),
         "content::store"
     ));
     assert!(!is_in(

@@ -24,6 +24,7 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use darner_mirror_store::{ContentStore, StoreError};
 use darner_proto::name::Repository;
 use darner_service::clock::unix_time;
 use http::HeaderValue;
@@ -31,7 +32,6 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::content::store::{ContentStore, StoreError};
 use challenges::Challenges;
 use credentials::CredentialCache;
 use grants::{GRANT_LIFETIME, GrantKey, Grants};
@@ -145,8 +145,9 @@ fn grant_lifetime(authorization: Option<&HeaderValue>) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use darner_mirror_store::StoreOptions;
+
     use super::*;
-    use crate::content::store::StoreOptions;
     use darner_service::metrics::MetricsRegistry;
 
     fn access() -> (PrivateAccess, tempfile::TempDir) {

@@ -19,7 +19,6 @@ mod relayed;
 mod restore;
 mod scope;
 pub mod shared;
-pub mod state;
 mod throttle;
 mod upstream_totals;
 mod write_queue;
@@ -31,6 +30,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_limits::bandwidth::{Bandwidth, BandwidthLimit, SharedPriority};
+use darner_mirror_store::{ContentStore, PartialContent, StoreError, StoredContent};
+use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, Role};
@@ -48,12 +53,7 @@ use tokio_util::task::TaskTracker;
 use crate::content::access::credentials::CredentialCache;
 use crate::content::blocked::Blocklist;
 use crate::content::pulls::{MeteredDownload, PullRecorder};
-use crate::content::store::{ContentStore, PartialContent, StoreError, StoredContent};
-use crate::sources::bandwidth::{Bandwidth, BandwidthLimit, SharedPriority};
-use crate::sources::relay::RelayClient;
-use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
-use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::Upstreams;
+use crate::relay::RelayClient;
 use buffers::Buffers;
 use child_hints::ChildHints;
 use driver::{DownloadContext, DownloadStart};
@@ -65,11 +65,7 @@ use relayed::RelayedDownload;
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
 use shared::{SharedDownload, SharedDownloadPhase};
-use state::DownloadEvent;
 use upstream_totals::UpstreamIntake;
-
-/// The download of content up to this size is spent in round trips; larger content keeps a link busy.
-pub const SMALL_CONTENT: u64 = 4 << 20;
 
 /// How many contents with a digest mismatch are remembered.
 const MAX_MISMATCHED: usize = 256;

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_store::{ContentStore, RepositoryRecords, StoreEvent};
+use darner_mirror_upstream::referrers_subject;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, ImageFacts, ImageKey, MAX_IMAGES, MAX_INDEXES,
@@ -33,8 +35,6 @@ use crate::content::imports::{self, KnownImports};
 use crate::content::names::MAX_MANIFEST;
 use crate::content::own_thread::on_own_thread;
 use crate::content::pulls::PullRecorder;
-use crate::content::store::{ContentStore, RepositoryRecords, StoreEvent};
-use crate::sources::upstream::referrers_subject;
 pub(crate) use manifest::HeldManifest;
 
 /// Debounces changes, so that a pull causes only a few scans.

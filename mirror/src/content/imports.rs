@@ -29,11 +29,11 @@ mod uploads;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use darner_mirror_store::{ContentStore, ListedBlob, ListedBlobs, RepositoryRecords, TagRecord};
 use darner_proto::imports::{ImportList, ImportLists, ImportedImage};
 use darner_proto::invalid::Invalid;
 use tokio::sync::{Mutex, watch};
 
-use crate::content::store::{ContentStore, ListedBlob, ListedBlobs, RepositoryRecords, TagRecord};
 pub(crate) use discovery::announced_keys;
 pub use file::{IMPORTS_FILE, ImportsFile, ImportsFileError};
 pub(crate) use replicator::ImportReplicator;

@@ -35,6 +35,9 @@ mod withdrawals;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_store::ContentStore;
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository, Tag};
@@ -57,9 +60,6 @@ use records::{Records, StalenessLimit, public_stale_for};
 use registry::RegistryChecks;
 
 use crate::content::flights::Flights;
-use crate::content::store::ContentStore;
-use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::Upstreams;
 
 /// As a size in the store.
 pub(crate) const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;

@@ -13,6 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use darner_mirror_limits::relay::{
+    MAX_BASES, MAX_LAYER, MAX_MAKERS, MAX_PATCH, MAX_PATCH_BYTES, MAX_PATCHES, MIN_LAYER,
+};
+use darner_mirror_store::{ContentStore, StoredContent};
 use darner_patch::{Blob, PatchError, SegmentStart};
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
@@ -20,11 +24,6 @@ use darner_service::shutdown::ProcessShutdown;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-
-use crate::content::store::{ContentStore, StoredContent};
-use crate::limits::relay::{
-    MAX_BASES, MAX_LAYER, MAX_MAKERS, MAX_PATCH, MAX_PATCH_BYTES, MAX_PATCHES, MIN_LAYER,
-};
 
 /// Patches that are being made, or wait for their layers or a maker.
 const MAX_PENDING: usize = 32;

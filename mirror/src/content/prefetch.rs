@@ -12,6 +12,7 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use darner_mirror_exchange::SMALL_CONTENT;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
@@ -20,7 +21,7 @@ use futures_util::future::ready;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 
-use crate::content::downloads::{ClientKind, SMALL_CONTENT};
+use crate::content::downloads::ClientKind;
 use crate::content::names::links;
 use crate::content::service::{Caller, ContentService, Descriptor};
 

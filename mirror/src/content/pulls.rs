@@ -15,6 +15,7 @@ use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_mirror_limits::records::{MAX_KEPT, MAX_LOG_LINES};
 use darner_proto::digest::Digest;
 use darner_proto::pulls::{
     HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullOutcome, PullRecord, PullsReport, WaitCause,
@@ -33,9 +34,7 @@ use metrics::PullMetrics;
 use request::OpenRequest;
 pub(crate) use request::{PullClient, PullRequest};
 use totals::NodeTotals;
-pub(crate) use waits::{Bottleneck, DownloadActivity};
-
-use crate::limits::records::{MAX_KEPT, MAX_LOG_LINES};
+pub(crate) use waits::Bottleneck;
 
 /// The name in the log filter.
 const LOG_TARGET: &str = "pull";

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use darner_mirror_store::{ContentStore, RecordsToRemove, RepositoryRecords, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::removal::Removal;
 use darner_service::directory::orders::Orders;
@@ -14,7 +15,6 @@ use darner_service::shutdown::ProcessShutdown;
 
 use crate::content::holdings::HeldManifest;
 use crate::content::names::MAX_MANIFEST;
-use crate::content::store::{ContentStore, RecordsToRemove, RepositoryRecords, StoreError};
 
 #[cfg(test)]
 mod tests;

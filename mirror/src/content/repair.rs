@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use darner_mirror_store::{ContentStore, LinkRecord, StoreEvent};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
@@ -20,7 +21,6 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::content::service::{Caller, ContentService, Descriptor, ResolveError};
-use crate::content::store::{ContentStore, LinkRecord, StoreEvent};
 
 /// The length of the repair queue; further damaged content is fetched on demand.
 const QUEUE_LENGTH: usize = 1024;

@@ -25,6 +25,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_mirror_limits::runtime::SHARE_OF_FILES;
+use darner_mirror_store::{ContentStore, RuntimeFileOutcome};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use darner_service::health::HealthPart;
@@ -37,9 +40,6 @@ use tokio::sync::Notify;
 
 use crate::content::access::links::PrivateLinks;
 use crate::content::names::public_horizon_ms;
-use crate::content::store::{ContentStore, RuntimeFileOutcome};
-use crate::limits::runtime::SHARE_OF_FILES;
-use crate::sources::upstream::Upstreams;
 use folder::{RuntimeFolder, RuntimeFolderError};
 use origins::RuntimeBlobOrigins;
 use retention::LayerRetention;

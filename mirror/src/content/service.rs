@@ -40,6 +40,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_limits::bandwidth::BandwidthLimit;
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_store::{ContentStore, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
@@ -47,7 +50,6 @@ use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::Semaphore;
 
-use crate::cache::LazyCache;
 use crate::content::access::challenges::Challenges;
 use crate::content::access::checker::AccessRequest;
 use crate::content::access::logins::ClientLogins;
@@ -56,8 +58,6 @@ use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedF
 use crate::content::imports::KnownImports;
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
-use crate::content::store::{ContentStore, StoreError};
-use crate::sources::bandwidth::BandwidthLimit;
 pub(crate) use blocks::ContentBlocked;
 use failed_names::FailedNames;
 pub(crate) use open::{ContentBody, OpenError};

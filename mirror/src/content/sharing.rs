@@ -13,6 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_store::{ContentStore, StoreEvent, StoredContent};
+use darner_mirror_swarm::SwarmKey;
+use darner_mirror_swarm::sessions::SessionInput;
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::name::{RegistryName, Repository};
@@ -20,13 +24,9 @@ use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::cache::LazyCache;
 use crate::content::access::links::{PrivateLinks, PrivateReadPermit};
 use crate::content::downloads::read::{self, ReadError};
 use crate::content::downloads::{DownloadScope, Downloads};
-use crate::content::store::{ContentStore, StoreEvent, StoredContent};
-use crate::sources::swarm::SwarmKey;
-use crate::sources::swarm::sessions::SessionInput;
 use offers::{PrivateOffer, PrivateOffers, SampleSource};
 use sample::{MIN_SHARED_SIZE, SEARCHED_START};
 

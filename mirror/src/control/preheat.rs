@@ -19,6 +19,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_limits::bandwidth::BandwidthLimit;
+use darner_mirror_upstream::Upstreams;
 use darner_proto::preheat::{
     MAX_IN_TRANSFER, Order, OrderId, OrderOutcome, OrderProgress, OrderReport, OrderStage,
     OrderTarget,
@@ -38,8 +40,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::content::service::ContentService;
 use crate::content::service::relay::RelayService;
-use crate::sources::bandwidth::BandwidthLimit;
-use crate::sources::upstream::Upstreams;
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
 /// an order is no heavier than a pull.

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use darner_mirror_limits::bandwidth::Bandwidth;
+use darner_mirror_upstream::Upstreams;
 use darner_proto::id::Role;
 use darner_proto::name::RegistryName;
 use darner_proto::rules::Rules;
@@ -15,8 +17,6 @@ use darner_service::telemetry::with_causes;
 use tokio::sync::watch;
 
 use crate::content::blocked::Blocklist;
-use crate::sources::bandwidth::Bandwidth;
-use crate::sources::upstream::Upstreams;
 
 mod destinations;
 mod merge;

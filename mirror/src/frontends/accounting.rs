@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Response, header};
+use darner_mirror_http::BodyOutlet;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RegistrySettings;
 use darner_service::traces::TraceParent;
@@ -21,7 +22,6 @@ use tokio::time::Instant;
 
 use crate::content::pulls::{Bottleneck, PullRequest};
 use crate::frontends::respond::{Reply, SOURCE, insert};
-use crate::http_server::BodyOutlet;
 use access_log::AccessLogEntry;
 use admission::Admission;
 use metrics::{RequestFailure, RequestKind, RequestMetrics};

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
+use darner_mirror_http::{BodyOutlet, Front, FrontOptions, ListenMetrics, PendingResponse};
+use darner_mirror_limits::connections;
+use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
 use darner_service::identity::local::LocalTlsServer;
 use darner_service::listener;
 use darner_service::shutdown::ProcessShutdown;
@@ -23,9 +26,6 @@ use crate::frontends::imports::{self, ImportsFront};
 use crate::frontends::models::{self, ModelsFront};
 use crate::frontends::records::{self, RecordsFront};
 use crate::frontends::registry::RegistryFront;
-use crate::http_server::{self, BodyOutlet, Front, FrontOptions, ListenMetrics, PendingResponse};
-use crate::limits::connections;
-use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
 
 /// A bound listener. Connections wait until [`ClientListener::serve`].
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl<Routes: Front> ClientListener<Routes> {
 
     /// Serves until the process drains; requests in progress continue as tasks of the process.
     pub(crate) async fn serve(self, metrics: ListenMetrics, shutdown: ProcessShutdown) {
-        http_server::accept(self.listener, Arc::new(self.routes), metrics, shutdown).await;
+        darner_mirror_http::accept(self.listener, Arc::new(self.routes), metrics, shutdown).await;
     }
 }
 

@@ -11,6 +11,8 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode};
 use axum::response::IntoResponse as _;
+use darner_mirror_upstream::diagnosis::RegistryDescription;
+use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::name::Repository;
 use darner_proto::oci::ImageName;
 use darner_service::config::{ProcessCommand, listeners};
@@ -21,8 +23,6 @@ use url::form_urlencoded;
 
 use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
-use crate::sources::upstream::diagnosis::RegistryDescription;
-use crate::sources::upstream::{Access, Upstreams};
 
 /// Returns a [`MirrorDescription`].
 pub const DESCRIPTION_PATH: &str = "/darner/settings";

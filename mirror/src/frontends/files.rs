@@ -33,6 +33,10 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use darner_mirror_http::BodyOutlet;
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::Upstreams;
+use darner_mirror_upstream::files::{Files, has_credentials};
 use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RouteTo;
@@ -41,15 +45,11 @@ use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::cache::LazyCache;
 use crate::content::downloads::ClientKind;
 use crate::content::service::files::FileVersion;
 use crate::content::service::{ContentBlocked, ContentService, Descriptor, OpenError};
 use crate::frontends::respond::conditions::wants_other_version;
 use crate::frontends::respond::{ContentCall, Reply, SOURCE, respond};
-use crate::http_server::BodyOutlet;
-use crate::sources::upstream::Upstreams;
-use crate::sources::upstream::files::{Files, has_credentials};
 use forward::{file_response_headers, remove_body_digests};
 use metrics::{FileMetrics, FileOutcome};
 

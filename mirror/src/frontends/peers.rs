@@ -13,7 +13,6 @@ mod imports;
 pub mod private;
 mod throttle;
 pub mod upload_queue;
-pub mod uploads;
 mod wanted_pieces;
 
 use std::io;
@@ -27,6 +26,13 @@ use axum::extract::{Extension, Path, RawQuery, State};
 use axum::http::{HeaderMap, Request, StatusCode, Version, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
+use darner_mirror_exchange::uploads::{Holding, UploadChildId};
+use darner_mirror_http::{BodyOutlet, FrontOptions, ListenMetrics, PendingResponse, UntilSent};
+use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
+use darner_mirror_limits::connections;
+use darner_mirror_store::{ContentStore, FileSpan, StoredContent};
+use darner_mirror_swarm::peers::{is_multiplexed, operation};
+use darner_mirror_upstream::files::Files;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::gossip::PATH;
@@ -59,17 +65,8 @@ use crate::content::downloads::shared::SharedDownload;
 use crate::content::imports::ImportReplicator;
 use crate::content::names::Resolver;
 use crate::content::service::ContentService;
-use crate::content::store::{ContentStore, FileSpan, StoredContent};
-use crate::http_server::{
-    self, BodyOutlet, FrontOptions, ListenMetrics, PendingResponse, UntilSent,
-};
-use crate::limits::connections;
-use crate::sources::bandwidth::{Bandwidth, SharedPriority};
-use crate::sources::swarm::peers::{is_multiplexed, operation};
-use crate::sources::upstream::files::Files;
 use throttle::paced;
 use upload_queue::{NotSent, UploadQueue, UploadSlot};
-use uploads::{Holding, UploadChildId};
 
 /// Longer look-ups are refused: each names one repository and one reference.
 const MAX_REQUEST: usize = 16 << 10;
@@ -217,7 +214,7 @@ impl PeerListener {
             private: self.private,
             identity: self.identity,
         };
-        http_server::accept(self.listener, Arc::new(front), metrics, shutdown).await;
+        darner_mirror_http::accept(self.listener, Arc::new(front), metrics, shutdown).await;
     }
 }
 
@@ -248,7 +245,7 @@ struct PeersFront {
     identity: ProcessIdentity,
 }
 
-impl http_server::Front for PeersFront {
+impl darner_mirror_http::Front for PeersFront {
     fn options(&self) -> FrontOptions {
         FrontOptions {
             name: "pieces",

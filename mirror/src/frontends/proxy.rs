@@ -22,6 +22,10 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode};
+use darner_mirror_http::{BodyOutlet, FrontOptions, KeptOpen, ListenMetrics, PendingResponse};
+use darner_mirror_limits::connections;
+use darner_mirror_upstream::Upstreams;
+use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
 use darner_service::listener;
 use darner_service::settings::{self, RouteTo};
 use darner_service::shutdown::ProcessShutdown;
@@ -35,12 +39,6 @@ use url::Url;
 
 use crate::frontends::files::{FileFront, FileRefusal, FileRequest};
 use crate::frontends::registry::RegistryFront;
-use crate::http_server::{
-    self, BodyOutlet, FrontOptions, KeptOpen, ListenMetrics, PendingResponse,
-};
-use crate::limits::connections;
-use crate::sources::upstream::Upstreams;
-use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
 
 /// For the response to CONNECT, and for the TLS handshake after it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,11 +113,11 @@ impl ForwardProxyListener {
 
     pub async fn serve(self, metrics: ListenMetrics) {
         let shutdown = self.front.shutdown.clone();
-        http_server::accept(self.listener, self.front, metrics, shutdown).await;
+        darner_mirror_http::accept(self.listener, self.front, metrics, shutdown).await;
     }
 }
 
-impl http_server::Front for ProxyFront {
+impl darner_mirror_http::Front for ProxyFront {
     fn options(&self) -> FrontOptions {
         FrontOptions {
             name: "proxy",
@@ -144,7 +142,7 @@ impl http_server::Front for ProxyFront {
     }
 }
 
-impl http_server::Front for InterceptedFront {
+impl darner_mirror_http::Front for InterceptedFront {
     fn options(&self) -> FrontOptions {
         FrontOptions {
             name: "proxy_tls",
@@ -257,7 +255,7 @@ impl ProxyFront {
             match timeout(ANSWER_TIMEOUT, handshake).await {
                 Ok(Ok(stream)) => {
                     let within = Arc::new(InterceptedFront { front, base });
-                    http_server::serve_within(stream, within, shutdown).await;
+                    darner_mirror_http::serve_within(stream, within, shutdown).await;
                 }
                 Ok(Err(error)) => {
                     tracing::debug!(%error, "a client does not accept the proxy's certificate")

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Response, StatusCode, header};
+use darner_mirror_http::ClientAddress;
+use darner_mirror_limits::records::MAX_DISK_ITEMS;
 use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, TOKEN_FILE};
 use darner_service::settings::Settings;
 use tokio::sync::Mutex;
@@ -20,8 +22,6 @@ use crate::content::holdings::StoreScanner;
 use crate::content::pulls::PullRecorder;
 use crate::frontends::files::FileRefusal;
 use crate::frontends::files::local::has_local_host_header;
-use crate::http_server::ClientAddress;
-use crate::limits::records::MAX_DISK_ITEMS;
 
 #[derive(Debug)]
 pub(crate) struct RecordsFront {

@@ -26,6 +26,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::name::RegistryName;
 use darner_service::settings;
 use darner_service::shutdown::ProcessShutdown;
@@ -35,8 +37,6 @@ use crate::content::prefetch::Prefetcher;
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::accounting::admission::Admission;
-use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::Upstreams;
 use lists::PublicListCache;
 use logins::Logins;
 use referrers::held::SeenReferrers;

@@ -8,12 +8,12 @@ use std::ops::Range;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use darner_mirror_http::BodyOutlet;
 use tokio::time::Instant;
 
 use crate::content::downloads::{ClientKind, ServedFrom};
 use crate::content::pulls::PullRequest;
 use crate::content::service::{ContentBody, ContentService, Descriptor, OpenError};
-use crate::http_server::BodyOutlet;
 use multipart::Multipart;
 use range::{WantedRange, wanted};
 

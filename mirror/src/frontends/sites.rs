@@ -7,6 +7,8 @@ use axum::Json;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
+use darner_mirror_http::{BodyOutlet, Front, FrontOptions, PendingResponse};
+use darner_mirror_limits::relay::MAX_CONNECTIONS;
 use darner_service::identity::{ProcessIdentity, TlsSessionId};
 use darner_service::metrics::MetricsRegistry;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
@@ -17,9 +19,7 @@ use tokio::time::timeout;
 use crate::content::service::ContentBody;
 use crate::content::service::relay::{RelayAnswer, RelayService};
 use crate::frontends::respond;
-use crate::http_server::{BodyOutlet, Front, FrontOptions, PendingResponse};
-use crate::limits::relay::MAX_CONNECTIONS;
-use crate::sources::relay::{MAX_MESSAGE, PATH, RelayRequest};
+use crate::relay::{MAX_MESSAGE, PATH, RelayRequest};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

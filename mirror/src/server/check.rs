@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use darner_mirror_store::ContentStore;
 use darner_service::access::check_directory;
 use darner_service::config::StartFault;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
@@ -12,7 +13,6 @@ use darner_service::shutdown::ProcessShutdown;
 
 use super::{options, upstreams};
 use crate::content::runtime::folder::RuntimeFolder;
-use crate::content::store::ContentStore;
 use crate::frontends::proxy::check_authority;
 
 /// The problems in this host's files and directories with which [`super::MirrorServer::bind`] would fail.

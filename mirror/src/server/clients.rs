@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_http::ListenMetrics;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::local::{DIRECTORY, LocalTlsServer};
 use darner_service::metrics::MetricsRegistry;
@@ -23,7 +24,6 @@ use crate::frontends::models::ModelsFront;
 use crate::frontends::proxy::ForwardProxyListener;
 use crate::frontends::records::{OperatorToken, RecordsFront};
 use crate::frontends::registry::{ClusterHandles, RegistryError, RegistryFront};
-use crate::http_server::ListenMetrics;
 
 #[derive(Debug)]
 pub(super) struct ClientListeners {

@@ -4,6 +4,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_store::{ContentStore, StoreEvent};
+use darner_mirror_swarm::sessions::SessionInput;
+use darner_mirror_swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
 use darner_proto::gossip::MemberDetails;
 use darner_proto::id::{DEFAULT_WEIGHT, Host, WEIGHT_LABEL, repository_key};
 use darner_proto::piece_map::PieceSigner;
@@ -20,11 +23,8 @@ use tokio::sync::broadcast::error::RecvError;
 use super::MirrorStartError;
 use crate::content::imports::{KnownImports, announced_keys};
 use crate::content::sharing::offers::PrivateOffers;
-use crate::content::store::{ContentStore, StoreEvent};
 use crate::control::figures;
 use crate::frontends::peers::PiecesMetrics;
-use crate::sources::swarm::sessions::SessionInput;
-use crate::sources::swarm::{InventoryCallbacks, Schedulers, SwarmHandle};
 
 pub(super) async fn host(
     settings: &Settings,

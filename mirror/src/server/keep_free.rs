@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use darner_mirror_store::{BESIDE_WORKLOADS, is_same_file_system};
 use darner_proto::id::Role;
 use darner_service::settings::Settings;
-
-use crate::content::store::{BESIDE_WORKLOADS, is_same_file_system};
 
 /// On the kubelet's file system: its directory on a node, and a file that it mounts into each container.
 const KUBELET_PATHS: [&str; 2] = ["/var/lib/kubelet", "/dev/termination-log"];

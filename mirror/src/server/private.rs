@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use darner_mirror_store::ContentStore;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
@@ -14,7 +15,6 @@ use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
 use crate::content::service::PrivateContent;
 use crate::content::sharing::PrivateSharing;
 use crate::content::sharing::offers::PrivateOffers;
-use crate::content::store::ContentStore;
 use crate::server::{MirrorStartError, open_at, options};
 
 impl PrivateContent {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_mirror_http::ListenMetrics;
 use darner_proto::id::Role;
 use darner_service::health::ProcessHealth;
 use darner_service::identity::ProcessIdentity;
@@ -18,8 +19,7 @@ use crate::content::patches::Patches;
 use crate::content::service::ContentService;
 use crate::content::service::relay::RelayService;
 use crate::frontends::sites::SitesFront;
-use crate::http_server::{self, ListenMetrics};
-use crate::sources::relay::RelayClient;
+use crate::relay::RelayClient;
 
 #[derive(Debug)]
 pub(super) struct RelayListener {
@@ -57,7 +57,7 @@ impl RelayListener {
 
     pub(super) fn serve(self, metrics: &ListenMetrics, shutdown: &ProcessShutdown) {
         let front = Arc::new(self.front);
-        shutdown.spawn(http_server::accept(
+        shutdown.spawn(darner_mirror_http::accept(
             self.listener,
             front,
             metrics.clone(),

@@ -7,6 +7,10 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use darner_mirror_store::LinkRecord;
+use darner_mirror_upstream::{
+    Relayed, Upstream, UpstreamError, content_length, content_range, is_web_page,
+};
 use darner_proto::digest::Digest;
 use darner_proto::peer::FailureCause;
 use darner_service::clock::now_ms;
@@ -17,10 +21,6 @@ use super::checker::{AccessChecker, AccessRequest, GrantedContent, KnownContent,
 use super::credentials::CheckedBytes;
 use super::links::LinkEvidence;
 use crate::content::sharing::sample::{self, MIN_SHARED_SIZE, SEARCHED_START};
-use crate::content::store::LinkRecord;
-use crate::sources::upstream::{
-    Relayed, Upstream, UpstreamError, content_length, content_range, is_web_page,
-};
 
 /// How often a check waits for the end of a short rate limit.
 const MAX_LIMIT_WAITS: usize = 3;

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_store::LinkRecord;
+use darner_mirror_upstream::{Relay, Relayed, UpstreamError, UpstreamRefusal, Upstreams};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -22,11 +25,8 @@ use tokio::time::Instant;
 
 use super::grants::{GrantKey, OutageRequest};
 use super::{PrivateAccess, grant_lifetime};
-use crate::cache::LazyCache;
 use crate::content::flights::Flights;
 use crate::content::names::{MAX_STALE_AGE, digest_of};
-use crate::content::store::LinkRecord;
-use crate::sources::upstream::{Relay, Relayed, UpstreamError, UpstreamRefusal, Upstreams};
 
 /// The limit on remembered sizes. A blob without one costs a second request.
 const MAX_LISTED: u64 = 20_000;

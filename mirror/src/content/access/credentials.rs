@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_limits::cache::LazyCache;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::cache::LazyCache;
 
 /// How long the credentials for a repository or file are kept after they were last accepted or used: a
 /// download may take longer than the grant under which it started, and upstream checks the

@@ -16,12 +16,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use darner_mirror_store::{ContentStore, LinkRecord, RecordsToRemove, RuntimeFileOutcome};
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::log_store_failure;
-use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, RuntimeFileOutcome};
 
 /// Clones share the links.
 #[derive(Debug, Clone)]
@@ -206,10 +206,10 @@ impl Drop for PrivateReadPermit {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use darner_mirror_store::StoreOptions;
     use darner_service::metrics::MetricsRegistry;
 
     use super::*;
-    use crate::content::store::StoreOptions;
 
     fn links() -> (PrivateLinks, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
@@ -305,6 +305,6 @@ mod tests {
         assert!(links.add(&other, &digest, &link, LinkEvidence::Word));
         assert!(links.open(&alices, &digest).is_none());
         let restarted = links.store.begin(&digest, link.size).await.unwrap();
-        assert!(restarted.restored().await.0.is_empty());
+        assert!(restarted.unchecked().is_empty() && restarted.held().is_empty());
     }
 }

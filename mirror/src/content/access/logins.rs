@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::{LoginFailure, RegistryAccount, Upstream};
 use darner_proto::name::Repository;
 use darner_service::shutdown::ProcessShutdown;
 use http::HeaderValue;
 use tokio::time::{Instant, timeout_at};
 
 use super::grants::{GRANT_LIFETIME, GrantKey, OUTAGE_GRANT_LIFETIME};
-use crate::cache::LazyCache;
 use crate::content::flights::Flights;
-use crate::sources::upstream::{LoginFailure, RegistryAccount, Upstream};
 
 const MAX_SESSION_BYTES: u64 = 16 << 20;
 const MAX_REPOSITORIES: u64 = 10_000;

@@ -5,6 +5,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_store::{LinkRecord, RecordsToRemove, TagRecord};
+use darner_mirror_upstream::{MAX_MANIFEST, Upstream, content_length};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -18,8 +20,6 @@ use super::log_store_failure;
 use crate::content::downloads::ServedFrom;
 use crate::content::names::{digest_of, links};
 use crate::content::service::ManifestBytes;
-use crate::content::store::{LinkRecord, RecordsToRemove, TagRecord};
-use crate::sources::upstream::{MAX_MANIFEST, Upstream, content_length};
 
 /// A relayed manifest is in memory already, and only a bandwidth limit delays it.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -25,7 +25,7 @@ const MAX_LARGE_MEMORY: u64 = 6 * MAX_PIECE_LENGTH;
 
 // A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for at
 // least one piece of the largest size.
-const _: () = assert!(2 * crate::content::store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_MEMORY);
+const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_MEMORY);
 
 /// The process's buffers. Clones share them.
 #[derive(Debug, Clone)]
@@ -172,11 +172,11 @@ mod tests {
     use std::convert::Infallible;
     use std::time::Duration;
 
+    use darner_mirror_store::{ContentStore, StoreOptions};
     use darner_proto::digest::Digest;
     use darner_proto::piece_map::{self, PieceRun};
 
     use super::*;
-    use crate::content::store::{ContentStore, StoreOptions};
 
     fn units(buffers: &Buffers) -> usize {
         buffers.0.units.available_permits() + buffers.0.large_units.available_permits()

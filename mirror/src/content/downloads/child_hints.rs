@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::state::DownloadEvent;
+use darner_mirror_exchange::download::DownloadEvent;
 
 /// Streams repeat their demand every second, and a download remembers it for two.
 const RENEW_WANTED_AFTER: Duration = Duration::from_millis(250);

@@ -5,6 +5,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_mirror_exchange::download::DownloadActivity;
+use darner_mirror_exchange::download::{DownloadAction, DownloadEvent, DownloadState, Leeway};
+use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
+use darner_mirror_store::{ContentStore, StoreError};
+use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::name::{RegistryName, Repository};
@@ -24,16 +31,10 @@ use super::metrics::DownloadMetrics;
 use super::priority::ClientActivity;
 use super::relayed::RelayedDownload;
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::state::{DownloadAction, DownloadEvent, DownloadState, Leeway};
 use super::upstream_totals::UpstreamIntake;
 use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
-use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
-use crate::content::store::{ContentStore, StoreError};
-use crate::sources::bandwidth::{Bandwidth, SharedPriority};
-use crate::sources::swarm::sessions::{SessionInput, TaskEvent};
-use crate::sources::swarm::{Peers, SwarmHandle};
-use crate::sources::upstream::Upstreams;
+use crate::content::pulls::{Bottleneck, MeteredDownload};
 
 /// The resolution of a download's timers.
 const TICK: Duration = Duration::from_millis(100);
@@ -205,7 +206,7 @@ impl RunningTime {
 
     fn now(&mut self) -> Duration {
         let before = std::mem::replace(&mut self.read_at, Instant::now());
-        self.now += (self.read_at - before).min(super::state::MAX_CLOCK_STEP);
+        self.now += (self.read_at - before).min(darner_mirror_exchange::download::MAX_CLOCK_STEP);
         self.now
     }
 }
@@ -684,7 +685,8 @@ fn cancel<K: std::hash::Hash + Eq>(tokens: &mut HashMap<K, CancellationToken>, k
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::RequestEnd;
+    use darner_mirror_exchange::download::RequestEnd;
+
     use super::super::tests::downloads;
     use super::*;
 

@@ -6,6 +6,9 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darner_mirror_exchange::download::{DownloadEvent, RequestEnd};
+use darner_mirror_swarm::PeerError;
+use darner_mirror_swarm::peers::PieceBody;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Host;
 use darner_proto::peer::{Priority, ReaderReport};
@@ -17,11 +20,8 @@ use tokio::time::Instant;
 
 use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
 use super::parent::{FetchError, MinThroughputGuard, ParentClient, failure_of};
-use super::state::{DownloadEvent, RequestEnd};
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, source_of};
-use crate::sources::swarm::PeerError;
-use crate::sources::swarm::peers::PieceBody;
 
 /// Signatures verified per event, about 1 ms of work, so that the first requests need not wait for all of them.
 const VERIFY_BATCH: usize = 16;

@@ -10,13 +10,13 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_store::{FileSpan, MAX_SPAN, ReadablePiece};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
-use super::state::DownloadEvent;
 use super::{ClientKind, DownloadError, ServedFrom};
-use crate::content::store::{FileSpan, MAX_SPAN, ReadablePiece};
 
 /// Bytes withheld until the whole digest has matched, so that a client may see a broken connection but never a complete
 /// wrong blob. Readers of archives and lazily pulled layers need not wait: a range that starts within these bytes is
@@ -95,7 +95,7 @@ impl Drop for Cursor {
 /// What is available at an offset.
 enum NextReadable {
     Written(Range<u64>, ServedFrom),
-    Stored(crate::content::store::StoredContent),
+    Stored(darner_mirror_store::StoredContent),
     NotYet {
         moving: bool,
         /// The bytes are sent only after the whole digest has matched.

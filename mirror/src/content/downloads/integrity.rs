@@ -10,13 +10,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use darner_mirror_store::{FileSpan, MAX_SPAN, StoreError, StoredContent};
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_map::PieceHash;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::{ClientKind, Downloads};
-use crate::content::store::{FileSpan, MAX_SPAN, StoreError, StoredContent};
 use piece_maps::PieceMapRebuilds;
 use unchecked::UncheckedPieces;
 

@@ -4,6 +4,8 @@
 use std::ops::Range;
 
 use bytes::BufMut;
+use darner_mirror_swarm::peers::PieceBody;
+use darner_mirror_swarm::{PeerError, Peers};
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, TaskId};
@@ -16,8 +18,6 @@ use futures_util::stream::BoxStream;
 use tokio::time::{Instant, timeout_at};
 
 use super::write_queue::PieceWriteError;
-use crate::sources::swarm::peers::PieceBody;
-use crate::sources::swarm::{PeerError, Peers};
 
 /// A parent that sends less than this within [`timeouts::PIECE_PROGRESS`] is slow: one at 1 KiB/s must not hold a pull up. A parent that
 /// is limited to 128 KiB/s still passes with eight uploads at once.

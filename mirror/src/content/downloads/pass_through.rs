@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use darner_mirror_exchange::download::DownloadActivity;
+use darner_mirror_swarm::peers::PieceBody;
+use darner_mirror_swarm::{ClusterWait, PeerError, Peers, SwarmHandle};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::{Geometry, MAX_PIECE_LENGTH};
@@ -30,9 +33,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentClient};
 use super::{DownloadScope, Downloads, ServedFrom, source_of};
-use crate::content::pulls::{Bottleneck, DownloadActivity, MeteredDownload};
-use crate::sources::swarm::peers::PieceBody;
-use crate::sources::swarm::{ClusterWait, PeerError, Peers, SwarmHandle};
+use crate::content::pulls::{Bottleneck, MeteredDownload};
 pub(crate) use watch::ClusterWatch;
 
 /// Concurrent pass-through transfers; more are queued. Each holds a few pieces in memory while its client reads
@@ -432,8 +433,9 @@ async fn request_piece(
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::host;
+
     use super::*;
-    use crate::sources::swarm::testing::host;
 
     #[test]
     fn holders_are_tried_first_and_seeds_before_mirrors() {

@@ -7,11 +7,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use darner_mirror_exchange::SMALL_CONTENT;
+use darner_mirror_exchange::download::Leeway;
 use darner_proto::peer::Priority;
 use parking_lot::Mutex;
-
-use super::SMALL_CONTENT;
-use super::state::Leeway;
 
 /// A download renews its need at every tick. This bridges the ticks, and the gap between two layers of a pull.
 const AWAITED_FOR: Duration = Duration::from_millis(250);

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_upstream::Upstreams;
+use darner_mirror_upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind, parts};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
@@ -26,12 +29,9 @@ use super::DownloadFailure;
 use super::buffers::Buffer;
 use super::driver::DownloadContext;
 use super::relayed::{RelayedOpening, RelayedRead};
-use super::state::DownloadEvent;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::Bottleneck;
-use crate::sources::upstream::Upstreams;
-use crate::sources::upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind, parts};
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use darner_mirror_store::StoredContent;
+use darner_mirror_swarm::SwarmKey;
+use darner_mirror_upstream::BlobBody;
 use darner_patch::SegmentHeader;
 use darner_proto::name::Repository;
 use futures_util::future::{BoxFuture, pending};
@@ -21,12 +24,9 @@ use super::DownloadScope;
 use super::driver::DownloadContext;
 use crate::content::patches::{StoredBlob, earlier_layers};
 use crate::content::sharing::key_of_stored;
-use crate::content::store::StoredContent;
-use crate::sources::relay::{
+use crate::relay::{
     MAX_PATCH_WAIT, PatchOffer, RelayBody, RelayClient, RelayError, RelayRequest, RelayRequestKind,
 };
-use crate::sources::swarm::SwarmKey;
-use crate::sources::upstream::BlobBody;
 
 /// How often a body looks whether the link has been measured, or the relay may be asked again.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);

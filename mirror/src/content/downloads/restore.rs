@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
+use darner_mirror_exchange::download::DownloadEvent;
 use darner_proto::piece_set::PieceSet;
 use darner_proto::pulls::ByteSource;
 
 use super::driver::DownloadContext;
-use super::state::DownloadEvent;
 
 /// Goes through `pieces` in order, and jumps to where a client begins to read.
 pub(super) async fn restore(context: Arc<DownloadContext>, mut pieces: PieceSet) {

@@ -1,9 +1,8 @@
 //! With which other nodes a download exchanges pieces.
 
+use darner_mirror_swarm::{Peers, SwarmKey};
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
-
-use crate::sources::swarm::{Peers, SwarmKey};
 
 #[derive(Debug, Clone)]
 pub enum DownloadScope {

@@ -9,6 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use darner_mirror_exchange::download::SourceFailure;
+use darner_mirror_store::{PartialContent, StoredContent};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
@@ -17,10 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::ServedFrom;
-use super::state::SourceFailure;
 use super::throttle::DownloadThrottle;
 use crate::content::pulls::DownloadMeter;
-use crate::content::store::{PartialContent, StoredContent};
 
 /// The shared progress of one download.
 #[derive(Debug)]

@@ -1,14 +1,14 @@
 //! When downloads start.
 
+use darner_mirror_store::StoreOptions;
+use darner_mirror_swarm::{InventoryCallbacks, Schedulers};
+use darner_mock::host;
 use darner_proto::id::Role;
 use darner_service::directory::ClusterView;
 use darner_service::identity::ProcessIdentity;
 use darner_service::metrics::MetricsRegistry;
 
 use super::*;
-use crate::content::store::StoreOptions;
-use crate::sources::swarm::testing::host;
-use crate::sources::swarm::{InventoryCallbacks, Schedulers};
 
 /// The downloads of a node without peers, with a 1 GiB store.
 pub(super) fn downloads(directory: &std::path::Path) -> Downloads {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use super::state::NodeUpstreamTotals;
+use darner_mirror_exchange::download::NodeUpstreamTotals;
 
 /// The node's upstream counters. Clones share them.
 #[derive(Debug, Clone, Default)]

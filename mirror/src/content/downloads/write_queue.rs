@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use darner_mirror_exchange::download::DownloadEvent;
 use darner_proto::piece_map::PieceRun;
 use darner_proto::pulls::ByteSource;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::driver::DownloadContext;
-use super::state::DownloadEvent;
 use crate::content::pulls::{Bottleneck, DownloadMeter};
 
 /// The most bytes that may be queued for writing.

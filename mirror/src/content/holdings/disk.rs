@@ -3,14 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
+use darner_mirror_store::BlobOnDisk;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::HeldImage;
 use darner_proto::hub::REGISTRY;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{DiskItem, DiskItemKind, DiskUsage, bounded_text, display_name};
 use darner_service::directory::holdings::HoldingsSnapshot;
-
-use crate::content::store::BlobOnDisk;
 
 /// By digest, and whether they are in the private store.
 pub(super) type BlobsOnDisk = BTreeMap<(Digest, bool), BlobOnDisk>;

@@ -1,12 +1,11 @@
 //! A store with a few texts in it, for tests of code that scans held content.
 
 use bytes::Bytes;
+use darner_mirror_store::{ContentStore, StoreOptions};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_service::metrics::MetricsRegistry;
 use serde_json::json;
-
-use crate::content::store::{ContentStore, StoreOptions};
 
 pub(crate) struct Fixture {
     pub(crate) store: ContentStore,

@@ -1,9 +1,9 @@
+use darner_mirror_store::{LinkRecord, TagRecord};
 use darner_proto::name::Repository;
 use serde_json::json;
 
 use super::testing::{Fixture, entry, fixture, repository_named};
 use super::*;
-use crate::content::store::{LinkRecord, TagRecord};
 
 impl Fixture {
     /// Stores a manifest as the resolver does.

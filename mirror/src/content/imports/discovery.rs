@@ -2,13 +2,13 @@
 //!
 //! A scheduler names only a few holders of a key. So each node also announces the key of one part of its group.
 
+use darner_mirror_swarm::SwarmHandle;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId};
 use darner_proto::rendezvous;
 use futures_util::future::join_all;
 
 use super::KnownImports;
-use crate::sources::swarm::SwarmHandle;
 
 /// An answer with this many nodes may be incomplete.
 const FULL_ANSWER: usize = 8;

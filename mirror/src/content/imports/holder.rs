@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use darner_mirror_store::{OfferedBlob, StoreError, footprint};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::imports::MAX_CONTENTS;
@@ -24,7 +25,6 @@ use super::KnownImports;
 use super::placement::HolderKind;
 use crate::content::downloads::DownloadDependencies;
 use crate::content::service::files::PUT_STALL_TIMEOUT;
-use crate::content::store::{OfferedBlob, StoreError, footprint};
 
 /// The memory for the pieces of arriving copies. A copy takes one piece at a time.
 const MAX_BUFFERED: usize = 32 << 20;

@@ -9,13 +9,12 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use darner_mirror_store::footprint;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::imports::holders::{BlobKey, HolderStanding};
 use darner_proto::imports::{ImportCopies, ImportLists, ImportedContent, ImportedImage};
 use darner_proto::rendezvous;
-
-use crate::content::store::footprint;
 
 /// A seed and a mirror may share a machine, so two copies could be lost at once.
 const WANTED_COPIES: usize = 3;

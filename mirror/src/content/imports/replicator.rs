@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_swarm::sessions::SessionInput;
 use darner_proto::digest::Digest;
 use darner_proto::imports::holders::{HolderQuery, HolderStanding};
 use darner_proto::imports::{CountedImports, ImportCopies, ImportLists, some_names};
@@ -23,7 +24,6 @@ use super::transfers::CopyTransfers;
 use super::{ImportSpreader, announced_keys};
 use crate::content::downloads::Downloads;
 use crate::content::own_thread::on_own_thread;
-use crate::sources::swarm::sessions::SessionInput;
 
 /// The pauses between rounds, which are short after a change.
 const PAUSES: Pauses = Pauses::new(Duration::from_millis(250), Duration::from_secs(5));

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use darner_mirror_swarm::{PeerError, Peers, SwarmHandle};
 use darner_proto::id::{Host, Role};
 use darner_proto::imports::{ImportExchange, ImportLists, ImportSender};
 use darner_service::backoff::Pauses;
@@ -15,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::KnownImports;
-use crate::sources::swarm::{PeerError, Peers, SwarmHandle};
 
 /// The pauses between exchanges, which repair what either side has missed: changes are sent at once. They are short after a
 /// start or a failure.

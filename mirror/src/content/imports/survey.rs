@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_swarm::PeerError;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::imports::holders::{BlobKey, HolderQuery, HolderReport, HolderStanding};
@@ -15,7 +16,6 @@ use super::ImportSpreader;
 use super::discovery::{NodeGroup, position};
 use super::holder::ImportHolder;
 use super::placement::{ClusterSurvey, HolderKind, SurveyedNode};
-use crate::sources::swarm::PeerError;
 
 const MAX_SURVEYED: usize = 256;
 const MAX_CONCURRENT_QUERIES: usize = 32;

@@ -7,6 +7,8 @@ use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
+use darner_mirror_limits::bandwidth::{BandwidthLimit, SharedPriority};
+use darner_mirror_store::{OfferedBlob, StoredContent};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, HostId};
 use darner_proto::imports::holders::CopyAnswer;
@@ -21,8 +23,6 @@ use super::placement::{CopyTask, HolderKind};
 use super::survey::ImportSurveyor;
 use crate::content::downloads::{Downloads, OpenedContent};
 use crate::content::service::files::replicas::replicate_to;
-use crate::content::store::{OfferedBlob, StoredContent};
-use crate::sources::bandwidth::{BandwidthLimit, SharedPriority};
 
 const MAX_RUNNING: usize = 12;
 const CHUNK: u64 = 256 << 10;

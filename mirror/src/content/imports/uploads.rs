@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use darner_mirror_store::{OfferedBlob, footprint};
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::imports::ImportedImage;
@@ -19,7 +20,6 @@ use super::holder::CopyBytes;
 use super::placement::{HolderKind, SurveyedNode, copied_contents};
 use super::survey::{ImportSurveyor, SurveyScope};
 use crate::content::service::files::PUT_STALL_TIMEOUT;
-use crate::content::store::{OfferedBlob, footprint};
 
 const MAX_CONCURRENT_CLAIMS: usize = 16;
 

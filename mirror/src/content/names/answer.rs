@@ -1,6 +1,7 @@
 //! The result of a look-up, and its conversion to and from the reply between nodes.
 
 use bytes::Bytes;
+use darner_mirror_upstream::{UpstreamRefusal, declared_media_type};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::name::Reference;
@@ -8,7 +9,6 @@ use darner_proto::peer::{FailureCause, LookupFailure, ResolveReply, ResolveTarge
 
 use super::{MAX_MANIFEST, freshness};
 use crate::content::downloads::ServedFrom;
-use crate::sources::upstream::{UpstreamRefusal, declared_media_type};
 
 /// What a name means, and whether anyone may read it.
 #[derive(Debug, Clone)]
@@ -195,8 +195,9 @@ pub(super) fn accept(
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::host;
+
     use super::*;
-    use crate::sources::swarm::testing::host;
 
     fn reply(content: &[u8], size: u64) -> ResolveReply {
         ResolveReply::Found(Resolved {

@@ -6,13 +6,13 @@
 //! | a manifest by digest | `GET`, as runtimes send it; `HEAD` if it is held and the registry counts `GET` against a quota |
 //! | a blob | `HEAD`; then `GET` for a byte if that is refused, or a node holds the blob for another repository |
 
+use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::digest::Digest;
 use darner_proto::name::Reference;
 use darner_proto::peer::{LookupFailure, ResolveTarget};
 use http::StatusCode;
 
 use super::answer::{PublicContent, RefusalKind};
-use crate::sources::upstream::UpstreamRefusal;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum CheckMethod {

@@ -1,9 +1,8 @@
 //! The records of what a manifest refers to.
 
+use darner_mirror_store::LinkRecord;
 use darner_proto::digest::Digest;
 use darner_proto::oci::{DescriptorKind, Manifest};
-
-use crate::content::store::LinkRecord;
 
 /// The blobs and manifests that the manifest in `bytes` refers to. Empty if it cannot be parsed: their sizes are then
 /// requested one by one.

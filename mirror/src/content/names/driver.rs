@@ -1,5 +1,6 @@
 //! Carries out the actions of one [`Lookup`], and waits for their events.
 
+use darner_mirror_swarm::{ClusterService, ClusterWait};
 use darner_proto::id::Role;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
@@ -12,7 +13,6 @@ use tokio::time::{Instant, sleep_until};
 use super::answer::{LookupAnswer, digest_of};
 use super::lookup::{Lookup, LookupAction, LookupEvent, LookupPlan};
 use super::{Asker, Resolver};
-use crate::sources::swarm::{ClusterService, ClusterWait};
 
 impl Resolver {
     pub(super) async fn search(

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_upstream::declared_media_type;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::{ImageName, Manifest};
@@ -11,7 +12,6 @@ use darner_proto::peer::ResolveTarget;
 use tokio::time::sleep;
 
 use super::{Asker, LookupAnswer, Resolver, children};
-use crate::sources::upstream::declared_media_type;
 
 /// How often, and at what interval, an owner is asked whether it has fetched a manifest from this node.
 const HOLD_TRIES: u32 = 10;

@@ -9,13 +9,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use darner_mirror_swarm::ClusterWait;
 use darner_proto::id::Host;
 use darner_proto::peer::{FailureCause, LookupFailure};
 use darner_proto::timeouts;
 
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
 use super::check::CheckMethod;
-use crate::sources::swarm::ClusterWait;
 
 /// What a look-up is for. Times count from its beginning.
 #[derive(Debug, Clone)]

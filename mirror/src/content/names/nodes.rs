@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use darner_mirror_swarm::{Peers, SwarmHandle};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role, repository_key};
 use darner_proto::name::{Reference, Repository};
@@ -19,7 +20,6 @@ use super::outage_probe::OutageProbe;
 use super::records::{Records, StalenessLimit};
 use super::{freshness, owners};
 use crate::content::downloads::ServedFrom;
-use crate::sources::swarm::{Peers, SwarmHandle};
 
 /// Clones share the state.
 #[derive(Debug, Clone)]

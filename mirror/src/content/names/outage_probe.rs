@@ -7,13 +7,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_limits::cache::LazyCache;
 use darner_proto::name::{RegistryName, Repository};
 use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
 use super::freshness;
 use super::records::{Records, public_stale_for};
-use crate::cache::LazyCache;
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -3,13 +3,13 @@
 //! Any node may answer for a digest, since the bytes can be verified. A tag cannot be verified, so only seeds are asked
 //! for tags; without seeds each node asks upstream itself.
 
+use darner_mirror_swarm::MAX_OWNERS;
 use darner_proto::id::{Host, HostId, Role, repository_key};
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
 use darner_proto::rendezvous;
 
 use super::answer::digest_of;
-use crate::sources::swarm::MAX_OWNERS;
 
 /// Holders of records that are asked while upstream is out of reach.
 const MAX_HOLDERS: usize = 4;
@@ -56,11 +56,10 @@ pub(super) fn holders(of_content: Vec<Host>, of_records: Vec<Host>, me: &HostId)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sources::swarm::testing;
     use proptest::prelude::*;
 
     fn host(name: &str) -> Host {
-        testing::host(name, Role::Seed)
+        darner_mock::host(name, Role::Seed)
     }
 
     fn tag() -> ResolveTarget {

@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
+use darner_mirror_swarm::SwarmHandle;
+use darner_mirror_upstream::{Upstream, Upstreams, declared_media_type};
 use darner_proto::digest::Digest;
 use darner_proto::id::repository_key;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
@@ -18,12 +22,8 @@ use tokio::time::Instant;
 use super::answer::PublicContent;
 use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordAge, RecordFreshness};
 use super::{MAX_MANIFEST, children};
-use crate::cache::LazyCache;
 use crate::content::access::grants::GRANT_LIFETIME;
 use crate::content::downloads::ServedFrom;
-use crate::content::store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
-use crate::sources::swarm::SwarmHandle;
-use crate::sources::upstream::{Upstream, Upstreams, declared_media_type};
 
 /// The limit on remembered times of records from the future.
 const MAX_FUTURE_TIMES: u64 = 10_000;

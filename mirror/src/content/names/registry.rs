@@ -5,6 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::{
+    Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, UpstreamRefusal,
+    declared_media_type,
+};
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::name::{Reference, Repository};
@@ -19,13 +24,8 @@ use super::check::{CheckMethod, CheckResult, CheckStep, RegistryCheck, StepOutco
 use super::coalescing::{self, EarlierAnswers, UPSTREAM_PACING};
 use super::nodes::OtherNodes;
 use super::records::{Records, StalenessLimit};
-use crate::cache::LazyCache;
 use crate::content::downloads::ServedFrom;
 use crate::content::flights::Flights;
-use crate::sources::upstream::{
-    Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, UpstreamRefusal,
-    declared_media_type,
-};
 
 /// How long upstream's "not found" for kept content is cached; the registry's `tag_ttl` applies if it is shorter.
 const NOT_FOUND_TTL: Duration = Duration::from_secs(10);

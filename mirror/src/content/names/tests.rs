@@ -17,6 +17,8 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
+use darner_mirror_store::StoreOptions;
+use darner_mirror_swarm::{InventoryCallbacks, Schedulers};
 use darner_mock::{MANIFEST, MockRegistry};
 use darner_proto::id::{Host, Role};
 use darner_proto::name::{Reference, Repository};
@@ -34,8 +36,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::*;
-use crate::content::store::StoreOptions;
-use crate::sources::swarm::{InventoryCallbacks, Schedulers};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -417,7 +417,7 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
     let image = fake.image("a", 1000);
     let older = ResolverTestNode::start("older", &fake, MINUTE, &[]).await;
     found(older.tag("a", "v1").await);
-    let old_record = crate::content::store::TagRecord {
+    let old_record = darner_mirror_store::TagRecord {
         digest: image.manifest,
         checked_ms: now_ms() - 7_200_000,
     };
@@ -528,7 +528,7 @@ async fn records_from_the_future_are_replaced() {
     node.store
         .set_public(&repository_named("a"), ahead)
         .unwrap();
-    let record = crate::content::store::TagRecord {
+    let record = darner_mirror_store::TagRecord {
         digest: image.manifest,
         checked_ms: ahead,
     };

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use darner_mirror_exchange::download::DownloadActivity;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
@@ -17,7 +18,7 @@ use darner_proto::pulls::{ByteSource, SourceBytes, WaitCause, bounded_text};
 use parking_lot::Mutex;
 use url::{Position, Url};
 
-use super::waits::{Bottleneck, DownloadActivity, DownloadClock, NamedWaits};
+use super::waits::{Bottleneck, DownloadClock, NamedWaits};
 use super::{PullRecorder, micros};
 
 /// Meters of ended downloads that are kept, and names of files.

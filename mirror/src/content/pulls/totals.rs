@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
+use darner_mirror_limits::records::MAX_ENTRIES;
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::pulls::{ProblemTotal, PullKind, PullProblem, SourceBytes, TrafficTotal};
 
 use super::grouping::EndedPull;
-use crate::limits::records::MAX_ENTRIES;
 
 /// A repository, and whether it is private.
 type TrafficName = (Repository, bool);

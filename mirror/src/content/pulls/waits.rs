@@ -3,6 +3,7 @@
 //! A node whose parents have nothing new waits for whatever the node that reads upstream waits for. That node's report
 //! travels in availability frames. It may arrive only with the first piece, so time is booked when a wait ends.
 
+use darner_mirror_exchange::download::DownloadActivity;
 use darner_proto::pulls::{WaitCause, WaitTimes};
 use darner_proto::timeouts;
 
@@ -47,35 +48,6 @@ impl Bottleneck {
             Self::Disk => (WaitCause::Disk, ""),
             Self::Client => (WaitCause::Client, ""),
         }
-    }
-}
-
-/// What a download does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum DownloadActivity {
-    /// No parent has a piece that it lacks.
-    #[default]
-    Starved,
-    Fetching,
-    ReadingUpstream,
-    /// It yields to downloads that clients wait for.
-    Paused,
-    /// The same, with pieces that it is to read upstream.
-    ReadPaused,
-    /// It reads on when its children have caught up.
-    AwaitingChildren,
-    /// It checks the pieces that an earlier process wrote.
-    Restoring,
-    Verifying,
-}
-
-impl DownloadActivity {
-    /// Whether other nodes wait for pieces that only this node will have.
-    pub(crate) fn is_reader(self) -> bool {
-        matches!(
-            self,
-            Self::ReadingUpstream | Self::ReadPaused | Self::AwaitingChildren | Self::Restoring
-        )
     }
 }
 

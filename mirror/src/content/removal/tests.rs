@@ -1,8 +1,8 @@
+use darner_mirror_store::{LinkRecord, TagRecord};
 use serde_json::json;
 
 use super::*;
 use crate::content::holdings::testing::{Fixture, digest, entry, fixture, repository_named};
-use crate::content::store::{LinkRecord, TagRecord};
 
 fn image(layers: &[&str]) -> String {
     let layers: Vec<_> = layers.iter().map(|layer| entry(layer)).collect();

@@ -5,11 +5,10 @@
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
+use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::oci::ImageName;
-
-use crate::content::store::ContentStore;
 
 /// In the data directory: what `darner setup runtime-images` has found in the runtime's labels.
 const LABELS: &str = "runtime-images";

@@ -1,12 +1,12 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use darner_mirror_store::{LinkRecord, PassedBlob, StoreOptions};
 use darner_proto::name::Repository;
 use darner_service::clock::now_ms;
 use darner_service::metrics::MetricsRegistry;
 
 use super::*;
-use crate::content::store::{LinkRecord, PassedBlob, StoreOptions};
 
 const REPOSITORY: &str = "r.example/team/app";
 

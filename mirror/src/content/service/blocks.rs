@@ -1,5 +1,7 @@
 //! Checks content against the operator's [blocks](crate::content::blocked).
 
+use darner_mirror_upstream::hub::request::{self, ModelObject};
+use darner_mirror_upstream::hub::{COMMIT, LINKED_ETAG};
 use darner_proto::digest::Digest;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::{Reference, Repository};
@@ -8,8 +10,6 @@ use percent_encoding::percent_decode_str;
 use url::Url;
 
 use super::{ContentService, Descriptor};
-use crate::sources::upstream::hub::request::{self, ModelObject};
-use crate::sources::upstream::hub::{COMMIT, LINKED_ETAG};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the rules of this cluster block this content")]

@@ -5,13 +5,13 @@
 
 use std::time::{Duration, Instant};
 
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::Upstream;
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 
 use super::ResolveError;
-use crate::cache::LazyCache;
 use crate::content::names::digest_of;
-use crate::sources::upstream::Upstream;
 
 /// A longer pull costs one more look-up in each such period.
 const FAILURE_TTL: Duration = Duration::from_secs(60);

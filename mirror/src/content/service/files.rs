@@ -7,6 +7,7 @@ mod writer;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_store::{RetentionTerm, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MAX_SIZE;
 use darner_proto::id::Host;
@@ -14,7 +15,6 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{ContentBlocked, ContentService, Descriptor};
-use crate::content::store::{RetentionTerm, StoreError};
 pub(crate) use replicas::MAX_REPLICAS;
 use replicas::TooFewReplicas;
 pub(crate) use version::FileVersion;

@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 
+use darner_mirror_store::PassedBlob;
 use darner_proto::scheduler::WantedNodes;
 use darner_proto::timeouts;
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
@@ -16,7 +17,6 @@ use super::open::ContentBody;
 use super::pass_through::{self, FirstFromPeers, PassThroughStream};
 use super::{ContentService, Descriptor};
 use crate::content::downloads::{ClientKind, ServedFrom};
-use crate::content::store::PassedBlob;
 
 impl ContentService {
     fn may_need_no_copy(&self, blob: &Descriptor) -> bool {

@@ -1,8 +1,9 @@
 //! A registry may answer, and redirect its layers to a storage host that no node can reach. Each download would then try seeds and
 //! mirrors in turn. So after one such failure, layers that no node holds are refused at once.
 
+use darner_mirror_upstream::Upstream;
+
 use super::{ContentService, Descriptor};
-use crate::sources::upstream::Upstream;
 
 impl ContentService {
     /// Whether the public blob must be refused. One refused blob at a time is fetched in the background, since a seed may have got

@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_store::FileSpan;
 use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
@@ -26,7 +27,6 @@ use crate::content::downloads::integrity::StoredReader;
 use crate::content::downloads::{
     ClientKind, DownloadError, DownloadFailure, DownloadFollower, OpenedContent, ServedFrom,
 };
-use crate::content::store::FileSpan;
 
 /// How long ranges are refused after wrong bytes. Programs that download in parts retry within minutes.
 const REFUSE_PARTS_FOR: Duration = Duration::from_secs(10 * 60);

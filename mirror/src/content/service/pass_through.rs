@@ -10,6 +10,8 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
+use darner_mirror_exchange::download::DownloadActivity;
+use darner_mirror_swarm::ClusterWait;
 use darner_proto::digest::{Digest, Hasher};
 use darner_proto::file::ContentOrigin;
 use darner_proto::piece_map::PieceRun;
@@ -19,8 +21,7 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use crate::content::downloads::follower::HELD_BACK;
 use crate::content::downloads::pass_through::{ClusterWatch, PassThroughSources, PeerPassThrough};
 use crate::content::downloads::{DownloadScope, Downloads, ServedFrom, read};
-use crate::content::pulls::{DownloadActivity, MeteredDownload};
-use crate::sources::swarm::ClusterWait;
+use crate::content::pulls::MeteredDownload;
 
 /// Streams ranges one after another.
 pub(super) struct PassThroughStream {

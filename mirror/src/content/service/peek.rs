@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_exchange::SMALL_CONTENT;
+use darner_mirror_limits::cache::LazyCache;
 use darner_proto::digest::{Digest, Hasher};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
@@ -17,8 +19,7 @@ use tokio::time::{Instant, sleep};
 
 use super::pass_through::PassThroughStream;
 use super::{ContentBody, ContentService, Descriptor, OpenError};
-use crate::cache::LazyCache;
-use crate::content::downloads::{ClientKind, SMALL_CONTENT, ServedFrom};
+use crate::content::downloads::{ClientKind, ServedFrom};
 
 /// A peek is at most 1/N of the content away from one of its ends, within these bounds. The header of a GGUF file has a
 /// vocabulary of several MiB, which clients read range by range.

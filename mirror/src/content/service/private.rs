@@ -1,5 +1,6 @@
 //! The parts that serve private content, and what the service does with them for other nodes.
 
+use darner_mirror_swarm::SwarmKey;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::ResolveTarget;
@@ -8,7 +9,6 @@ use super::{Caller, ContentService, Descriptor};
 use crate::content::access::checker::AccessChecker;
 use crate::content::downloads::{DownloadScope, Downloads};
 use crate::content::sharing::PrivateSharing;
-use crate::sources::swarm::SwarmKey;
 
 /// Clones share the state.
 #[derive(Debug, Clone)]

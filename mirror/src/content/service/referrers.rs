@@ -1,6 +1,7 @@
 //! The lists of referrers that the cluster holds: those of imported images, and the last public ones.
 
 use bytes::Bytes;
+use darner_mirror_upstream::referrers_tag;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::media_type::OCI_INDEX;
@@ -10,7 +11,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Caller, ContentService, ResolveError};
 use crate::content::names::Asker;
-use crate::sources::upstream::referrers_tag;
 
 impl ContentService {
     /// The index of what was imported with `subject`; `None` if that is not imported.

@@ -4,6 +4,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use darner_mirror_limits::relay::{MAX_LAYER, MIN_LAYER};
+use darner_mirror_store::StoredContent;
+use darner_mirror_swarm::Prover;
 use darner_proto::digest::Digest;
 use darner_proto::peer::ResolveTarget;
 use darner_service::identity::TlsSessionId;
@@ -14,12 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Caller, ContentBody, ContentService, Descriptor};
 use crate::content::downloads::{ClientKind, DownloadScope, OpenedContent};
 use crate::content::patches::{PatchKey, PatchState, Patches, earlier_layers};
-use crate::content::store::StoredContent;
-use crate::limits::relay::{MAX_LAYER, MIN_LAYER};
-use crate::sources::relay::{
-    ANSWER_WITHIN, MAX_PATCH_WAIT, PatchOffer, RelayRequest, RelayRequestKind,
-};
-use crate::sources::swarm::Prover;
+use crate::relay::{ANSWER_WITHIN, MAX_PATCH_WAIT, PatchOffer, RelayRequest, RelayRequestKind};
 
 /// Clones share the state.
 #[derive(Debug, Clone)]

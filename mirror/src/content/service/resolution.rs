@@ -15,6 +15,7 @@
 //! [`Resolution::decide`] reads like the sequence of requests. It stops at the first answer that it lacks, and the driver
 //! supplies that one. No answer is needed twice, so a request takes at most the steps of [`Need`].
 
+use darner_mirror_upstream::{LoginFailure, UpstreamRefusal};
 use darner_proto::digest::Digest;
 use darner_proto::oci::manifest_digest;
 use darner_proto::peer::FailureCause;
@@ -24,7 +25,6 @@ use super::ResolveError;
 use crate::content::access::checker::{GrantedContent, OwnAnswer};
 use crate::content::access::is_basic;
 use crate::content::names::{LookupAnswer, PublicContent, RefusalKind};
-use crate::sources::upstream::{LoginFailure, UpstreamRefusal};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum ClientView {

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use darner_mirror_upstream::UpstreamRefusal;
+use darner_mirror_upstream::hub::listing::present_name;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
@@ -22,8 +24,6 @@ use super::{ContentService, Descriptor, Freshness, ManifestBytes};
 use crate::content::access::checker::{GrantedContent, OwnAnswer};
 use crate::content::access::logins::ClientLogin;
 use crate::content::names::{LookupAnswer, PublicContent, digest_of};
-use crate::sources::upstream::UpstreamRefusal;
-use crate::sources::upstream::hub::listing::present_name;
 
 /// No client waits for the operator's requests, so registries get more time.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);

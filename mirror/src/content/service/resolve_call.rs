@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use darner_mirror_upstream::{LoginFailure, MANIFEST_TYPES, Upstream};
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
@@ -20,7 +21,6 @@ use crate::content::access::checker::{AccessChecker, AccessRequest, GrantedConte
 use crate::content::access::is_basic;
 use crate::content::access::logins::{ClientLogin, LoginOutcome};
 use crate::content::names::{Asker, LookupAnswer, RefusalKind, digest_of};
-use crate::sources::upstream::{LoginFailure, MANIFEST_TYPES, Upstream};
 
 /// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
 const PING_AFTER: Duration = Duration::from_secs(1);

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use darner_mirror_upstream::UpstreamError;
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::Platform;
 use darner_proto::preheat::OrderOutcome;
@@ -10,7 +11,6 @@ use http::StatusCode;
 use httpdate::fmt_http_date;
 
 use crate::content::service::{ContentBlocked, FetchError, ResolveError};
-use crate::sources::upstream::UpstreamError;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PreheatError {

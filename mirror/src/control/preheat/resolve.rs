@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
+use darner_mirror_limits::bandwidth::BandwidthLimit;
+use darner_mirror_upstream::hub::listing::{HubEntry, HubListing};
 use darner_proto::digest::Digest;
 use darner_proto::file::FileUrl;
 use darner_proto::hub::Revision;
@@ -18,8 +20,6 @@ use super::Preheater;
 use super::failure::PreheatError;
 use crate::content::service::files::FileVersion;
 use crate::content::service::{Caller, ContentService, Descriptor, Freshness};
-use crate::sources::bandwidth::BandwidthLimit;
-use crate::sources::upstream::hub::listing::{HubEntry, HubListing};
 
 #[derive(Debug, Default)]
 pub(super) struct PreheatContent {

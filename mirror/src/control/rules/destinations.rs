@@ -1,8 +1,7 @@
 //! Where a node sends clients' credentials, so that its log can name each change. Pure.
 
+use darner_mirror_upstream::UpstreamSetup;
 use darner_proto::pattern::RegistryPattern;
-
-use crate::sources::upstream::UpstreamSetup;
 
 /// The registries whose credentials go elsewhere with the setups `after`, each with its old and its new destination.
 pub(super) fn changes<'a>(

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use darner_mirror_upstream::UpstreamSetup;
 use darner_proto::id::Role;
 use darner_proto::pattern::RegistryPattern;
 use darner_proto::rules::{LimitRules, Rules, UpstreamRule};
 use darner_service::config::{default_connections, is_given, known_url};
 use darner_service::settings::{LimitsSettings, UpstreamSettings};
-
-use crate::sources::upstream::UpstreamSetup;
 
 /// The registries in the order of precedence: those in the node's settings, those in the rules, and
 /// the built-in ones.

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
+use darner_mirror_http::ClientAddress;
 use tokio::time::Instant;
 
 use crate::content::downloads::ServedFrom;
-use crate::http_server::ClientAddress;
 
 /// The name in the log filter.
 const TARGET: &str = "access";

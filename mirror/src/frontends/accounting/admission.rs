@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
+use darner_mirror_limits::requests::MAX_QUEUED;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
-
-use crate::limits::requests::MAX_QUEUED;
 
 /// First come, first served.
 #[derive(Debug)]

@@ -7,13 +7,13 @@ use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes};
 use axum::http::Response;
+use darner_mirror_http::{BodyOutlet, UntilSent};
 use http_body::{Body as _, Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::access_log::AccessLogEntry;
 use super::metrics::{RequestFailure, RequestMetrics};
-use crate::http_server::{BodyOutlet, UntilSent};
 
 /// Smaller responses need no permit: even one for each connection takes little memory.
 const SMALL: u64 = 16 << 10;

@@ -7,11 +7,11 @@ use std::task::{Context, Poll};
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Response, StatusCode, header};
+use darner_mirror_http::ClientAddress;
 use darner_proto::pulls::{PullKind, PullProblem};
 use http_body::{Frame, SizeHint};
 
 use crate::content::pulls::{Bottleneck, PullClient, PullRequest};
-use crate::http_server::ClientAddress;
 
 /// The client of a request for something in `repository`. Clients differ by address and product.
 pub(crate) fn client(request: &Parts, repository: impl Hash) -> PullClient<'_, impl Hash> {

@@ -2,6 +2,8 @@
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
+use darner_mirror_http::BodyOutlet;
+use darner_mirror_store::StoreError;
 use darner_proto::digest::Digest;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout};
@@ -9,9 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::{FileFront, FileRefusal, content_call};
 use crate::content::service::OpenError;
 use crate::content::service::files::{PUT_STALL_TIMEOUT, PutError, PutOptions, ResolveFileError};
-use crate::content::store::StoreError;
 use crate::frontends::respond::{insert, respond};
-use crate::http_server::BodyOutlet;
 
 #[derive(Debug)]
 pub(super) struct ByDigest<'a> {

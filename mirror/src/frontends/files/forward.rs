@@ -118,8 +118,9 @@ pub(super) fn remove_body_digests(headers: &mut HeaderMap) {
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::headers;
+
     use super::*;
-    use crate::sources::upstream::headers;
 
     #[test]
     fn hop_by_hop_headers_are_removed() {

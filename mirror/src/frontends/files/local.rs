@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use darner_mirror_http::BodyOutlet;
+use darner_mirror_store::MAX_TERM_SECONDS;
 use darner_proto::digest::Digest;
 use darner_service::settings::RouteTo;
 use http::uri::Authority;
@@ -25,8 +27,6 @@ use url::{Host, Url};
 use super::by_digest::ByDigest;
 use super::{FileFront, FileRefusal, FileRequest};
 use crate::content::service::files::{MAX_REPLICAS, PutOptions};
-use crate::content::store::MAX_TERM_SECONDS;
-use crate::http_server::BodyOutlet;
 
 /// Header with the full URL of a file.
 pub const URL: &str = "darner-url";

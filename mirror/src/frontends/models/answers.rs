@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use darner_mirror_upstream::hub::listing::{HubEntry, HubFile, HubListing, SIBLINGS, joined};
+use darner_mirror_upstream::hub::{COMMIT, LINKED_ETAG};
 use darner_proto::hub::DEFAULT;
 use futures_util::stream;
 use serde_json::{Map, Value, json};
 
 use super::lists::EntryFilter;
-use crate::sources::upstream::hub::listing::{HubEntry, HubFile, HubListing, SIBLINGS, joined};
-use crate::sources::upstream::hub::{COMMIT, LINKED_ETAG};
 
 pub(super) const ERROR: HeaderName = HeaderName::from_static("x-error-code");
 pub(super) const MESSAGE: HeaderName = HeaderName::from_static("x-error-message");

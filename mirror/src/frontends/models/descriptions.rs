@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{Response, StatusCode};
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::gzip::unpacked;
+use darner_mirror_upstream::hub::MAX_DOCUMENT;
+use darner_mirror_upstream::hub::api_waits::credentials;
+use darner_mirror_upstream::hub::request::ModelRequest;
 use darner_proto::digest::Digest;
 use serde::Deserialize;
 
 use super::ModelCall;
-use crate::cache::LazyCache;
 use crate::content::service::Freshness;
-use crate::sources::upstream::gzip::unpacked;
-use crate::sources::upstream::hub::MAX_DOCUMENT;
-use crate::sources::upstream::hub::api_waits::credentials;
-use crate::sources::upstream::hub::request::ModelRequest;
 
 const MAX_CACHED_BYTES: u64 = 8 << 20;
 /// The age up to which the counts are served.

@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::hub::request::{ModelObject, ModelRequest};
+use darner_mirror_upstream::hub::{COMMIT, MAX_DOCUMENT, is_unavailable};
 use darner_proto::hub::Revision;
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
@@ -19,12 +22,9 @@ use tokio::time::timeout;
 use super::descriptions::CommitJson;
 use super::lists::KnownRevision;
 use super::{ModelCall, NotShared, answers, repository_key};
-use crate::cache::LazyCache;
 use crate::content::names::MAX_STALE_AGE;
 use crate::content::service::Freshness;
 use crate::frontends::files::FileRequest;
-use crate::sources::upstream::hub::request::{ModelObject, ModelRequest};
-use crate::sources::upstream::hub::{COMMIT, MAX_DOCUMENT, is_unavailable};
 
 /// How long a client waits for the hub if a manifest can answer in its place.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -190,8 +190,9 @@ impl ModelCall<'_> {
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::headers;
+
     use super::*;
-    use crate::sources::upstream::headers;
 
     #[test]
     fn only_failures_and_rate_limits_make_the_hub_unavailable() {

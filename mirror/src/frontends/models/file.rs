@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
+use darner_mirror_upstream::files::FILE_HEADERS_TIMEOUT;
+use darner_mirror_upstream::hub::listing::HubFile;
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
 use darner_proto::peer::ResolveTarget;
@@ -25,8 +27,6 @@ use crate::content::service::{Descriptor, OpenError, ResolveError};
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::files::{FileRefusal, FileRequest};
 use crate::frontends::respond::{ContentCall, Reply, conditions, respond};
-use crate::sources::upstream::files::FILE_HEADERS_TIMEOUT;
-use crate::sources::upstream::hub::listing::HubFile;
 
 /// `huggingface_hub` reads larger files only by Xet, the hub's own transfer protocol.
 const MAX_PYTHON_DOWNLOAD: u64 = 50_000_000_000;

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderValue;
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::hub::listing::{HubEntry, HubListing, HubPart, TAG};
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
 use darner_proto::name::{Reference, Repository};
@@ -11,9 +13,7 @@ use darner_proto::peer::ResolveTarget;
 use futures_util::FutureExt as _;
 
 use super::{ModelCall, NotShared, caller};
-use crate::cache::LazyCache;
 use crate::content::service::{Descriptor, ResolveError};
-use crate::sources::upstream::hub::listing::{HubEntry, HubListing, HubPart, TAG};
 
 /// Files of a commit never change, but access to them is checked again after this time.
 const MANIFEST_CACHE_TTL: Duration = Duration::from_secs(300);

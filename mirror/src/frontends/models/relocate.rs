@@ -73,8 +73,9 @@ pub(super) fn error_code(headers: &mut HeaderMap, status: StatusCode, path: &str
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::headers;
+
     use super::*;
-    use crate::sources::upstream::headers;
 
     #[test]
     fn hub_links_are_rewritten_and_storage_links_are_not() {

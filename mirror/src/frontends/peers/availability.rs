@@ -8,6 +8,8 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_mirror_exchange::uploads::{Holding, UploadChildId};
+use darner_mirror_swarm::peers::encode_frame;
 use darner_proto::digest::Digest;
 use darner_proto::file::{ContentOrigin, FILE_URL, FILE_VALIDATOR, FileLocation, Validator};
 use darner_proto::geometry::MAX_SIZE;
@@ -21,12 +23,10 @@ use darner_proto::timeouts;
 use tokio::sync::watch;
 
 use super::upload_queue::ContentFollower;
-use super::uploads::{Holding, UploadChildId};
 use super::{PeerServerState, PieceRefusal, child, complete_content};
 use crate::content::downloads::OpenedContent;
 use crate::content::downloads::shared::{SharedDownload, SharedDownloadPhase};
 use crate::content::names::{Asker, LookupAnswer};
-use crate::sources::swarm::peers::encode_frame;
 
 /// Signed runs in one frame, and their hashes. Both together stay below the longest frame.
 const RUNS_PER_FRAME: usize = 1024;

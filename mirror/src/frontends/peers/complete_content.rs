@@ -5,6 +5,8 @@ use std::io;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
+use darner_mirror_store::StoredContent;
+use darner_mirror_swarm::peers::encode_frame;
 use darner_proto::geometry::Geometry;
 use darner_proto::peer::{Availability, ReaderReport};
 use darner_proto::piece_map::PieceRun;
@@ -14,8 +16,6 @@ use tokio::time::timeout;
 
 use super::PeerServerState;
 use super::availability::runs_in_frame;
-use crate::content::store::StoredContent;
-use crate::sources::swarm::peers::encode_frame;
 
 pub(super) fn frames(serving: &PeerServerState, content: StoredContent) -> Body {
     let downloads = serving.downloads.clone();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use darner_mirror_store::{MAX_TERM_SECONDS, OfferedBlob, RetentionTerm, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::HELD_BYTES;
@@ -12,7 +13,6 @@ use darner_proto::peer::HELD_BYTES;
 use super::availability::{parse_size, value};
 use super::{PeerServerState, PieceRefusal};
 use crate::content::downloads::OpenedContent;
-use crate::content::store::{MAX_TERM_SECONDS, OfferedBlob, RetentionTerm, StoreError};
 
 /// Downloads for such requests at the same time, in addition to those for clients.
 pub const MAX_HOLDS: usize = 16;

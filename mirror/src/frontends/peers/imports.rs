@@ -5,6 +5,8 @@ use std::io;
 use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, RawQuery, State};
+use darner_mirror_limits::bandwidth::SharedPriority;
+use darner_mirror_store::OfferedBlob;
 use darner_proto::digest::Digest;
 use darner_proto::imports::holders::{self, CopyAnswer, HolderReport};
 use darner_proto::imports::{ImportExchange, MAX_EXCHANGE};
@@ -16,8 +18,6 @@ use tokio::time::timeout;
 use super::availability::{parse_size, value};
 use super::{PeerServerState, PieceRefusal, REQUEST_TIMEOUT};
 use crate::content::names::MAX_MANIFEST;
-use crate::content::store::OfferedBlob;
-use crate::sources::bandwidth::SharedPriority;
 
 /// `POST /imports`: one step of the exchange of lists.
 pub(super) async fn exchange(

@@ -5,6 +5,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, Uri};
 use axum::response::{IntoResponse as _, Response};
+use darner_mirror_swarm::{Prover, SwarmKey};
 use darner_proto::digest::Digest;
 use darner_proto::file::FILE_URL;
 use darner_proto::id::{Role, TaskId};
@@ -16,7 +17,6 @@ use tower::ServiceExt as _;
 use super::{PeerServerState, PieceRefusal, availability, piece_routes};
 use crate::content::service::PrivateContent;
 use crate::content::sharing::{PrivateSharing, SharedBlob};
-use crate::sources::swarm::{Prover, SwarmKey};
 
 #[derive(Debug)]
 pub struct PrivatePieces {

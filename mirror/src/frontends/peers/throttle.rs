@@ -2,11 +2,10 @@
 
 use std::io;
 
+use darner_mirror_limits::bandwidth::BandwidthLimit;
+use darner_mirror_store::{FileSpan, MAX_SPAN};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
-
-use crate::content::store::{FileSpan, MAX_SPAN};
-use crate::sources::bandwidth::BandwidthLimit;
 
 /// The same bytes at the speed that `limit` allows, split so that other uploads get their share.
 pub(super) fn paced(
@@ -33,8 +32,9 @@ pub(super) fn paced(
 mod tests {
     use std::time::{Duration, Instant};
 
+    use darner_mirror_store::{ContentStore, StoreOptions};
+
     use super::*;
-    use crate::content::store::{ContentStore, StoreOptions};
     use bytes::Bytes;
     use darner_proto::digest::Digest;
     use darner_service::metrics::MetricsRegistry;

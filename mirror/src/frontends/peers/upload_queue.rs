@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use darner_mirror_exchange::uploads::{Holding, UploadAction, UploadChildId, UploadEvent, Uploads};
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Priority;
@@ -13,8 +14,6 @@ use darner_proto::piece_set::PieceSet;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
-
-use super::uploads::{Holding, UploadAction, UploadChildId, UploadEvent, Uploads};
 
 /// The timer runs at least this often.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_limits::cache::LazyCache;
 use darner_service::pem;
 use darner_service::settings::ProxyAuthority;
 use darner_service::text_file::TextFileError;
@@ -16,8 +17,6 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio_rustls::TlsAcceptor;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
-
-use crate::cache::LazyCache;
 
 /// Host names with cached certificates; issuing one takes a millisecond.
 const MAX_CACHED_CERTIFICATES: u64 = 1024;

@@ -5,14 +5,13 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use darner_mirror_upstream::first_to_accept;
 use darner_service::shutdown::ProcessShutdown;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
-
-use crate::sources::upstream::first_to_accept;
 
 /// Leaves time to look up the name before the client's request for the tunnel times out.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);

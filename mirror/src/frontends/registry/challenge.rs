@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Response, StatusCode, Version, header};
+use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::id::parse_address;
 use darner_proto::name::RegistryName;
 use darner_proto::timeouts;
@@ -21,7 +22,6 @@ use super::logins::{SentLogin, TOKEN_PATH};
 use super::refusal::RegistryRefusal;
 use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::UpstreamRefusal;
 
 const SERVICE: &str = "darner";
 /// A reverse proxy sends one of these, or speaks HTTP/1.0 as nginx does.

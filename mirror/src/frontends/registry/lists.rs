@@ -5,6 +5,9 @@
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::gzip::unpacked;
+use darner_mirror_upstream::{Relayed, RelayedList, STALE_WARNING, Upstream};
 use darner_proto::name::Repository;
 use futures_util::StreamExt as _;
 use serde_json::Value;
@@ -14,10 +17,7 @@ use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::RegistryCall;
 use super::{RegistryFront, link};
-use crate::cache::LazyCache;
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::gzip::unpacked;
-use crate::sources::upstream::{Relayed, RelayedList, STALE_WARNING, Upstream};
 
 /// Memory for all lists together.
 const MAX_CACHED_BYTES: u64 = 32 << 20;

@@ -11,6 +11,8 @@ mod token_request;
 use axum::body::{Body, to_bytes};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use darner_mirror_limits::requests::MAX_LOGIN_FORM;
+use darner_mirror_upstream::{LoginFailure, RegistryAccount};
 use darner_proto::name::RegistryName;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
@@ -19,8 +21,6 @@ use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
 use super::{RegistryFront, challenge, request};
 use crate::content::access::RandomKeyError;
 use crate::content::access::logins::ClientLogin;
-use crate::limits::requests::MAX_LOGIN_FORM;
-use crate::sources::upstream::{LoginFailure, RegistryAccount};
 use sealed::{ANONYMOUS_TOKEN, TOKEN_LIFE, TokenSeal, own_token};
 use token_request::TokenRequest;
 

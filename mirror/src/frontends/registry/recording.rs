@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::http::request::Parts;
+use darner_mirror_swarm::{ClusterCondition, ClusterWait};
 use darner_proto::name::RegistryName;
 use darner_proto::pulls::PullProblem;
 
@@ -12,7 +13,6 @@ use super::serve::RegistryCall;
 use crate::content::pulls::{Bottleneck, PullRequest, PullTarget};
 use crate::content::service::Descriptor;
 use crate::frontends::accounting::pulls;
-use crate::sources::swarm::{ClusterCondition, ClusterWait};
 
 impl RegistryFront {
     /// `None` for lists, which are no part of a pull.

@@ -9,6 +9,9 @@ pub(super) mod held;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use darner_mirror_upstream::{
+    MAX_MANIFEST, NO_REFERRERS, RelayedList, STALE_WARNING, fallback_tag, lacks_referrers,
+};
 use darner_proto::digest::Digest;
 use serde_json::Value;
 
@@ -17,9 +20,6 @@ use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::{
-    MAX_MANIFEST, NO_REFERRERS, RelayedList, STALE_WARNING, fallback_tag, lacks_referrers,
-};
 
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");

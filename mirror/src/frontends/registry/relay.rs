@@ -9,6 +9,9 @@ use std::io;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use darner_mirror_upstream::{
+    LoginFailure, Relay, Relayed, Upstream, UpstreamError, UpstreamRefusal,
+};
 use darner_proto::name::Repository;
 use darner_proto::peer::FailureCause;
 use darner_proto::pulls::PullProblem;
@@ -27,9 +30,6 @@ use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::Reply;
 use crate::frontends::respond::describe_part;
 use crate::frontends::respond::range::{WantedRange, wanted};
-use crate::sources::upstream::{
-    LoginFailure, Relay, Relayed, Upstream, UpstreamError, UpstreamRefusal,
-};
 
 /// The headers that clients need from upstream's response.
 const PASSED_ON: [HeaderName; 9] = [

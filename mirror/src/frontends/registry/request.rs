@@ -6,13 +6,13 @@
 use std::fmt;
 
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use darner_mirror_limits::requests::MAX_URI;
 use darner_proto::digest::Digest;
 use darner_proto::name::{
     DOCKER_HUB, DOCKER_HUB_LIBRARY, Reference, RegistryName, Repository, RepositoryName,
 };
 
 use super::refusal::{OciErrorCode, RegistryRefusal};
-use crate::limits::requests::MAX_URI;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RegistryRequest {

@@ -5,6 +5,8 @@ use axum::http::request::Parts;
 use axum::http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header,
 };
+use darner_mirror_http::BodyOutlet;
+use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::name::{Reference, RegistryName};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::pulls::PullProblem;
@@ -23,8 +25,6 @@ use crate::content::service::{
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::accounting::{BUSY, pulls};
 use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
-use crate::http_server::BodyOutlet;
-use crate::sources::upstream::STALE_WARNING;
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";

@@ -9,6 +9,8 @@ use std::fmt;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, Response, header};
+use darner_mirror_limits::tags::{MAX_LIST, MAX_TAGS};
+use darner_mirror_upstream::RelayedList;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
@@ -18,8 +20,6 @@ use super::refusal::RegistryRefusal;
 use super::relay::UpstreamRequest;
 use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
-use crate::limits::tags::{MAX_LIST, MAX_TAGS};
-use crate::sources::upstream::RelayedList;
 
 /// The parser's error for a list above [`MAX_TAGS`].
 const TOO_MANY: &str = "too many tags";

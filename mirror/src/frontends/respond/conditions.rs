@@ -81,8 +81,9 @@ fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
 
 #[cfg(test)]
 mod tests {
+    use darner_mock::headers;
+
     use super::*;
-    use crate::sources::upstream::headers;
 
     #[test]
     fn detects_that_the_client_has_the_version() {

@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use axum::http::{HeaderMap, header};
-
-use crate::limits::requests::MAX_PARTS;
+use darner_mirror_limits::requests::MAX_PARTS;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WantedRange {

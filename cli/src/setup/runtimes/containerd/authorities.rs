@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use darner_mirror::sources::upstream::RuntimeAuthorities;
+use darner_mirror_upstream::RuntimeAuthorities;
 use darner_proto::name::RegistryName;
 use darner_service::pem;
 use darner_service::settings::Settings;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use darner_mirror::sources::upstream::diagnosis::RegistryDescription;
+use darner_mirror_upstream::diagnosis::RegistryDescription;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use toml::{Spanned, Table, Value};

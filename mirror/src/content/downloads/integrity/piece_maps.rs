@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use darner_mirror_store::StoredContent;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_map::{PieceHash, PieceRun};
@@ -12,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::content::downloads::Downloads;
-use crate::content::store::StoredContent;
 
 /// Each rebuild reads a whole content. With two, a large one does not hold up the small ones.
 const MAX_CONCURRENT_REBUILDS: usize = 2;

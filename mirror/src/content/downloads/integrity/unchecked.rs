@@ -12,10 +12,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use darner_mirror_store::ChangeTime;
 use darner_proto::digest::Digest;
 use darner_proto::piece_set::PieceSet;
-
-use crate::content::store::ChangeTime;
 
 /// Runtimes wait at least this long before they pull again.
 const MAX_OVERLAP: Duration = Duration::from_secs(1);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_swarm::{ClusterWait, LastStep, Turn, WaitingNode};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::timeouts;
@@ -12,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::super::{Downloads, read};
-use crate::sources::swarm::{ClusterWait, LastStep, Turn, WaitingNode};
 
 /// A pass-through is in no swarm, and no scheduler knows of it.
 const NODE: WaitingNode = WaitingNode {

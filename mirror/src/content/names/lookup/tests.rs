@@ -1,5 +1,7 @@
 //! Look-ups over random schedules of owners, registry and records.
 
+use darner_mirror_upstream::UpstreamRefusal;
+use darner_mock::host;
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use http::StatusCode;
@@ -7,8 +9,6 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::content::downloads::ServedFrom;
-use crate::sources::swarm::testing::host;
-use crate::sources::upstream::UpstreamRefusal;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// An owner that reports a slow registry does so at most this often.

@@ -197,7 +197,7 @@ async fn the_cause_of_a_failure_reaches_the_mirror_through_its_seed() {
 /// Moves the node's records of `a` to another time.
 fn date_records(node: &ResolverTestNode, digest: Digest, checked_ms: u64) {
     let (repository, tag) = (repository_named("a"), "v1".parse().unwrap());
-    let record = crate::content::store::TagRecord { digest, checked_ms };
+    let record = darner_mirror_store::TagRecord { digest, checked_ms };
     node.store.set_public(&repository, checked_ms).unwrap();
     node.store.set_tag(&repository, &tag, &record).unwrap();
 }

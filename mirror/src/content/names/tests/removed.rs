@@ -1,7 +1,8 @@
 //! Content that upstream has removed.
 
+use darner_mirror_store::TagRecord;
+
 use super::*;
-use crate::content::store::TagRecord;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -4,7 +4,7 @@ use super::*;
 
 /// Makes the node's record of `v1` point to another digest.
 fn mislead(node: &ResolverTestNode, repository: &str, digest: Digest) {
-    let record = crate::content::store::TagRecord {
+    let record = darner_mirror_store::TagRecord {
         digest,
         checked_ms: now_ms(),
     };

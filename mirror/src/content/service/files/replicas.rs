@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use darner_mirror_swarm::Peers;
+use darner_mirror_swarm::peers::PeerError;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_proto::rendezvous;
@@ -11,8 +13,6 @@ use tokio::time::{Instant, sleep};
 
 use super::PutOptions;
 use crate::content::downloads::DownloadDependencies;
-use crate::sources::swarm::Peers;
-use crate::sources::swarm::peers::PeerError;
 
 /// The interval at which a node is asked how much it holds.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

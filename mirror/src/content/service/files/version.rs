@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_upstream::files::FileHead;
 use darner_proto::digest::Digest;
 use darner_proto::file::{ContentOrigin, FileLocation, Validator};
 use http::{HeaderMap, StatusCode};
@@ -10,7 +11,6 @@ use tokio::time::{Instant, timeout_at};
 use url::Url;
 
 use crate::content::service::{ContentService, Descriptor};
-use crate::sources::upstream::files::FileHead;
 
 /// How long a download may use a client's credentials.
 const CREDENTIAL_LIFETIME: Duration = Duration::from_secs(300);

@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use darner_mirror_store::{PartialContent, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::piece_map::{self, PieceSigner};
 
 use crate::content::downloads::DownloadDependencies;
 use crate::content::downloads::buffers::Buffers;
-use crate::content::store::{PartialContent, StoreError};
 
 pub(super) struct FileWriter {
     partial: PartialContent,
@@ -21,7 +21,7 @@ pub(super) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Fails like [`crate::content::store::ContentStore::begin`].
+    /// Fails like [`darner_mirror_store::ContentStore::begin`].
     pub(super) async fn begin(
         parts: &DownloadDependencies,
         digest: Digest,

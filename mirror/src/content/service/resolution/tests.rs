@@ -1,5 +1,6 @@
 //! Resolutions over random facts and answers, against the rule that the registry's answer to each client decides.
 
+use darner_mirror_store::LinkRecord;
 use http::{HeaderMap, HeaderValue};
 use proptest::prelude::*;
 
@@ -7,7 +8,6 @@ use super::*;
 use crate::content::access::checker::{AccessRequest, KnownContent};
 use crate::content::downloads::ServedFrom;
 use crate::content::names::LookupRefusal;
-use crate::content::store::LinkRecord;
 
 /// What the registry answers to one request; digests are numbered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,12 +10,12 @@ use aws_lc_rs::rand::{SecureRandom as _, SystemRandom};
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use darner_mirror_upstream::RegistryAccount;
 use darner_proto::name::RegistryName;
 use tokio::time::Instant;
 
 use crate::content::access::RandomKeyError;
 use crate::content::access::logins::ClientLogin;
-use crate::sources::upstream::RegistryAccount;
 
 /// Distinguishes the mirror's tokens from those of registries.
 const PREFIX: &str = "darner-";

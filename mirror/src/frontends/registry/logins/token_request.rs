@@ -1,8 +1,7 @@
 //! Parses a request for a token: a `GET` of the distribution specification, or a `POST` of OAuth 2. Pure.
 
 use axum::http::HeaderValue;
-
-use crate::sources::upstream::RegistryAccount;
+use darner_mirror_upstream::RegistryAccount;
 
 /// An empty name and password, which Podman's library sends if it has no login.
 const NO_ACCOUNT: &str = "Basic Og==";

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, header};
+use darner_mirror_limits::cache::LazyCache;
+use darner_mirror_upstream::STALE_WARNING;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::Manifest;
 use tokio::time::Instant;
 
 use super::is_first_page;
-use crate::cache::LazyCache;
 use crate::frontends::registry::RegistryFront;
 use crate::frontends::registry::refusal::RegistryRefusal;
 use crate::frontends::registry::serve::RegistryCall;
 use crate::frontends::respond::Reply;
-use crate::sources::upstream::STALE_WARNING;
 
 const MAX_SEEN: u64 = 10_000;
 /// An unchanged list is read again for the cluster after this time, so that its record does not expire.

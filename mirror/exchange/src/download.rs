@@ -1,0 +1,643 @@
+//! The state machine of one download. Pure: [`DownloadState::apply`] takes an event and returns actions, which the
+//! driver carries out.
+//!
+//! ```text
+//! missing --(lease)--> being read from upstream --+
+//!    |  ^------------(read ended, revoked)--------|
+//!    |                                            v
+//!    +--(a parent has it)--> requested ------> held
+//!       ^--(busy, failed, parent chose another)--+
+//! ```
+//!
+//! Each part owns its state and does not know the others; this file passes events between them.
+//!
+//! - [`exchange`]: parents, and which pieces are requested from which.
+//! - [`upstream`]: the lease, and the range requests that it is cut into.
+//! - [`ClusterWait`]: when to complain, to fall back, and to give up.
+//! - [`no_scheduler`]: which nodes to ask while there is no scheduler.
+//! - [`report`]: progress for the scheduler.
+//! - [`demand`]: the pieces that clients wait for.
+
+mod demand;
+mod events;
+mod exchange;
+mod no_scheduler;
+mod report;
+mod upstream;
+
+use std::time::Duration;
+
+use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
+use darner_mirror_swarm::{ClusterCondition, ClusterFinding, ClusterWait, LastStep, WaitingNode};
+use darner_proto::file::ContentOrigin;
+use darner_proto::geometry::Geometry;
+use darner_proto::id::{HostId, TaskId};
+use darner_proto::peer::{AwaitedPieces, Priority};
+use darner_proto::piece_set::PieceSet;
+use darner_proto::pulls::WaitCause;
+use darner_proto::scheduler::{FailureKind, Parent, ReturnReason};
+use darner_proto::timeouts;
+
+use crate::SMALL_CONTENT;
+use demand::DownloadDemand;
+pub use events::{
+    DownloadAction, DownloadActivity, DownloadEvent, Leeway, NodeUpstreamTotals, RequestEnd,
+    SourceFailure,
+};
+use exchange::PeerExchange;
+use no_scheduler::{FallbackStep, NoSchedulerFallback};
+use report::{ProgressReporter, ReportedStatus};
+use upstream::{OwnRead, UpstreamReader};
+
+/// A longer gap between two events means that this process was paused. The download's clock skips the rest: the silence of
+/// other nodes in that time is no evidence.
+pub const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
+/// The wait for trusted hashes of small content, once every parent has announced pieces: its clients lose little by waiting
+/// for the whole digest.
+const TRUSTED_HASHES_OF_SMALL: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub struct DownloadState {
+    core: DownloadCore,
+    exchange: PeerExchange,
+    /// The scheduler's newest list, until the download has a use for parents.
+    new_parents: Option<Vec<Parent>>,
+    /// The scheduler knows of no seed or reader that could yet sign pieces.
+    mirrors_only: bool,
+    upstream: UpstreamReader,
+    wait: ClusterWait,
+    /// The number of the probe that is under way.
+    probe: Option<u64>,
+    /// What this node's own transfers wait for.
+    own_wait: Option<WaitCause>,
+    /// Pieces of an earlier process that have turned out corrupt, until the scheduler is told.
+    lost: Vec<u32>,
+    /// `None` while the task has a scheduler.
+    fallback: Option<NoSchedulerFallback>,
+    /// The scheduler's verdict that no node can deliver, while this node tries upstream nevertheless.
+    no_source: Option<ReturnReason>,
+    reporter: ProgressReporter,
+    ended: bool,
+}
+
+/// What all parts read, and the actions that they add to.
+#[derive(Debug)]
+struct DownloadCore {
+    id: TaskId,
+    me: HostId,
+    geometry: Geometry,
+    held: PieceSet,
+    /// Pieces that an earlier process wrote, and that are being checked.
+    restoring: PieceSet,
+    demand: DownloadDemand,
+    /// The time of the current event.
+    now: Duration,
+    last_number: u64,
+    out: Vec<DownloadAction>,
+}
+
+impl DownloadCore {
+    /// A new number for a request or a read.
+    fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn report(&mut self, input: SessionInput) {
+        self.out.push(DownloadAction::Report(input));
+    }
+}
+
+impl DownloadState {
+    /// A download of `id` that already holds `held`, whose pieces may be read from `origins`.
+    pub fn new(
+        now: Duration,
+        id: TaskId,
+        me: HostId,
+        held: PieceSet,
+        geometry: Geometry,
+        origins: Vec<ContentOrigin>,
+    ) -> Self {
+        let core = DownloadCore {
+            id,
+            me,
+            geometry,
+            held,
+            restoring: PieceSet::empty(geometry.pieces()),
+            demand: DownloadDemand::new(geometry),
+            now,
+            last_number: 0,
+            out: Vec::new(),
+        };
+        Self {
+            exchange: PeerExchange::new(&core),
+            new_parents: None,
+            mirrors_only: false,
+            upstream: UpstreamReader::new(&core, origins),
+            wait: ClusterWait::new(now),
+            probe: None,
+            own_wait: None,
+            lost: Vec::new(),
+            fallback: None,
+            no_source: None,
+            reporter: ProgressReporter::new(&core),
+            ended: false,
+            core,
+        }
+    }
+
+    /// When the next busy parent can be retried, or the short wait for a failing cluster ends. The driver should send
+    /// [`DownloadEvent::Tick`] then.
+    pub fn wake_at(&self) -> Option<Duration> {
+        let is_failing = self.wait.condition == ClusterCondition::Failing;
+        let fallback_at = (is_failing && self.may_fall_back())
+            .then(|| self.wait.contact_lost_at(self.as_waiting_node()));
+        let retry_at = self.exchange.next_retry(self.core.now);
+        retry_at.into_iter().chain(fallback_at).min()
+    }
+
+    /// Sets how long the download waits for the cluster.
+    pub fn set_cluster_condition(&mut self, condition: ClusterCondition) {
+        self.wait.condition = condition;
+    }
+
+    /// Sets what this node's own transfers wait for.
+    pub fn set_own_wait(&mut self, cause: Option<WaitCause>) {
+        self.own_wait = cause;
+    }
+
+    /// Names the pieces that an earlier process wrote. None is fetched before its [`DownloadEvent::Restored`].
+    pub fn set_restoring(&mut self, pieces: PieceSet) {
+        self.core.restoring = pieces;
+    }
+
+    /// What the download has found out about the cluster since the last call.
+    pub fn take_cluster_finding(&mut self) -> Option<ClusterFinding> {
+        self.wait.take_finding()
+    }
+
+    /// Whether an offer from a parent can cause no action before the next other event. The simulator delivers offers in
+    /// batches then.
+    pub fn is_saturated(&self) -> bool {
+        !self.upstream.has_duty() && self.exchange.is_saturated(&self.core)
+    }
+
+    pub fn held(&self) -> &PieceSet {
+        &self.core.held
+    }
+
+    /// Where its pieces may be read from.
+    pub fn origins(&self) -> &[ContentOrigin] {
+        self.upstream.origins()
+    }
+
+    /// Whether clients of this node read along.
+    pub fn has_readers(&self) -> bool {
+        self.core.demand.has_readers()
+    }
+
+    pub fn need(&self) -> Priority {
+        self.core.demand.need()
+    }
+
+    /// Whether a client waits for all of the content, here or at a child.
+    pub fn awaits_all(&self) -> bool {
+        self.core.demand.awaits_all()
+    }
+
+    /// Whether other nodes rely on this node's reads, so that they are told of its bytes.
+    pub fn reads_for_all(&self) -> bool {
+        self.upstream.reads_for_all()
+    }
+
+    /// What it waits for as a reader; `None` if it has nothing to read.
+    pub fn reader_wait(&self) -> Option<WaitCause> {
+        let cause = if self.upstream.is_reading() {
+            self.own_wait.unwrap_or(WaitCause::Registry)
+        } else if self.core.demand.is_paused() {
+            WaitCause::Limit
+        } else {
+            WaitCause::Peer
+        };
+        self.upstream.has_duty().then_some(cause)
+    }
+
+    pub fn download_activity(&self) -> DownloadActivity {
+        if self.upstream.is_reading() {
+            DownloadActivity::ReadingUpstream
+        } else if !self.core.restoring.is_empty() {
+            DownloadActivity::Restoring
+        } else if self.upstream.has_duty() && self.core.demand.is_paused() {
+            DownloadActivity::ReadPaused
+        } else if self.upstream.has_duty() && self.upstream.waits_for_children(&self.core) {
+            DownloadActivity::AwaitingChildren
+        } else if self.exchange.has_requests() {
+            DownloadActivity::Fetching
+        } else if self.core.demand.is_paused() {
+            DownloadActivity::Paused
+        } else if self.exchange.next_retry(self.core.now).is_some() {
+            DownloadActivity::Fetching
+        } else {
+            DownloadActivity::Starved
+        }
+    }
+
+    /// Reads upstream with requests that last to the end of the content. A client's credentials cannot be renewed, and
+    /// may be refused for a later request.
+    pub fn keep_requests_open(&mut self) {
+        self.upstream.keeps_requests_open = true;
+    }
+
+    /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
+    pub fn start(&mut self, now: Duration, clean: bool) -> Vec<DownloadAction> {
+        self.core.now = now;
+        if clean {
+            self.upstream.begin_own_read(&mut self.core, OwnRead::Clean);
+        }
+        self.advance()
+    }
+
+    /// Handles an event and returns the actions to carry out.
+    pub fn apply(&mut self, now: Duration, event: DownloadEvent) -> Vec<DownloadAction> {
+        if self.ended {
+            return Vec::new();
+        }
+        let core = &mut self.core;
+        core.now = now;
+        match event {
+            DownloadEvent::Scheduler(event) => self.scheduler_event(event),
+            DownloadEvent::Offered {
+                parent,
+                available,
+                runs,
+                received_bytes,
+                reader,
+            } => {
+                let is_trusted = runs.iter().any(|(_, is_trusted)| *is_trusted);
+                if is_trusted || (runs.is_empty() && received_bytes > 0) {
+                    self.wait.parent_is_live();
+                }
+                if self
+                    .exchange
+                    .offered(core, &parent, &available, runs, received_bytes)
+                {
+                    self.wait.parent_progressed(now);
+                }
+                self.wait.reader_reported(now, &reader);
+                let is_offered = || is_trusted && self.upstream.is_reading_any(core, &available);
+                let is_needless = match self.upstream.own_read() {
+                    None | Some(OwnRead::Clean) => false,
+                    // The reports may be of its own bytes.
+                    Some(OwnRead::Unscheduled) => is_offered(),
+                    Some(OwnRead::Fallback { .. }) => {
+                        is_offered() || self.wait.has_reader_resumed(now, &reader)
+                    }
+                };
+                if is_needless && self.wait.yields(now) {
+                    self.upstream.end_own_read(core);
+                }
+                if self.expects_no_trusted_hashes() {
+                    self.accept_untrusted_hashes();
+                }
+            }
+            DownloadEvent::LinkClosed { parent, failure } => {
+                // Nothing is gained by waiting for an owner that cannot be reached.
+                if self.exchange.link_closed(core, &parent, failure)
+                    && let Some(fallback) = &mut self.fallback
+                {
+                    fallback.hurry(now);
+                    self.fall_back_without_scheduler();
+                }
+            }
+            // A report would have the next seed read what this node is about to read itself.
+            DownloadEvent::ParentUnreachable(_)
+                if self.wait.condition == ClusterCondition::Failing => {}
+            DownloadEvent::ParentUnreachable(parent) => {
+                let kind = FailureKind::Unreachable;
+                core.report(SessionInput::ParentFailed(core.id, parent, kind));
+            }
+            DownloadEvent::ProbeAnswered => self.wait.probe_answered(now),
+            DownloadEvent::PartialPiece => self.wait.received(now),
+            DownloadEvent::Restored { index, is_intact } => self.restored(index, is_intact),
+            DownloadEvent::Chosen { request, pieces } => {
+                self.exchange.chosen(core, request, pieces)
+            }
+            DownloadEvent::Arrived { index } => {
+                self.no_source = None;
+                self.wait
+                    .parent_delivered(now, !self.exchange.accepts_untrusted_hashes());
+                if matches!(self.upstream.own_read(), Some(OwnRead::Fallback { .. })) {
+                    self.upstream.end_own_read(core);
+                }
+                self.gain(index);
+            }
+            DownloadEvent::RequestEnded { request, end } => {
+                let was_running = self.exchange.request_ended(core, request, end);
+                if was_running && matches!(end, RequestEnd::Busy { .. }) {
+                    self.wait.parent_is_busy(now);
+                }
+            }
+            DownloadEvent::ReadAnswered { read, ranged } => {
+                self.upstream.read_answered(core, read, ranged);
+            }
+            DownloadEvent::NoRoom { read } => self.upstream.no_slot(now, read),
+            DownloadEvent::ReadBytes { bytes, node } => {
+                self.reporter.read(bytes);
+                self.wait.received(now);
+                if self.upstream.bytes_read(core, bytes, node) {
+                    self.reporter.finished_trial();
+                }
+            }
+            DownloadEvent::ReadPiece { index } => {
+                self.upstream.piece_read(core, index);
+                self.wait.upstream_delivered(now);
+                self.gain(index);
+            }
+            DownloadEvent::ReadEnded { read, result } => {
+                self.read_ended(read, result);
+            }
+            DownloadEvent::Supplied(origin) => self.upstream.add_origin(core, origin),
+            DownloadEvent::Copied { pieces } => self.upstream.lead.copied(now, pieces),
+            DownloadEvent::Followed { has_children } => self.upstream.lead.followed(has_children),
+            DownloadEvent::Wanted => core.demand.child_wants_all(&core.held, now),
+            DownloadEvent::Awaited(pieces) => core.demand.child_awaits(&core.held, now, &pieces),
+            DownloadEvent::Ranges { reader, pieces } => {
+                core.demand.add_ranges(&core.held, reader, pieces);
+            }
+            DownloadEvent::Cursor { reader, piece } => {
+                core.demand.move_cursor(&core.held, reader, piece);
+            }
+            DownloadEvent::Leeway(leeway) => core.demand.leeway = leeway,
+            DownloadEvent::RunningDownloads { downloads } => core.demand.downloads = downloads,
+            DownloadEvent::Tick => self.tick(),
+        }
+        self.advance()
+    }
+
+    fn scheduler_event(&mut self, event: TaskEvent) {
+        let core = &mut self.core;
+        match event {
+            TaskEvent::Registered => {
+                self.fallback = None;
+                self.upstream.scheduler_changed();
+            }
+            TaskEvent::NoScheduler { owners, expected } => {
+                self.fallback = Some(NoSchedulerFallback::new(core, owners, expected));
+                self.fall_back_without_scheduler();
+            }
+            TaskEvent::Parents {
+                parents,
+                signers,
+                mirrors_only,
+            } => {
+                self.mirrors_only = mirrors_only;
+                self.new_parents = Some(parents);
+                self.follow_new_parents();
+                // A new signer may be a new reader.
+                if self.exchange.set_signers(&mut self.core, signers) {
+                    self.wait.source_added(self.core.now);
+                }
+            }
+            TaskEvent::Lease(lease) => {
+                if self.upstream.leased(core, lease) {
+                    self.wait.source_added(core.now);
+                }
+            }
+            TaskEvent::LeaseRevoked(number) => self.upstream.revoked(core, number),
+            TaskEvent::NoSource(reason) if self.is_idle() => {
+                // Upstream may accept this node although it has failed the others.
+                if self.upstream.can_fall_back() && !self.upstream.has_read_failed() {
+                    self.no_source = Some(reason);
+                    self.read_upstream_itself();
+                } else {
+                    self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
+                }
+            }
+            TaskEvent::NoSource(_) => {}
+        }
+    }
+
+    /// A node that reads all pieces upstream opens no availability stream, which would only announce its own pieces back.
+    fn follow_new_parents(&mut self) {
+        let is_needed = |_: &mut _| !self.upstream.has_whole_lease(&self.core);
+        if let Some(parents) = self.new_parents.take_if(is_needed)
+            && self.exchange.set_parents(&mut self.core, parents)
+        {
+            self.wait.source_added(self.core.now);
+        }
+    }
+
+    fn read_ended(&mut self, read: u64, result: Result<(), ReturnReason>) {
+        let ended = self.upstream.read_ended(&mut self.core, read, result);
+        let has_failed = self.upstream.has_read_failed();
+        if has_failed {
+            self.wait.read_failed();
+        }
+        let no_source = self.no_source.filter(|_| has_failed && self.is_idle());
+        if let Some(reason) = ended.err().or(no_source) {
+            self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
+        }
+    }
+
+    fn as_waiting_node(&self) -> WaitingNode {
+        WaitingNode {
+            turn: self.exchange.turn(&self.core),
+            can_complain: self.fallback.is_none(),
+            has_requests: self.exchange.has_requests(),
+            has_read_failed: self.upstream.has_read_failed(),
+        }
+    }
+
+    /// Whether a client waits, and upstream is not being read.
+    fn may_fall_back(&self) -> bool {
+        self.has_readers()
+            && self.need().is_awaited()
+            && self.upstream.can_fall_back()
+            && self.core.restoring.is_empty()
+    }
+
+    fn take_last_step(&mut self) {
+        let step = self.may_fall_back().then(|| self.as_waiting_node());
+        let step = step.map(|node| self.wait.next_step(self.core.now, node));
+        let keeps_probe = step == Some(LastStep::Wait) && self.wait.is_probing();
+        if let Some(probe) = self.probe.take_if(|_| !keeps_probe) {
+            self.core.out.push(DownloadAction::CancelRead(probe));
+        }
+        match step {
+            None | Some(LastStep::Wait) => {}
+            Some(LastStep::Probe) => {
+                let (read, origins) = (self.core.number(), self.upstream.origins().to_vec());
+                self.probe = Some(read);
+                self.core.out.push(DownloadAction::Probe { read, origins });
+            }
+            Some(LastStep::Read) => self.read_upstream_itself(),
+        }
+    }
+
+    /// Its requests are short while a parent may begin to deliver.
+    fn read_upstream_itself(&mut self) {
+        tracing::warn!(task = %self.core.id, "the cluster does not deliver: reading upstream without a lease from a scheduler");
+        self.wait.fell_back(self.core.now, self.as_waiting_node());
+        let request_pieces = self.exchange.has_answering_parent().then_some(1);
+        self.upstream
+            .begin_own_read(&mut self.core, OwnRead::Fallback { request_pieces });
+    }
+
+    /// Whether it has nothing to read or check, and no request to a parent.
+    fn is_idle(&self) -> bool {
+        !self.upstream.has_duty() && !self.exchange.has_requests() && self.core.restoring.is_empty()
+    }
+
+    fn restored(&mut self, index: u32, is_intact: bool) {
+        self.core.restoring.remove(index);
+        self.wait.received(self.core.now);
+        if is_intact {
+            self.gain(index);
+        } else {
+            self.lost.push(index);
+        }
+        if self.core.restoring.is_empty() && !self.lost.is_empty() {
+            let lost = std::mem::take(&mut self.lost);
+            self.core.report(SessionInput::Lost(self.core.id, lost));
+        }
+    }
+
+    fn gain(&mut self, index: u32) {
+        self.exchange.piece_arrived(&mut self.core, index);
+        if !self.core.held.insert(index) {
+            return;
+        }
+        self.core.demand.gained(self.core.now, index);
+        self.reporter.gained(index);
+        if self.core.held.is_full() {
+            self.report();
+            self.end(DownloadAction::Complete);
+        }
+    }
+
+    fn report(&mut self) {
+        let is_starved = self.need().is_awaited()
+            && !self.exchange.has_requests()
+            && self.core.restoring.is_empty();
+        let status = ReportedStatus {
+            ranged: self.upstream.ranged(),
+            wait: self.reader_wait(),
+            is_complaint: is_starved && self.wait.complains(self.core.now),
+        };
+        self.reporter.send(&mut self.core, status);
+    }
+
+    fn tick(&mut self) {
+        let now = self.core.now;
+        self.core.demand.tick(&self.core.held, now);
+        if self.core.demand.is_paused() {
+            self.wait.received(now);
+        } else if matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk)) {
+            self.wait.excused(now);
+        } else if self.upstream.reads_for_all() && self.upstream.is_reading() {
+            self.wait.contact(now);
+        }
+        self.fall_back_without_scheduler();
+        self.exchange.reopen_streams(&mut self.core);
+        self.upstream.return_lease_without_source(&mut self.core);
+        if self.expects_no_trusted_hashes() || self.are_trusted_hashes_late() {
+            self.accept_untrusted_hashes();
+        }
+        self.take_last_step();
+        if self.wait.gives_up(now, self.upstream.is_reading()) {
+            self.end(DownloadAction::Fail(SourceFailure::Stalled));
+        }
+        if self.reporter.is_due(now) {
+            self.report();
+        }
+    }
+
+    /// Files have no digest that would catch wrong hashes.
+    fn accept_untrusted_hashes(&mut self) {
+        if self.core.id.is_of_content() && self.is_idle() {
+            self.exchange.accept_untrusted_hashes(&mut self.core);
+        }
+    }
+
+    /// A holder may still have the hashes of a seed that has evicted the content, so each is heard first.
+    fn expects_no_trusted_hashes(&self) -> bool {
+        self.mirrors_only && self.exchange.holders_lack_trusted_hashes()
+    }
+
+    /// The short wait needs all parents to have announced pieces. Otherwise a malicious peer would be believed before the seed
+    /// has its first byte from upstream.
+    fn are_trusted_hashes_late(&self) -> bool {
+        let is_small = self.core.geometry.size() <= SMALL_CONTENT;
+        let timeout = if is_small && self.exchange.all_parents_announced() {
+            TRUSTED_HASHES_OF_SMALL
+        } else {
+            timeouts::TRUSTED_HASHES
+        };
+        self.wait.without_contact_for(self.core.now) >= timeout
+    }
+
+    fn fall_back_without_scheduler(&mut self) {
+        let now = self.core.now;
+        let Some(fallback) = self.fallback.as_mut().filter(|_| !self.upstream.has_duty()) else {
+            return;
+        };
+        if self.wait.without_contact_for(now) < timeouts::OWNER_PROGRESS
+            && self.exchange.has_connected_parent()
+        {
+            return fallback.postpone(now);
+        }
+        match fallback.next_step(now, self.exchange.turn(&self.core), |owner| {
+            self.exchange.has_failed(owner)
+        }) {
+            FallbackStep::Wait => {}
+            FallbackStep::AskOwner(owner) => {
+                if self.exchange.add_parent(&mut self.core, owner, 0) {
+                    self.wait.source_added(now);
+                }
+            }
+            FallbackStep::ReadUpstream => self
+                .upstream
+                .begin_own_read(&mut self.core, OwnRead::Unscheduled),
+        }
+    }
+
+    fn end(&mut self, outcome: DownloadAction) {
+        self.ended = true;
+        self.upstream.stop(&mut self.core);
+        self.core
+            .out
+            .extend(self.probe.take().map(DownloadAction::CancelRead));
+        self.exchange.close(&mut self.core);
+        self.core.out.push(outcome);
+    }
+
+    /// Starts all reads and requests that are possible now, and returns the actions of the current event.
+    fn advance(&mut self) -> Vec<DownloadAction> {
+        if !self.ended {
+            self.follow_new_parents();
+            let core = &mut self.core;
+            self.upstream.start_reads(core);
+            if !core.demand.urgent().is_empty() {
+                self.exchange
+                    .request_urgent(core, &self.upstream.reserved(core));
+            }
+            self.exchange
+                .tell_parents(core, |core| self.upstream.reserved(core));
+            // Pieces from parents would compete for the downlink with a read that the whole swarm waits for.
+            let reads_for_others = self.upstream.is_reading() && !core.demand.has_readers();
+            if !reads_for_others && !self.exchange.is_saturated(core) {
+                self.exchange
+                    .request_pieces(core, self.upstream.reserved(core));
+            }
+            if self.reporter.is_urgent(self.upstream.ranged()) {
+                self.report();
+            }
+        }
+        std::mem::take(&mut self.core.out)
+    }
+}
+
+#[cfg(test)]
+mod random_schedules;
+#[cfg(test)]
+mod tests;

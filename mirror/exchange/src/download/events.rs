@@ -1,0 +1,228 @@
+//! The events and actions exchanged between [`super::DownloadState`] and the driver.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
+use darner_proto::file::ContentOrigin;
+use darner_proto::id::{Host, HostId};
+use darner_proto::peer::{AwaitedPieces, Priority, ReaderReport};
+use darner_proto::piece_map::PieceRun;
+use darner_proto::scheduler::{FailureKind, ReturnReason};
+
+/// Upstream traffic of the whole node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct NodeUpstreamTotals {
+    /// Bytes so far.
+    pub bytes: u64,
+    /// Reads under way.
+    pub reads: u32,
+}
+
+/// What a download may do for pieces that no client waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Leeway {
+    Full,
+    OneTransfer,
+    Paused,
+}
+
+/// An input to the state machine.
+#[derive(Debug)]
+pub enum DownloadEvent {
+    /// A message from the scheduler, or notice that there is none.
+    Scheduler(TaskEvent),
+    /// A parent has these pieces.
+    Offered {
+        parent: HostId,
+        available: Vec<Range<u32>>,
+        /// Signed piece hashes, and whether each signer is trusted.
+        runs: Vec<(Arc<PieceRun>, bool)>,
+        /// Bytes that the parent has received so far.
+        received_bytes: u64,
+        reader: ReaderReport,
+    },
+    /// A parent's availability stream has ended.
+    LinkClosed {
+        parent: HostId,
+        /// The failure; `None` if the stream completed.
+        failure: Option<FailureKind>,
+    },
+    /// A parent has long been unreachable for this node's other requests too.
+    ParentUnreachable(HostId),
+    /// Upstream has answered [`DownloadAction::Probe`].
+    ProbeAnswered,
+    /// Part of a piece has arrived from a slow parent.
+    PartialPiece,
+    /// A piece that an earlier process wrote has been checked.
+    Restored {
+        index: u32,
+        is_intact: bool,
+    },
+    /// A piece of a request has been verified and written.
+    Arrived {
+        index: u32,
+    },
+    /// The parent has chosen which of the wanted pieces it sends.
+    Chosen {
+        request: u64,
+        pieces: Range<u32>,
+    },
+    RequestEnded {
+        request: u64,
+        end: RequestEnd,
+    },
+    /// A piece has been read from upstream and written.
+    ReadPiece {
+        index: u32,
+    },
+    /// Upstream has answered: by the range asked for, or with the whole content.
+    ReadAnswered {
+        read: u64,
+        /// Whether the range was honoured.
+        ranged: bool,
+    },
+    /// An additional read did not start, because the registry has no free connection slot.
+    NoRoom {
+        read: u64,
+    },
+    ReadBytes {
+        bytes: u64,
+        /// The node's totals, these bytes included.
+        node: NodeUpstreamTotals,
+    },
+    ReadEnded {
+        read: u64,
+        /// Whether everything came.
+        result: Result<(), ReturnReason>,
+    },
+    /// These pieces were uploaded to children, so a second copy exists.
+    Copied {
+        pieces: Range<u32>,
+    },
+    /// The first child has begun to follow this download, or the last has left.
+    Followed {
+        has_children: bool,
+    },
+    /// A client of a child still waits for all of the content.
+    Wanted,
+    /// Clients of a child wait for these pieces.
+    Awaited(AwaitedPieces),
+    /// A client needs these pieces only, in this order.
+    Ranges {
+        reader: u64,
+        pieces: Vec<Range<u32>>,
+    },
+    /// The node's leeway for this download has changed.
+    Leeway(Leeway),
+    /// A client that needs all of the content has moved its read position, or any client has finished.
+    Cursor {
+        /// The client.
+        reader: u64,
+        /// The piece it needs next; `None` when it is done.
+        piece: Option<u32>,
+    },
+    /// The number of running downloads on this node, this one included, has changed.
+    RunningDownloads {
+        downloads: u32,
+    },
+    /// Another source for the content is known.
+    Supplied(ContentOrigin),
+    Tick,
+}
+
+/// How a request for pieces ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestEnd {
+    /// All pieces that the parent chose have arrived.
+    Done,
+    Busy {
+        /// When to ask again, if it said.
+        again: Option<Duration>,
+    },
+    Failed(FailureKind),
+}
+
+/// An output of the state machine, for the driver to carry out.
+#[derive(Debug, PartialEq)]
+pub enum DownloadAction {
+    /// Open the availability stream of a parent.
+    Subscribe(Host),
+    Unsubscribe(HostId),
+    /// Ask a parent for a run of these pieces.
+    Fetch {
+        request: u64,
+        parent: Arc<Host>,
+        /// The acceptable pieces and their expected hashes.
+        want: Vec<(u32, Arc<PieceRun>)>,
+        priority: Priority,
+    },
+    CancelFetch(u64),
+    /// Ask a parent to fetch these pieces first.
+    TellAwaited {
+        parent: Arc<Host>,
+        pieces: AwaitedPieces,
+    },
+    /// Read these pieces from upstream.
+    Read {
+        read: u64,
+        pieces: Range<u32>,
+        /// The sources to read from, best first.
+        origins: Vec<ContentOrigin>,
+        /// Other reads of this content are running, so this one must not wait for a connection slot.
+        is_additional: bool,
+    },
+    /// Request one byte from upstream, to find out whether it answers this node. It is cancelled like a read.
+    Probe {
+        read: u64,
+        origins: Vec<ContentOrigin>,
+    },
+    CancelRead(u64),
+    /// Send to the scheduler.
+    Report(SessionInput),
+    /// Report to a parent that its copy may be corrupt.
+    ReportCorrupt(Host),
+    /// Withhold all bytes from readers until the whole digest has matched.
+    MarkUntrusted,
+    /// Every piece is held.
+    Complete,
+    Fail(SourceFailure),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SourceFailure {
+    /// No node could read it from upstream.
+    NoSource(ReturnReason),
+    /// There was no progress for too long.
+    Stalled,
+}
+
+/// What a download does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum DownloadActivity {
+    /// No parent has a piece that it lacks.
+    #[default]
+    Starved,
+    Fetching,
+    ReadingUpstream,
+    /// It yields to downloads that clients wait for.
+    Paused,
+    /// The same, with pieces that it is to read upstream.
+    ReadPaused,
+    /// It reads on when its children have caught up.
+    AwaitingChildren,
+    /// It checks the pieces that an earlier process wrote.
+    Restoring,
+    Verifying,
+}
+
+impl DownloadActivity {
+    /// Whether other nodes wait for pieces that only this node will have.
+    pub fn is_reader(self) -> bool {
+        matches!(
+            self,
+            Self::ReadingUpstream | Self::ReadPaused | Self::AwaitingChildren | Self::Restoring
+        )
+    }
+}

@@ -1,0 +1,111 @@
+//! Computes the digest of the complete content while pieces arrive. The thread that has written a
+//! piece continues the digest, since the piece is still in its cache. Earlier pieces are taken from
+//! memory, or read back from the file.
+
+use darner_proto::digest::{Digest, Hasher};
+
+use super::super::{StoreError, disk};
+use super::{PartialShared, PartialStage};
+
+/// The digest of all pieces before `next`.
+#[derive(Debug)]
+pub(super) struct RunningDigest {
+    hasher: Hasher,
+    next: u32,
+    /// For pieces that are read back.
+    buffer: Vec<u8>,
+}
+
+impl RunningDigest {
+    pub(super) fn new(digest: &Digest) -> Self {
+        Self {
+            hasher: digest.hasher(),
+            next: 0,
+            buffer: Vec::new(),
+        }
+    }
+
+    /// The digest of all pieces so far.
+    pub(super) fn found(&self) -> Digest {
+        self.hasher.clone().finish()
+    }
+}
+
+impl PartialShared {
+    /// The number of hashed pieces. It does not lock the digest: a writer that finds the lock taken
+    /// leaves the hashing to its holder.
+    #[cfg(test)]
+    pub fn hashed(&self) -> u32 {
+        self.hot.lock().due()
+    }
+
+    /// Whether the digest is complete and matches, so that verification need not wait.
+    pub(super) fn digest_matches(&self) -> bool {
+        let Some(hashing) = self.hashing.try_lock() else {
+            return false;
+        };
+        hashing.next == self.geometry.pieces()
+            && self.digest.admits(&hashing.found())
+            && self.state().stage != PartialStage::Discarded
+    }
+
+    /// Hashes the pieces before `piece`, all of which must be held.
+    pub(crate) fn hash_to(&self, piece: u32) -> Result<(), StoreError> {
+        let mut hashing = self.hashing.lock();
+        let first = hashing.next;
+        let piece = piece.min(self.geometry.pieces());
+        if piece <= first {
+            return Ok(());
+        }
+        let range = self.geometry.bytes_of_run(first, piece - first);
+        if self.state().held.end_of_run(first) < piece {
+            return Err(self.missing(range));
+        }
+        self.continue_hashing(&mut hashing, piece)
+    }
+
+    /// Hashes the held pieces up to the first gap, unless another thread does so already: that one
+    /// will include the pieces written meanwhile.
+    pub(super) fn hash_available(&self) {
+        loop {
+            let Some(mut hashing) = self.hashing.try_lock() else {
+                return;
+            };
+            let reach = self.state().held.end_of_run(hashing.next);
+            // A read error is reported when the content is verified.
+            if self.continue_hashing(&mut hashing, reach).is_err() {
+                self.hot.lock().give_up();
+                return;
+            }
+            let next = hashing.next;
+            drop(hashing);
+            // A piece may have been written just before the lock was released, by a thread that
+            // found it taken.
+            if !self.state().held.contains(next) {
+                return;
+            }
+        }
+    }
+
+    fn continue_hashing(&self, hashing: &mut RunningDigest, piece: u32) -> Result<(), StoreError> {
+        for index in hashing.next..piece {
+            let hot = self.hot.lock().take(index);
+            match hot {
+                Some(hot) => hashing.hasher.update(hot.bytes()),
+                None => self.hash_from_disk(hashing, index)?,
+            }
+            hashing.next = index + 1;
+        }
+        Ok(())
+    }
+
+    fn hash_from_disk(&self, hashing: &mut RunningDigest, index: u32) -> Result<(), StoreError> {
+        let mut hasher = hashing.hasher.clone();
+        let range = self.geometry.bytes_of(index);
+        let take = |bytes: &[u8]| hasher.update(bytes);
+        disk::feed(&self.file, range, &mut hashing.buffer, take, || false)
+            .map_err(|error| self.failed("read from", error))?;
+        hashing.hasher = hasher;
+        Ok(())
+    }
+}

@@ -1,0 +1,87 @@
+//! What the content service and the scan of the runtime's folder tell each other.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use darner_proto::digest::Digest;
+use darner_proto::name::{RegistryName, Repository};
+use darner_proto::piece_map::PieceRun;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Each scan takes or drops them, so there are few. Further ones are offered only after a restart.
+const MAX_EXPECTED: usize = 4096;
+
+#[derive(Debug, Default)]
+pub struct RuntimeEvidence {
+    keeps_layers: AtomicBool,
+    expected: Mutex<HashMap<Digest, (Instant, PassedBlob)>>,
+    added: Notify,
+    /// The blobs that the runtime had before this process, with their repositories.
+    labels: OnceLock<Arc<[(Digest, Repository)]>>,
+}
+
+/// A blob that has reached the runtime with a verified digest, and of which the store has no copy.
+#[derive(Debug, Clone)]
+pub struct PassedBlob {
+    pub registry: RegistryName,
+    pub runs: Vec<PieceRun>,
+}
+
+impl RuntimeEvidence {
+    pub fn keeps_layers(&self) -> bool {
+        self.keeps_layers.load(Ordering::Relaxed)
+    }
+
+    pub fn set_keeps_layers(&self, keeps: bool) {
+        self.keeps_layers.store(keeps, Ordering::Relaxed);
+    }
+
+    pub fn set_labels(&self, labels: Arc<[(Digest, Repository)]>) {
+        self.labels.get_or_init(|| labels);
+    }
+
+    pub(super) fn pulled_from(&self, repository: &Repository) -> impl Iterator<Item = Digest> {
+        let labels = self.labels.get().into_iter().flat_map(|all| all.iter());
+        labels.filter(move |it| it.1 == *repository).map(|it| it.0)
+    }
+
+    pub fn expect(&self, digest: Digest, blob: PassedBlob) {
+        let mut expected = self.expected.lock();
+        if expected.len() < MAX_EXPECTED {
+            expected.insert(digest, (Instant::now(), blob));
+            self.added.notify_one();
+        }
+    }
+
+    pub fn expected(&self) -> Vec<Digest> {
+        self.expected.lock().keys().copied().collect()
+    }
+
+    /// Returns once a blob is expected. For one waiter.
+    pub async fn any_expected(&self) {
+        while self.expected.lock().is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    /// The registry of a blob that is expected in the runtime's folder.
+    pub fn expected_from(&self, digest: &Digest) -> Option<RegistryName> {
+        Some(self.expected.lock().get(digest)?.1.registry.clone())
+    }
+
+    pub(super) fn arrived(&self, digest: &Digest) -> Option<PassedBlob> {
+        Some(self.expected.lock().remove(digest)?.1)
+    }
+
+    /// Stops expecting blobs that `is_overdue` by the time of their passing, and returns them.
+    pub fn expire(&self, is_overdue: impl Fn(Instant) -> bool) -> Vec<Digest> {
+        let mut expected = self.expected.lock();
+        expected
+            .extract_if(|_, (at, _)| is_overdue(*at))
+            .map(|(digest, _)| digest)
+            .collect()
+    }
+}

@@ -1,0 +1,249 @@
+//! Opens the connections to registries and to the servers of files. The name look-up, TCP and TLS each have a timeout
+//! of their own, and the addresses of a host do not divide it.
+//!
+//! The HTTP library tries one address after another, and does not tell how far it has come. So when a connection is
+//! late, plain TCP connections probe all addresses at once:
+//!
+//! - If none answers, the host is unreachable. The request fails early, so that another node can try.
+//! - If another address answers first, the request starts again there, and later connections begin there too.
+//! - Otherwise the link or the handshake is slow, and the connection goes on.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_limits::cache::LazyCache;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hyper_util::client::proxy::matcher::Matcher;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::{Client, ClientBuilder, Request, Response};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tower::BoxError;
+use tower::util::MapFutureLayer;
+use url::{Host, Url};
+
+use super::dial::DialGuard;
+use super::error::caused_by;
+use super::timeouts::HANDSHAKE;
+
+/// A connection is late after this time.
+const PROBE_AFTER: Duration = Duration::from_millis(500);
+/// The head start of each address before the next, as in RFC 8305.
+const HEAD_START: Duration = Duration::from_millis(250);
+const MAX_RACED_ADDRESSES: usize = 32;
+const MAX_PREFERRED: u64 = 1000;
+const PREFERRED_FOR: Duration = Duration::from_secs(10 * 60);
+
+// The library gives its connector and its resolver no means to know the request. Both run within the request's future.
+tokio::task_local! {
+    static ATTEMPT: ConnectAttempt;
+    /// The addresses for the resolver to return, already checked and in order.
+    static ADDRESSES: Vec<SocketAddr>;
+}
+
+/// How the connections of one or several HTTP clients are opened.
+#[derive(Debug)]
+pub(super) struct Dialer {
+    guard: DialGuard,
+    /// The environment's proxies; `None` if they are bypassed.
+    proxies: Option<Matcher>,
+    tcp_timeout: Duration,
+    /// By host name: the address that answered a probe first.
+    preferred: LazyCache<String, IpAddr>,
+}
+
+/// An HTTP client whose connections a [`Dialer`] opens.
+#[derive(Debug, Clone)]
+pub(super) struct DialingClient {
+    client: Client,
+    dialer: Arc<Dialer>,
+}
+
+#[derive(Debug, Clone)]
+struct ConnectAttempt {
+    dialer: Arc<Dialer>,
+    url: Url,
+    may_restart: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("another address of the host answers sooner")]
+struct OtherAddress;
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot resolve the host's name")]
+pub(super) struct NameNotResolved(#[source] pub(super) BoxError);
+
+struct CheckedAddresses;
+
+impl Dialer {
+    pub(super) fn new(guard: DialGuard, uses_proxy: bool, tcp_timeout: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            guard,
+            proxies: uses_proxy.then(Matcher::from_env),
+            tcp_timeout,
+            preferred: LazyCache::expiring(MAX_PREFERRED, PREFERRED_FOR),
+        })
+    }
+
+    pub(super) fn client(
+        self: &Arc<Self>,
+        builder: ClientBuilder,
+    ) -> reqwest::Result<DialingClient> {
+        let builder = match self.proxies {
+            Some(_) => builder,
+            None => builder.no_proxy(),
+        };
+        let builder = builder
+            .tcp_nodelay(true)
+            .dns_resolver(CheckedAddresses)
+            .connector_layer(MapFutureLayer::new(supervised));
+        Ok(DialingClient {
+            client: builder.build()?,
+            dialer: self.clone(),
+        })
+    }
+
+    /// The URL of the proxy that requests for `url` go to, if any.
+    pub(super) fn proxy(&self, url: &Url) -> Option<Url> {
+        let proxy = self
+            .proxies
+            .as_ref()?
+            .intercept(&url.as_str().parse().ok()?)?;
+        proxy.uri().to_string().parse().ok()
+    }
+
+    /// The addresses of a URL's host that may be dialled, the preferred one first.
+    async fn addresses(&self, url: &Url) -> Result<Vec<SocketAddr>, BoxError> {
+        let port = url.port_or_known_default().unwrap_or_default();
+        let name = match url.host().ok_or("the URL has no host")? {
+            Host::Ipv4(address) => return Ok(vec![(address, port).into()]),
+            Host::Ipv6(address) => return Ok(vec![(address, port).into()]),
+            Host::Domain(name) => name,
+        };
+        let mut addresses = self
+            .guard
+            .look_up(name, port)
+            .await
+            .map_err(NameNotResolved)?;
+        if let Some(preferred) = self.preferred.get(name).await {
+            addresses.sort_by_key(|address| address.ip() != preferred);
+        }
+        Ok(addresses)
+    }
+
+    /// Returns the address that answers first, and remembers it.
+    async fn probe(&self, url: &Url, addresses: &[SocketAddr]) -> io::Result<SocketAddr> {
+        let (first, _) = first_to_accept(addresses, self.tcp_timeout).await?;
+        if let Some(name) = url.domain() {
+            self.preferred.insert(name.to_owned(), first.ip()).await;
+        }
+        Ok(first)
+    }
+}
+
+impl DialingClient {
+    pub(super) async fn execute(&self, request: Request) -> reqwest::Result<Response> {
+        let again = request.try_clone();
+        match (self.attempt(request, again.is_some()).await, again) {
+            (Err(error), Some(again)) if caused_by::<OtherAddress>(&error).is_some() => {
+                self.attempt(again, false).await
+            }
+            (answer, _) => answer,
+        }
+    }
+
+    async fn attempt(&self, request: Request, may_restart: bool) -> reqwest::Result<Response> {
+        let attempt = ConnectAttempt {
+            dialer: self.dialer.clone(),
+            url: request.url().clone(),
+            may_restart,
+        };
+        ATTEMPT.scope(attempt, self.client.execute(request)).await
+    }
+
+    /// For building a request; [`DialingClient::execute`] sends it.
+    pub(super) fn get(&self, url: Url) -> reqwest::RequestBuilder {
+        self.client.get(url)
+    }
+}
+
+/// Wraps the library's future for a new connection.
+fn supervised<Connection>(
+    connecting: impl Future<Output = Result<Connection, BoxError>>,
+) -> impl Future<Output = Result<Connection, BoxError>> {
+    let attempt = ATTEMPT.try_with(ConnectAttempt::clone);
+    async move { attempt?.supervise(connecting).await }
+}
+
+impl ConnectAttempt {
+    async fn supervise<Connection>(
+        self,
+        connecting: impl Future<Output = Result<Connection, BoxError>>,
+    ) -> Result<Connection, BoxError> {
+        let dialer = &self.dialer;
+        let proxy = dialer.proxy(&self.url);
+        let url = proxy.as_ref().unwrap_or(&self.url);
+        let mut addresses = dialer.addresses(url).await?;
+        if !self.may_restart && addresses.len() > 1 {
+            addresses = vec![dialer.probe(url, &addresses).await?];
+        }
+        tokio::select! {
+            biased;
+            connection = ADDRESSES.scope(addresses.clone(), connecting) => connection,
+            error = self.give_up(url, &addresses) => Err(error),
+        }
+    }
+
+    /// Completes when the connection to `addresses` is no longer worth waiting for.
+    async fn give_up(&self, url: &Url, addresses: &[SocketAddr]) -> BoxError {
+        sleep(PROBE_AFTER).await;
+        match self.dialer.probe(url, addresses).await {
+            Ok(first) if Some(&first) != addresses.first() => return OtherAddress.into(),
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => return error.into(),
+            // A server may refuse the probe because it allows only one connection.
+            Ok(_) | Err(_) => sleep(HANDSHAKE).await,
+        }
+        let seconds = HANDSHAKE.as_secs();
+        let why = format!("the handshake with the host or its proxy took more than {seconds} s");
+        io::Error::new(io::ErrorKind::TimedOut, why).into()
+    }
+}
+
+impl Resolve for CheckedAddresses {
+    fn resolve(&self, _: Name) -> Resolving {
+        let addresses = ADDRESSES.try_with(|addresses| addresses.clone().into_iter());
+        Box::pin(async move { Ok(Box::new(addresses?) as Addrs) })
+    }
+}
+
+/// Connects to the address that accepts first. All attempts start within the first third of `limit`.
+pub async fn first_to_accept(
+    addresses: &[SocketAddr],
+    limit: Duration,
+) -> io::Result<(SocketAddr, TcpStream)> {
+    let addresses = &addresses[..addresses.len().min(MAX_RACED_ADDRESSES)];
+    let head_start = HEAD_START.min(limit / 3 / addresses.len().max(1) as u32);
+    let attempt = |(position, address): (u32, SocketAddr)| async move {
+        sleep(head_start * position).await;
+        Ok((address, TcpStream::connect(address).await?))
+    };
+    let attempts = (0..).zip(addresses.iter().copied()).map(attempt);
+    let mut attempts: FuturesUnordered<_> = attempts.collect();
+    let race = async {
+        let mut last = Err(io::ErrorKind::NotFound.into());
+        while let Some(outcome) = attempts.next().await {
+            last = outcome;
+            if last.is_ok() {
+                break;
+            }
+        }
+        last
+    };
+    timeout(limit, race).await.unwrap_or_else(|_| {
+        let why = format!("no address accepted a connection within {limit:?} (connect_timeout)");
+        Err(io::Error::new(io::ErrorKind::TimedOut, why))
+    })
+}

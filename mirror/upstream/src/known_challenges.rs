@@ -1,0 +1,206 @@
+//! Which repositories the registry has challenged this node for, and how.
+//!
+//! A runtime sends credentials only after a challenge. So where there is none, all runtimes get the same answers. Where
+//! there is one, repeating it from memory saves the request that would only bring it again.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use darner_mirror_limits::cache::LazyCache;
+use darner_proto::name::RepositoryName;
+use http::header::WWW_AUTHENTICATE;
+use http::{HeaderMap, HeaderValue, StatusCode};
+
+use super::challenge::Challenge;
+use super::error::UpstreamFault;
+use super::metrics::UpstreamRequestKind;
+use super::requester::RegistryRequester;
+use super::sign_in::SignInScope;
+use super::{Access, Upstream, UpstreamError, UpstreamRefusal};
+
+/// After this time a request without credentials shows whether the challenge has changed.
+const CHALLENGE_TTL: Duration = Duration::from_secs(3600);
+const MAX_CHALLENGE_BYTES: u64 = 2 << 20;
+
+/// The `WWW-Authenticate` headers of the last 401 for a manifest that was requested without credentials, by repository.
+#[derive(Debug)]
+pub(super) struct KnownChallenges {
+    by_repository: LazyCache<String, HeaderMap>,
+    has_any: AtomicBool,
+}
+
+impl Default for KnownChallenges {
+    fn default() -> Self {
+        let size = |repository: &String, headers: &HeaderMap| {
+            // The map and the cache entry take about 512 bytes.
+            512 + repository.len() + headers.values().map(|value| value.len()).sum::<usize>()
+        };
+        Self {
+            by_repository: LazyCache::sized(MAX_CHALLENGE_BYTES, size, Some(CHALLENGE_TTL)),
+            has_any: AtomicBool::new(false),
+        }
+    }
+}
+
+impl KnownChallenges {
+    /// Records the registry's response to a request without credentials.
+    pub(super) async fn record(&self, repository: &str, status: StatusCode, headers: &HeaderMap) {
+        if status == StatusCode::UNAUTHORIZED {
+            let challenges = headers.get_all(WWW_AUTHENTICATE).iter();
+            // A copy, since a header keeps the whole buffer of its response.
+            let copies = challenges.filter_map(|value| value.as_bytes().try_into().ok());
+            let headers = copies.map(|value| (WWW_AUTHENTICATE, value)).collect();
+            self.has_any.store(true, Ordering::Relaxed);
+            self.by_repository
+                .insert(repository.to_owned(), headers)
+                .await;
+        } else if status.is_success() {
+            self.forget(repository).await;
+        }
+    }
+
+    pub(super) fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn get(&self, repository: &str) -> Option<HeaderMap> {
+        // The cache of a registry without challenges is never created.
+        if !self.has_any() {
+            return None;
+        }
+        self.by_repository.get(repository).await
+    }
+
+    pub(super) async fn forget(&self, repository: &str) {
+        if self.has_any() {
+            self.by_repository.invalidate(repository).await;
+        }
+    }
+}
+
+impl RegistryRequester {
+    pub(super) async fn known_challenge(&self, repository: &str) -> Option<Challenge> {
+        let headers = self.challenges.get(repository).await?;
+        Challenge::of(&self.transport.origin, &headers).ok()?
+    }
+
+    /// Checks that a client may see this `WWW-Authenticate` header.
+    pub(super) fn vet(&self, value: &HeaderValue) -> Result<(), UpstreamFault> {
+        let guard = self.transport.pool.guard();
+        Challenge::vet(&self.transport.origin, value, |url| guard.check(url))
+    }
+}
+
+impl Upstream {
+    /// Whether the registry is known to give every account what it gives anonymous clients.
+    pub fn is_same_for_all(&self) -> bool {
+        self.is_public() || self.is_hub()
+    }
+
+    pub fn is_hub(&self) -> bool {
+        self.inner.registry.requester.transport.hub.is_some()
+    }
+
+    /// Whether the registry has challenged this node for any repository, and has no cache that is asked before it.
+    pub fn usually_challenges(&self) -> bool {
+        let known = &self.inner.registry.requester.challenges;
+        known.has_any() && self.inner.mirrors.is_empty()
+    }
+
+    /// Whether the registry has challenged this node for the repository.
+    pub async fn challenges(&self, repository: &RepositoryName) -> bool {
+        let requester = &self.inner.registry.requester;
+        let repository = requester.transport.origin.repository(repository);
+        let anonymous = requester.tokens.key(&repository, Access::Anonymous);
+        // A token may outlive the challenge that it answered.
+        requester.challenges.get(&repository).await.is_some()
+            || requester.tokens.cached(&anonymous).await.is_some()
+    }
+
+    /// Notes that another node has needed a token for the repository. Its challenge is learnt when this node needs one too.
+    pub async fn expect_token_challenge(&self, repository: &RepositoryName) {
+        let requester = &self.inner.registry.requester;
+        let (known, repository) = (
+            &requester.challenges,
+            requester.transport.origin.repository(repository),
+        );
+        if known.get(&repository).await.is_none() {
+            let headers =
+                HeaderMap::from_iter([(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))]);
+            known
+                .record(&repository, StatusCode::UNAUTHORIZED, &headers)
+                .await;
+        }
+    }
+
+    /// The registry's last 401 for the repository, with those of its challenges that a client may follow. The flag says whether it
+    /// has demanded a token.
+    pub async fn last_challenge(
+        &self,
+        repository: &RepositoryName,
+    ) -> Option<(UpstreamRefusal, bool)> {
+        let requester = &self.inner.registry.requester;
+        let repository = requester.transport.origin.repository(repository);
+        let headers = requester.challenges.get(&repository).await?;
+        let vetted = headers
+            .values()
+            .filter(|value| requester.vet(value).is_ok());
+        let refusal = UpstreamRefusal {
+            challenges: vetted.cloned().collect(),
+            ..UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)
+        };
+        Some((refusal, headers.values().any(Challenge::is_bearer)))
+    }
+
+    /// Whether a client must go itself to the token service that these headers of a 401 name, because this node cannot connect to
+    /// it. For a service on another host that costs one anonymous token.
+    pub async fn leaves_token_to_client(
+        &self,
+        repository: &RepositoryName,
+        headers: &HeaderMap,
+    ) -> bool {
+        let requester = &self.inner.registry.requester;
+        let transport = &requester.transport;
+        let Ok(Some(Challenge::Bearer(service))) = Challenge::of(&transport.origin, headers) else {
+            return false;
+        };
+        let contact = transport
+            .contacts
+            .of(&service.url, UpstreamRequestKind::Token);
+        if !contact.is_in_doubt() {
+            return false;
+        }
+        let (is_own, challenge) = (service.is_own, Challenge::Bearer(service));
+        let key = requester
+            .tokens
+            .key(&transport.origin.repository(repository), Access::Anonymous);
+        let renewed = requester.tokens.renew(transport, &key, &challenge).await;
+        // A client is not sent to a foreign address that this node must not contact.
+        contact.is_in_doubt() && renewed.is_err_and(|fault| is_own || fault.unconnected().is_some())
+    }
+
+    /// Fails if the repository's token service has an outage for anonymous clients. The new token serves the next look-up.
+    pub async fn check_token_service(
+        &self,
+        repository: &RepositoryName,
+    ) -> Result<(), UpstreamError> {
+        let registry = &self.inner.registry;
+        let (requester, transport) = (&registry.requester, &registry.requester.transport);
+        let repository = transport.origin.repository(repository);
+        let key = requester.tokens.key(&repository, Access::Anonymous);
+        let checked = match requester
+            .challenge_for(SignInScope::Repository(&repository))
+            .await
+        {
+            Ok(Some(challenge)) => requester.tokens.renew(transport, &key, &challenge).await,
+            other => other.map(drop),
+        };
+        match &checked {
+            Err(fault) if fault.is_unreachable() || fault.is_limit() => {
+                registry.record_result(&checked);
+                checked.map_err(|fault| self.inner.to_error(fault))
+            }
+            _ => Ok(()),
+        }
+    }
+}

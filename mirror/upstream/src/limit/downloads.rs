@@ -1,0 +1,300 @@
+//! The slots for bodies of blobs at one registry. Downloads that clients wait for get them first.
+//!
+//! Some registries allow a client only a few downloads at a time, and answer 429 to more. A backoff would then stop the
+//! downloads that the registry does accept. So a 429 among other downloads lowers the number of slots instead, and the
+//! refused download queues again.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_limits::bandwidth::SharedPriority;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use super::super::Access;
+use super::{DEFAULT_WAIT, MAX_WAIT};
+
+/// Background downloads that start at once. Each answer allows one more, so a limit is met by one request and not by a burst.
+const FIRST_WINDOW: usize = 2;
+/// How long background downloads keep away from a limit that the registry has shown.
+const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
+
+/// Clones share the slots.
+#[derive(Debug, Clone)]
+pub(super) struct DownloadSlots(Arc<(Mutex<DownloadSlotState>, Notify)>);
+
+/// A place in the queue, and then a slot; released on drop.
+#[derive(Debug)]
+pub(super) struct DownloadSlot {
+    slots: DownloadSlots,
+    ticket: u64,
+}
+
+#[derive(Debug, Clone)]
+pub(in super::super) struct DownloadRequest {
+    pub(in super::super) priority: SharedPriority,
+    /// `None` for a client's credentials.
+    pub(in super::super) account: Option<Access>,
+}
+
+#[derive(Debug)]
+struct DownloadSlotState {
+    max: usize,
+    last_ticket: u64,
+    queued: BTreeMap<u64, DownloadRequest>,
+    running: BTreeMap<u64, DownloadRequest>,
+    /// The present limit on background downloads.
+    window: usize,
+    shown: Option<ShownLimit>,
+}
+
+/// The downloads that were running when the registry refused one more.
+#[derive(Debug, Clone, Copy)]
+struct ShownLimit {
+    downloads: usize,
+    at: Instant,
+    /// Until then no download exceeds the limit, and none starts in the background.
+    until: Instant,
+}
+
+impl DownloadRequest {
+    fn is_background(&self) -> bool {
+        !self.priority.is_awaited()
+    }
+}
+
+impl DownloadSlotState {
+    fn limit(&self, now: Instant, is_background: bool) -> usize {
+        match self.shown {
+            Some(shown) if now < shown.until && is_background => 0,
+            Some(shown) if now < shown.until => shown.downloads,
+            Some(shown) if now < shown.at + REMEMBERED_FOR && is_background => {
+                shown.downloads.div_ceil(2)
+            }
+            _ => self.max,
+        }
+    }
+
+    fn has_room(&self, now: Instant, is_background: bool) -> bool {
+        let background = self.running.values().filter(|one| one.is_background());
+        self.running.len() < self.limit(now, is_background)
+            && (!is_background || background.count() < self.window.min(self.max.div_ceil(2)))
+    }
+
+    /// Gives the request a slot if it is the next one and there is room.
+    fn start(&mut self, now: Instant, ticket: u64) -> bool {
+        let awaited = self.queued.iter().find(|(_, one)| !one.is_background());
+        let may_start = awaited
+            .or(self.queued.first_key_value())
+            .is_some_and(|(next, one)| *next == ticket && self.has_room(now, one.is_background()));
+        if may_start {
+            self.running.extend(self.queued.remove_entry(&ticket));
+        }
+        may_start
+    }
+}
+
+impl DownloadSlots {
+    pub(super) fn new(max: usize) -> Self {
+        let state = DownloadSlotState {
+            max,
+            last_ticket: 0,
+            queued: BTreeMap::new(),
+            running: BTreeMap::new(),
+            window: FIRST_WINDOW,
+            shown: None,
+        };
+        Self(Arc::new((Mutex::new(state), Notify::new())))
+    }
+
+    /// Whether a download that a client waits for could start without queueing. A slot that was just freed belongs to the
+    /// next queued download, although its task has not woken yet.
+    pub(super) fn has_room(&self) -> bool {
+        let state = self.0.0.lock();
+        let ahead = state.queued.values().filter(|one| !one.is_background());
+        state.running.len() + ahead.take(state.max).count() < state.limit(Instant::now(), false)
+    }
+
+    pub(super) async fn take(&self, request: DownloadRequest) -> DownloadSlot {
+        let (state, changed) = &*self.0;
+        let priority = request.priority.clone();
+        let slot = {
+            let mut state = state.lock();
+            state.last_ticket += 1;
+            let ticket = state.last_ticket;
+            state.queued.insert(ticket, request);
+            let slots = self.clone();
+            DownloadSlot { slots, ticket }
+        };
+        loop {
+            // Both are made before the check, so that they see any later change.
+            let (notified, reordered) = (pin!(changed.notified()), pin!(priority.changed()));
+            let now = Instant::now();
+            if state.lock().start(now, slot.ticket) {
+                changed.notify_waiters();
+                return slot;
+            }
+            let until = state.lock().shown.map(|shown| shown.until);
+            let until = until.filter(|until| *until > now);
+            tokio::select! {
+                () = notified => {}
+                () = reordered => changed.notify_waiters(),
+                () = sleep_until(until.unwrap_or(now)), if until.is_some() => {}
+            }
+        }
+    }
+
+    /// Records a 429 for a running download of `account`. Returns whether other downloads may have caused it. A long wait
+    /// means a quota, unless background downloads have added to those of the clients.
+    pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
+        let mut state = self.0.0.lock();
+        let of_account = || state.running.values().filter(|one| one.account == account);
+        let has_background = of_account().any(DownloadRequest::is_background);
+        if of_account().count() < 2 || (wait > DEFAULT_WAIT && !has_background) {
+            return false;
+        }
+        let at = Instant::now();
+        state.shown = Some(ShownLimit {
+            downloads: state.running.len() - 1,
+            at,
+            until: at + wait.min(MAX_WAIT),
+        });
+        true
+    }
+
+    pub(super) fn are_lowered(&self) -> bool {
+        self.0
+            .0
+            .lock()
+            .shown
+            .is_some_and(|shown| Instant::now() < shown.until)
+    }
+
+    pub(super) fn was_lowered_since(&self, when: Instant) -> bool {
+        self.0.0.lock().shown.is_some_and(|shown| shown.at >= when)
+    }
+}
+
+impl DownloadSlot {
+    /// The registry has accepted the request.
+    pub(super) fn answered(&self) {
+        let (state, changed) = &*self.slots.0;
+        let mut state = state.lock();
+        let request = state.running.get(&self.ticket);
+        if request.is_some_and(DownloadRequest::is_background) {
+            state.window += 1;
+            changed.notify_waiters();
+        }
+    }
+}
+
+impl Drop for DownloadSlot {
+    fn drop(&mut self) {
+        let (state, changed) = &*self.slots.0;
+        let mut state = state.lock();
+        state.queued.remove(&self.ticket);
+        state.running.remove(&self.ticket);
+        if state.queued.is_empty() && state.running.is_empty() {
+            state.window = FIRST_WINDOW;
+        }
+        changed.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use darner_proto::peer::Priority;
+
+    use futures_util::FutureExt as _;
+    use futures_util::poll;
+
+    use super::*;
+
+    const ANONYMOUS: Option<Access> = Some(Access::Anonymous);
+
+    fn request(is_awaited: bool) -> DownloadRequest {
+        DownloadRequest {
+            priority: SharedPriority::new(if is_awaited {
+                Priority::Awaited
+            } else {
+                Priority::Background
+            }),
+            account: ANONYMOUS,
+        }
+    }
+
+    /// As many slots as there is room for.
+    fn fill(slots: &DownloadSlots, is_awaited: bool) -> Vec<DownloadSlot> {
+        std::iter::from_fn(|| slots.take(request(is_awaited)).now_or_never()).collect()
+    }
+
+    #[tokio::test]
+    async fn background_downloads_start_gradually_and_leave_half_of_the_slots() {
+        let slots = DownloadSlots::new(8);
+        let mut background = fill(&slots, false);
+        assert_eq!(background.len(), 2);
+        for _ in 0..3 {
+            background.iter().for_each(DownloadSlot::answered);
+            background.extend(fill(&slots, false));
+        }
+        assert_eq!((background.len(), fill(&slots, true).len()), (4, 4));
+    }
+
+    #[tokio::test]
+    async fn a_queued_download_moves_ahead_when_its_client_comes() {
+        let slots = DownloadSlots::new(1);
+        let running = fill(&slots, true);
+        let (first, second) = (request(false), request(false));
+        let priority = second.priority.clone();
+        let (mut first, mut second) = (pin!(slots.take(first)), pin!(slots.take(second)));
+        assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+        priority.set(Priority::Awaited);
+        drop(running);
+        assert!(poll!(&mut first).is_pending());
+        assert!(poll!(&mut second).is_ready());
+    }
+
+    #[tokio::test]
+    async fn a_freed_slot_is_no_room_while_a_client_queues_for_it() {
+        for (is_awaited, freed, has_room) in [(true, 1, false), (true, 2, true), (false, 1, true)] {
+            let slots = DownloadSlots::new(2);
+            let mut running = fill(&slots, true);
+            let mut queued = pin!(slots.take(request(is_awaited)));
+            assert!(poll!(&mut queued).is_pending());
+            running.truncate(2 - freed);
+            assert_eq!(slots.has_room(), has_room, "{is_awaited}, {freed}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_among_downloads_lowers_the_limit_and_stops_background_ones() {
+        let slots = DownloadSlots::new(5);
+        let running = fill(&slots, true);
+        assert!(slots.refused(ANONYMOUS, DEFAULT_WAIT));
+        drop(running);
+        let room = |is_awaited| fill(&slots, is_awaited).len();
+        assert_eq!((room(true), room(false)), (4, 0));
+        let started_at = Instant::now();
+        drop(slots.take(request(false)).await);
+        assert_eq!(started_at.elapsed(), DEFAULT_WAIT);
+        assert_eq!((room(true), room(false)), (5, 2));
+        let mut clients = fill(&slots, true);
+        clients.truncate(2);
+        assert_eq!(room(false), 0);
+    }
+
+    #[tokio::test]
+    async fn a_lone_refusal_or_a_quota_is_no_limit_on_downloads() {
+        let slots = DownloadSlots::new(4);
+        let _first = slots.take(request(true)).await;
+        assert!(!slots.refused(ANONYMOUS, DEFAULT_WAIT));
+        let _second = slots.take(request(true)).await;
+        assert!(!slots.refused(Some(Access::Configured), DEFAULT_WAIT));
+        assert!(!slots.refused(ANONYMOUS, MAX_WAIT));
+        let _prefetch = slots.take(request(false)).await;
+        assert!(slots.refused(ANONYMOUS, MAX_WAIT));
+    }
+}

@@ -1,0 +1,127 @@
+//! Looks up host names with the system's resolver, which may be slow: each name server that is down costs five seconds.
+//!
+//! Concurrent look-ups of a name are coalesced, and go on when their callers leave. The resolver does not tell how long
+//! an answer is valid. So an answer is reused for a multiple of the time that it took: a quick resolver is asked for
+//! nearly every connection, and a slow one delays few of them.
+
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use darner_mirror_limits::cache::LazyCache;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared, lazy};
+use tokio::time::timeout;
+
+use super::timeouts::NAME_LOOKUP;
+
+const REUSE_FACTOR: u32 = 12;
+const MAX_REUSE: Duration = Duration::from_secs(60);
+const MAX_NAMES: u64 = 1000;
+
+type SystemResolver = fn(&str) -> io::Result<Vec<IpAddr>>;
+type PendingLookup = Shared<BoxFuture<'static, LookupOutcome>>;
+
+#[derive(Debug)]
+pub(super) struct NameLookups {
+    resolver: SystemResolver,
+    by_name: LazyCache<String, PendingLookup>,
+}
+
+#[derive(Debug, Clone)]
+struct LookupOutcome {
+    addresses: Result<Vec<IpAddr>, Arc<io::Error>>,
+    reused_until: Instant,
+}
+
+impl Default for NameLookups {
+    fn default() -> Self {
+        Self::with(|name| Ok((name, 0).to_socket_addrs()?.map(|at| at.ip()).collect()))
+    }
+}
+
+impl NameLookups {
+    fn with(resolver: SystemResolver) -> Self {
+        Self {
+            resolver,
+            by_name: LazyCache::expiring(MAX_NAMES, NAME_LOOKUP + MAX_REUSE),
+        }
+    }
+
+    pub(super) async fn addresses(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        let is_outdated = |lookup: &PendingLookup| {
+            let outcome = lookup.clone().now_or_never();
+            outcome.is_some_and(|outcome| outcome.reused_until <= Instant::now())
+        };
+        let entry = self.by_name.entry_by_ref(name);
+        let entry = entry.or_insert_with_if(lazy(|_| self.start(name)), is_outdated);
+        let Ok(outcome) = timeout(NAME_LOOKUP, entry.await.into_value()).await else {
+            let seconds = NAME_LOOKUP.as_secs();
+            let why = format!("the name servers did not answer within {seconds} s");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+        };
+        outcome.addresses.map_err(io::Error::other)
+    }
+
+    fn start(&self, name: &str) -> PendingLookup {
+        let (resolver, name, started) = (self.resolver, name.to_owned(), Instant::now());
+        let lookup = tokio::task::spawn_blocking(move || {
+            let addresses = resolver(&name).map_err(Arc::new);
+            let reuse = match addresses {
+                Ok(_) => (started.elapsed() * REUSE_FACTOR).min(MAX_REUSE),
+                Err(_) => Duration::ZERO,
+            };
+            LookupOutcome {
+                addresses,
+                reused_until: Instant::now() + reuse,
+            }
+        });
+        let lookup = lookup.map(move |outcome| {
+            outcome.unwrap_or_else(|error| LookupOutcome {
+                addresses: Err(Arc::new(error.into())),
+                reused_until: started,
+            })
+        });
+        lookup.boxed().shared()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU8, Ordering};
+
+    use futures_util::future::try_join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_answer_serves_concurrent_and_later_callers_although_the_first_has_left() {
+        static CALLS: AtomicU8 = AtomicU8::new(0);
+        let lookups = NameLookups::with(|_| {
+            let number = CALLS.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(500));
+            Ok(vec![[10, 0, 0, number].into()])
+        });
+        let left = timeout(Duration::from_millis(1), lookups.addresses("r.example"));
+        assert!(left.await.is_err());
+        let concurrent = try_join_all((0..5).map(|_| lookups.addresses("r.example")));
+        let mut answers = concurrent.await.unwrap();
+        answers.push(lookups.addresses("r.example").await.unwrap());
+        assert_eq!(answers, vec![vec![IpAddr::from([10, 0, 0, 0])]; 6]);
+    }
+
+    #[tokio::test]
+    async fn failures_and_quick_answers_are_not_reused() {
+        static CALLS: AtomicU8 = AtomicU8::new(0);
+        let lookups = NameLookups::with(|_| match CALLS.fetch_add(1, Ordering::Relaxed) {
+            0 => Err(io::ErrorKind::NotFound.into()),
+            number => Ok(vec![[10, 0, 0, number].into()]),
+        });
+        assert!(lookups.addresses("r.example").await.is_err());
+        let started = Instant::now();
+        let first = lookups.addresses("r.example").await.unwrap();
+        tokio::time::sleep(started.elapsed() * REUSE_FACTOR).await;
+        assert_ne!(lookups.addresses("r.example").await.unwrap(), first);
+    }
+}

@@ -1,0 +1,113 @@
+//! Tests of the client against scripted servers.
+
+mod auth;
+mod blobs;
+mod certificates;
+mod faults;
+mod files;
+mod hub;
+mod logins;
+mod manifests;
+mod mirrors;
+mod relays;
+mod replaced;
+mod wildcards;
+
+use std::sync::LazyLock;
+
+use darner_mock::{MockRequest, MockResponse, MockServer, headers};
+use darner_service::settings::Credentials;
+use http::{HeaderMap, Method};
+
+use super::*;
+
+/// A secret that must not appear in any error or log.
+const CANARY: &str = "canary-5ecre7";
+
+struct Client {
+    upstreams: Upstreams,
+    metrics: MetricsRegistry,
+    upstream: Upstream,
+}
+
+fn settings(url: String) -> settings::UpstreamSettings {
+    settings::UpstreamSettings::new("r.example".parse().unwrap(), url, 4)
+}
+
+fn credentials() -> Option<Credentials> {
+    static FILE: LazyLock<tempfile::TempPath> = LazyLock::new(|| file(CANARY));
+    Some(Credentials {
+        username: "operator".to_owned(),
+        password_file: FILE.to_path_buf(),
+    })
+}
+
+fn file(text: &str) -> tempfile::TempPath {
+    let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    std::fs::write(&path, text).unwrap();
+    path
+}
+
+fn client(settings: settings::UpstreamSettings) -> Client {
+    let metrics = MetricsRegistry::default();
+    let name = settings.name.single_registry().unwrap();
+    let upstreams = Upstreams::new(&[settings], &metrics, &ProcessShutdown::default()).unwrap();
+    let upstream = upstreams.get(&name).unwrap();
+    Client {
+        upstreams,
+        metrics,
+        upstream,
+    }
+}
+
+/// A client of `registry` without credentials.
+fn plain(registry: &MockServer) -> Upstream {
+    client(settings(registry.url())).upstream
+}
+
+/// A client of `registry` with the operator's credentials.
+fn configured(registry: &MockServer) -> Upstream {
+    let settings = settings::UpstreamSettings {
+        credentials: credentials(),
+        ..settings(registry.url())
+    };
+    client(settings).upstream
+}
+
+fn repository() -> RepositoryName {
+    "team/app".parse().unwrap()
+}
+
+fn tag() -> Reference {
+    "latest".parse().unwrap()
+}
+
+/// An error and everything below it, as logs could show it.
+fn everything(error: &UpstreamError) -> String {
+    let mut text = format!("{error:?} {error}");
+    let mut cause = std::error::Error::source(error);
+    while let Some(error) = cause {
+        text = format!("{text} {error:?} {error}");
+        cause = error.source();
+    }
+    text
+}
+
+impl Client {
+    fn exposition(&self) -> String {
+        let mut text = String::new();
+        self.metrics
+            .register(|registry| prometheus_client::encoding::text::encode(&mut text, registry))
+            .unwrap();
+        text
+    }
+}
+
+fn answer(status: u16, headers: &[(&str, &str)], body: impl Into<Bytes>) -> MockResponse {
+    let mut response = MockResponse::new(status, body);
+    for (name, value) in headers {
+        let name: http::HeaderName = name.parse().unwrap();
+        response.headers.append(name, value.parse().unwrap());
+    }
+    response
+}
