@@ -128,7 +128,7 @@ impl Dialer {
             .look_up(name, port)
             .await
             .map_err(NameNotResolved)?;
-        if let Some(preferred) = self.preferred.get(name).await {
+        if let Some(preferred) = self.preferred.get(&name.to_owned()).await {
             addresses.sort_by_key(|address| address.ip() != preferred);
         }
         Ok(addresses)

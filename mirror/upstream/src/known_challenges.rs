@@ -68,12 +68,12 @@ impl KnownChallenges {
         if !self.has_any() {
             return None;
         }
-        self.by_repository.get(repository).await
+        self.by_repository.get(&repository.to_owned()).await
     }
 
     pub(super) async fn forget(&self, repository: &str) {
         if self.has_any() {
-            self.by_repository.invalidate(repository).await;
+            self.by_repository.invalidate(&repository.to_owned()).await;
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use darner_mirror_limits::cache::LazyCache;
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, Shared, lazy};
+use futures_util::future::{BoxFuture, Shared};
 use tokio::time::timeout;
 
 use super::timeouts::NAME_LOOKUP;
@@ -54,9 +54,10 @@ impl NameLookups {
             let outcome = lookup.clone().now_or_never();
             outcome.is_some_and(|outcome| outcome.reused_until <= Instant::now())
         };
-        let entry = self.by_name.entry_by_ref(name);
-        let entry = entry.or_insert_with_if(lazy(|_| self.start(name)), is_outdated);
-        let Ok(outcome) = timeout(NAME_LOOKUP, entry.await.into_value()).await else {
+        let lookup = self
+            .by_name
+            .get_or_replace(name.to_owned(), is_outdated, || self.start(name));
+        let Ok(outcome) = timeout(NAME_LOOKUP, lookup.await).await else {
             let seconds = NAME_LOOKUP.as_secs();
             let why = format!("the name servers did not answer within {seconds} s");
             return Err(io::Error::new(io::ErrorKind::TimedOut, why));

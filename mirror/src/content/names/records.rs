@@ -174,11 +174,8 @@ impl Records {
     async fn age(&self, answered_ms: u64, lifetimes: (Duration, Duration)) -> RecordAge {
         let (now, mut known_for) = (now_ms(), Duration::ZERO);
         if answered_ms > now {
-            let first_found = self
-                .future_times
-                .entry(answered_ms)
-                .or_insert(Instant::now());
-            known_for = first_found.await.value().elapsed();
+            let first_found = self.future_times.get_or_insert(answered_ms, Instant::now());
+            known_for = first_found.await.elapsed();
         }
         freshness::classify(answered_ms, now, known_for, lifetimes)
     }

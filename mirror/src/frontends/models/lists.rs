@@ -177,15 +177,19 @@ impl ModelCall<'_> {
         let digest = part.digest.parse().ok()?;
         let read = Box::pin(async {
             let target = ResolveTarget::Manifest(Reference::Digest(digest));
-            let manifest = self.manifest(&known.repository, &target).await.ok()?;
-            HubListing::parse(&manifest.manifest_bytes()).map(Arc::new)
+            let manifest = self
+                .manifest(&known.repository, &target)
+                .await
+                .map_err(drop)?;
+            let listing = HubListing::parse(&manifest.manifest_bytes());
+            listing.map(Arc::new).ok_or(())
         });
         let key = (
             known.repository.clone(),
             digest,
             known.manifest.is_private(),
         );
-        self.models.lists.parts.optionally_get_with(key, read).await
+        self.models.lists.parts.try_get_with(key, read).await.ok()
     }
 
     async fn manifest(

@@ -121,7 +121,11 @@ async fn a_manifest_is_confirmed_by_get_when_its_minutes_are_over() {
     found(node.tag("a", "v1").await);
     is_blocked.store(true, Ordering::SeqCst);
     found(get(&by_digest).await.into());
-    node.resolver.nodes.records.confirmed.invalidate_all();
+    node.resolver
+        .nodes
+        .records
+        .confirmed
+        .invalidate_keys(|_| true);
     let tag = v1();
     for target in [&tag, &by_digest] {
         assert_eq!(
