@@ -1,84 +1,16 @@
-//! The layout rules: which crate may use which, which modules must stay independent, which module owns each
-//! external library, and what a pure module may use.
+//! The layout rules that the compiler does not hold: which modules of a crate may use each other or an outside library, and
+//! what a pure module may use. Between crates, their manifests decide.
 
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::machine;
 
-/// What each member may use of the others, other than for its own tests.
-const CRATES: [(&str, &[&str]); 12] = [
-    // For tests of the others.
-    ("e2e/fuzz", &[]),
-    ("e2e/mutate", &[]),
-    ("e2e/mock", &["darner-proto"]),
-    ("proto", &[]),
-    ("service", &["darner-proto"]),
-    ("mirror/patch", &[]),
-    (
-        "mirror",
-        &["darner-patch", "darner-proto", "darner-service"],
-    ),
-    ("scheduler", &["darner-proto", "darner-service"]),
-    ("manager", &["darner-proto", "darner-service"]),
-    (
-        "cli/simulator",
-        &[
-            "darner-proto",
-            "darner-service",
-            "darner-mirror",
-            "darner-scheduler",
-        ],
-    ),
-    (
-        "cli",
-        &[
-            "darner-simulator",
-            "darner-proto",
-            "darner-service",
-            "darner-mirror",
-            "darner-scheduler",
-            "darner-manager",
-        ],
-    ),
-    (
-        "e2e",
-        &[
-            "darner-mock",
-            "darner-proto",
-            "darner-service",
-            "darner-mirror",
-            "darner-scheduler",
-            "darner-manager",
-        ],
-    ),
-];
-
-/// The members that become the program.
-const PRODUCT: [&str; 8] = [
-    "proto",
-    "service",
-    "mirror",
-    "mirror/patch",
-    "scheduler",
-    "manager",
-    "cli/simulator",
-    "cli",
-];
-
 /// The mirror's layers: each uses only those after it.
-const LAYERS: [&str; 8] = [
-    "server",
-    "control",
-    "frontends",
-    "http_server",
-    "content",
-    "sources",
-    "cache",
-    "limits",
-];
+const LAYERS: [&str; 5] = ["server", "control", "frontends", "content", "relay"];
 
 /// What each module of `frontends` may use of the others, besides [`SHARED_BY_FRONT_ENDS`]. Requests are handed on whole:
 /// by the two that route, and by the models for what only the hub can answer.
@@ -120,18 +52,13 @@ const BEHIND_THE_SERVICE: [&str; 4] = [
 ];
 const PAST_THE_SERVICE: [&str; 2] = ["frontends::peers", "control::rules"];
 
-/// Modules of the mirror that only `content::downloads` and what is above it connects.
-const SEPARATE: [&str; 3] = ["content::store", "sources::upstream", "sources::swarm"];
-
-/// Outside libraries that have owners, by path from the workspace's root. The rig and the demo talk
-/// to the product from outside and are left out.
-const OWNERS: [(&str, &[&str]); 9] = [
+/// Outside libraries, and the modules that alone may use them within their crates.
+const OWNERS: [(&str, &[&str]); 8] = [
     ("maud", &["manager/src/console"]),
     (
         "axum",
         &[
             "mirror/src/frontends",
-            "mirror/src/http_server",
             "manager/src/api",
             "manager/src/console",
             "service/src/admin",
@@ -140,7 +67,6 @@ const OWNERS: [(&str, &[&str]); 9] = [
     (
         "tonic",
         &[
-            "proto/",
             "service/src/directory",
             "service/src/identity",
             "service/src/listener",
@@ -157,7 +83,6 @@ const OWNERS: [(&str, &[&str]); 9] = [
     (
         "reqwest",
         &[
-            "mirror/src/sources/upstream",
             "manager/src/oidc",
             "manager/src/kubernetes/mirrors",
             "service/src/traces/client",
@@ -171,7 +96,6 @@ const OWNERS: [(&str, &[&str]); 9] = [
             "manager/src/kubernetes",
         ],
     ),
-    ("redb", &["mirror/src/content/store"]),
     (
         "sqlx",
         &[
@@ -187,11 +111,7 @@ const OWNERS: [(&str, &[&str]); 9] = [
     ),
     (
         "clap",
-        &[
-            "cli/src",
-            "cli/simulator/src/scenario",
-            "cli/simulator/src/tests",
-        ],
+        &["cli/simulator/src/scenario", "cli/simulator/src/tests"],
     ),
 ];
 
@@ -212,30 +132,11 @@ const IMPURE: [&str; 10] = [
 const PASSED_IN: [&str; 2] = ["use tokio::time::Instant;", "use std::fs::File;"];
 
 #[test]
-fn crates_depend_only_downwards() -> Result<()> {
-    let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
-    let members = root["workspace"]["members"].as_array().context("members")?;
-    let members: BTreeSet<_> = members
-        .iter()
-        .filter_map(|member| member.as_str())
-        .collect();
-    let ruled: BTreeSet<_> = CRATES.iter().map(|(name, _)| *name).collect();
-    ensure!(members == ruled, "members {members:?}, rules for {ruled:?}");
-    for (member, allowed) in CRATES {
-        let manifest = machine::workspace().join(member).join("Cargo.toml");
-        let manifest: toml::Table = read(&manifest)?.parse()?;
-        for table in ["dependencies", "build-dependencies"] {
-            let Some(table) = manifest.get(table).and_then(toml::Value::as_table) else {
-                continue;
-            };
-            for used in table.keys().filter(|name| name.starts_with("darner")) {
-                ensure!(
-                    allowed.contains(&used.as_str()),
-                    "{member} depends on {used}"
-                );
-            }
-        }
-    }
+fn plain_cargo_test_selects_every_crate_of_the_product() -> Result<()> {
+    let mut members = listed_crates("members")?;
+    members.retain(|member| !member.starts_with("e2e"));
+    let selected = listed_crates("default-members")?;
+    ensure!(members == selected, "{selected:?} are not {members:?}");
     Ok(())
 }
 
@@ -296,38 +197,19 @@ fn front_ends_and_control_reach_content_only_through_the_service() -> Result<()>
 }
 
 #[test]
-fn store_upstream_and_swarm_do_not_know_each_other() -> Result<()> {
-    let mut seen = BTreeSet::new();
-    for (path, text) in sources(&["mirror"])? {
-        let Some(module) = SEPARATE.iter().find(|module| is_in(&path, module)) else {
-            continue;
-        };
-        seen.insert(*module);
-        for used in crate_paths(&text) {
-            let alone = !used.starts_with("content::")
-                && !SEPARATE.iter().any(|other| starts_with(&used, other));
-            let fine = starts_with(&used, module) || alone;
-            ensure!(fine, "{} uses crate::{used}", path.display());
-        }
-    }
-    ensure!(seen.len() == SEPARATE.len(), "only {seen:?} were found");
-    Ok(())
-}
-
-#[test]
 fn every_outside_library_has_its_owner() -> Result<()> {
-    let sources = sources(&PRODUCT)?;
+    let sources = sources(&listed_crates("default-members")?)?;
     for (library, owners) in OWNERS {
         let mut used = false;
         for (path, text) in &sources {
-            if path.starts_with("cli") && library != "clap" {
-                continue;
-            }
-            if !names(text, library) {
+            let path = path.to_string_lossy();
+            let is_ruled = owners
+                .iter()
+                .any(|owner| crate_of(owner) == crate_of(&path));
+            if !is_ruled || !names(text, library) {
                 continue;
             }
             used = true;
-            let path = path.to_string_lossy();
             let owned = owners.iter().any(|owner| path.starts_with(owner));
             ensure!(owned, "{path} uses {library}, which belongs to {owners:?}");
         }
@@ -338,7 +220,7 @@ fn every_outside_library_has_its_owner() -> Result<()> {
 
 #[test]
 fn pure_modules_have_no_io_and_no_clock() -> Result<()> {
-    let sources = sources(&PRODUCT)?;
+    let sources = sources(&listed_crates("default-members")?)?;
     let pure = sources.iter().filter(|(_, text)| says_pure(text));
     let pure: Vec<_> = pure.map(|(path, _)| module_of(path)).collect();
     ensure!(pure.len() > 40, "only {pure:?} were found");
@@ -385,29 +267,39 @@ fn the_scanner_finds_crate_paths_and_library_names() {
     assert!(!names("// axum::Body\nuse axum_extra::X;", "axum"));
     assert!(is_in(
         Path::new("mirror/store/src/index.rs"),
-        "content::store"
+        "content::names"
     ));
     assert!(is_in(
         Path::new("mirror/store/src/lib.rs"),
-        "content::store"
+        "content::names"
     ));
     assert!(!is_in(
-        Path::new("mirror/src/content/storage.rs"),
-        "content::store"
+        Path::new("mirror/src/content/namespace.rs"),
+        "content::names"
     ));
-    assert!(starts_with("content::store::Store", "content::store"));
-    assert!(!starts_with("content::storage", "content::store"));
+    assert!(starts_with("content::names::Resolver", "content::names"));
+    assert!(!starts_with("content::namespace", "content::names"));
 }
 
 fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
+/// A list of crates in the workspace's manifest.
+fn listed_crates(list: &str) -> Result<Vec<String>> {
+    let root: toml::Table = read(&machine::workspace().join("Cargo.toml"))?.parse()?;
+    Ok(root["workspace"][list].clone().try_into()?)
+}
+
+fn crate_of(path: &str) -> Option<&str> {
+    path.split("/src/").next()
+}
+
 /// Every Rust file of these members, by its path from the workspace's root. Tests may use anything.
-fn sources(members: &[&str]) -> Result<Vec<(PathBuf, String)>> {
+fn sources(members: &[impl AsRef<Path> + Debug]) -> Result<Vec<(PathBuf, String)>> {
     let mut found = Vec::new();
     for member in members {
-        walk(Path::new(member), &mut found)?;
+        walk(member.as_ref(), &mut found)?;
     }
     ensure!(found.len() > 10, "no sources in {members:?}");
     Ok(found)

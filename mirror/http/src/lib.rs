@@ -428,7 +428,7 @@ struct TrackedBody {
 /// A response extension: a resource that is held until the whole response was passed to the
 /// operating system, or the connection has failed. That is later than the end of the body, since
 /// the HTTP server and TLS buffer up to half a megabyte.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct UntilSent(HeldResource);
 
 impl UntilSent {

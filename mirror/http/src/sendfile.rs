@@ -180,7 +180,7 @@ fn out_of_sync(message: &'static str) -> io::Error {
 
 /// A connection without TLS, whose bodies the kernel sends.
 #[derive(Debug)]
-pub struct PlainConnection {
+pub(crate) struct PlainConnection {
     stream: TcpStream,
     queue: Arc<Mutex<SpanQueue>>,
     /// Bytes sent since the socket buffer was last full.
@@ -188,7 +188,7 @@ pub struct PlainConnection {
 }
 
 impl PlainConnection {
-    pub fn new(stream: TcpStream) -> Self {
+    pub(crate) fn new(stream: TcpStream) -> Self {
         Self {
             stream,
             queue: Arc::default(),
@@ -196,7 +196,7 @@ impl PlainConnection {
         }
     }
 
-    pub fn outlet(&self) -> BodyOutlet {
+    pub(crate) fn outlet(&self) -> BodyOutlet {
         BodyOutlet::new(BodyOutletKind::File(self.queue.clone()))
     }
 

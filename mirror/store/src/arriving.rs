@@ -17,6 +17,7 @@ use super::write_back::WriteBack;
 use super::{ContentStore, StoreError, StoreInner, blocking, disk, layout};
 
 /// Dropping it discards what has arrived.
+#[derive(Debug)]
 pub struct ArrivingCopy {
     room: ReservedFile,
     file: Arc<File>,
@@ -25,6 +26,7 @@ pub struct ArrivingCopy {
     piece_hashes: Vec<PieceHash>,
 }
 
+#[derive(Debug)]
 struct ReservedFile {
     store: Arc<StoreInner>,
     blob: OfferedBlob,

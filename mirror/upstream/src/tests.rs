@@ -15,7 +15,7 @@ mod wildcards;
 
 use std::sync::LazyLock;
 
-use darner_mock::{MockRequest, MockResponse, MockServer, headers};
+use darner_mock::{MockRequest, MockResponse, MockServer};
 use darner_service::settings::Credentials;
 use http::{HeaderMap, Method};
 

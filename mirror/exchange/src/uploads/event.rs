@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Priority;
@@ -11,6 +12,20 @@ use darner_proto::piece_set::PieceSet;
 /// A child, identified by a hash of its host id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UploadChildId(pub u64);
+
+impl UploadChildId {
+    /// Derives a child's number from its host id.
+    pub fn named(id: &[u8]) -> Self {
+        let Digest::Sha256(hash) = Digest::sha256(id) else {
+            return Self(0);
+        };
+        Self(
+            hash.iter()
+                .take(8)
+                .fold(0, |number, byte| (number << 8) | u64::from(*byte)),
+        )
+    }
+}
 
 /// The state of one content on this node.
 #[derive(Debug, Clone, Copy)]

@@ -1,4 +1,4 @@
-//! The asynchronous half of [`super::uploads`]: requests wait here until that decides about them.
+//! The asynchronous half of [`Uploads`]: requests wait here until that decides about them.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -7,7 +7,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use darner_mirror_exchange::uploads::{Holding, UploadAction, UploadChildId, UploadEvent, Uploads};
-use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::peer::Priority;
 use darner_proto::piece_set::PieceSet;
@@ -78,20 +77,6 @@ pub(super) struct ContentFollower {
     upload_queue: UploadQueue,
     child: UploadChildId,
     task: TaskId,
-}
-
-impl UploadChildId {
-    /// Derives a child's number from its host id.
-    pub(super) fn named(id: &[u8]) -> Self {
-        let Digest::Sha256(hash) = Digest::sha256(id) else {
-            return Self(0);
-        };
-        Self(
-            hash.iter()
-                .take(8)
-                .fold(0, |number, byte| (number << 8) | u64::from(*byte)),
-        )
-    }
 }
 
 impl UploadQueue {

@@ -15,7 +15,7 @@ use crate::retention::RetentionTerms;
 const MAX_UPLOADS: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BlobRank {
+pub(crate) enum BlobRank {
     /// A registry or other nodes can send it again.
     Cached,
     /// The same, but of an image that the operator has pinned: it is evicted only when no cached blob is left.
@@ -81,7 +81,7 @@ impl Ledger {
         }
     }
 
-    pub fn irreplaceable_bytes(&self) -> u64 {
+    pub(crate) fn irreplaceable_bytes(&self) -> u64 {
         let unverified = self
             .unverified
             .iter()
@@ -133,7 +133,7 @@ impl Ledger {
 
     // Imports.
 
-    pub fn listed(&self, digest: &Digest) -> Option<ListedBlob> {
+    pub(crate) fn listed(&self, digest: &Digest) -> Option<ListedBlob> {
         self.claims.listed.get(digest).copied()
     }
 
@@ -177,7 +177,7 @@ impl Ledger {
         self.blobs.get(digest).is_some_and(|blob| blob.room() > 0)
     }
 
-    pub fn counted_copies(&self) -> impl Iterator<Item = &Digest> {
+    pub(crate) fn counted_copies(&self) -> impl Iterator<Item = &Digest> {
         self.claims
             .counted
             .iter()
@@ -210,7 +210,7 @@ impl Ledger {
         true
     }
 
-    pub fn renew_upload(&mut self, upload: UploadId, until: Instant) {
+    pub(crate) fn renew_upload(&mut self, upload: UploadId, until: Instant) {
         if let Some(lease) = self.claims.uploads.get_mut(&upload) {
             lease.until = until;
         }

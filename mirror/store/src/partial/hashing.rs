@@ -35,7 +35,7 @@ impl PartialShared {
     /// The number of hashed pieces. It does not lock the digest: a writer that finds the lock taken
     /// leaves the hashing to its holder.
     #[cfg(test)]
-    pub fn hashed(&self) -> u32 {
+    pub(crate) fn hashed(&self) -> u32 {
         self.hot.lock().due()
     }
 

@@ -10,7 +10,7 @@ use crate::connect::NameNotResolved;
 const SET_PROXY: &str = "Check that it is up. If the runtime uses a proxy, give Darner the same: HTTPS_PROXY, or the chart's proxy.https";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectCause {
+pub(crate) enum ConnectCause {
     UnknownName,
     /// Packets are dropped, or there is no route.
     Silence,

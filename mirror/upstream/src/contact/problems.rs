@@ -18,7 +18,7 @@ const MAX_NAMED: usize = 3;
 
 /// The newest first. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub struct ReportedHosts(Arc<Mutex<VecDeque<ReportedHost>>>);
+pub(crate) struct ReportedHosts(Arc<Mutex<VecDeque<ReportedHost>>>);
 
 #[derive(Debug)]
 struct ReportedHost {

@@ -19,7 +19,7 @@ const PROBED_FOR: Duration = Duration::from_secs(24 * 3600);
 /// One attempt that has got no connection.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{detail}")]
-pub struct FailedAttempt {
+pub(crate) struct FailedAttempt {
     pub cause: ConnectCause,
     pub(crate) is_timeout: bool,
     /// The library's error, without the URL.

@@ -27,6 +27,7 @@ const REFUSAL: &str =
 pub(super) struct HubApiWaits(LazyCache<Digest, Instant>);
 
 /// A request that counts against a caller's quota for the API.
+#[derive(Debug)]
 pub struct HubApiCall<'a> {
     waits: &'a HubApiWaits,
     caller: Digest,
