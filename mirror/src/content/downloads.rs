@@ -1,6 +1,6 @@
 //! Downloads each blob to this node once, however many clients request it.
 //!
-//! [`Downloads::find_or_start`] finds the content in the store, joins a running download, or starts one. [`state`] (pure) makes the
+//! [`Downloads::find_or_start`] finds the content in the store, joins a running download, or starts one. [`darner_mirror_exchange::download`] makes the
 //! decisions, `driver` carries them out, and [`shared`] exposes the progress; clients read through [`follower`]. This
 //! is the only module that connects the swarm, the upstream registries and the store.
 

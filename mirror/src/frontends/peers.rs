@@ -1,7 +1,7 @@
 //! The front end for other nodes: serves pieces of content that this node holds or is downloading,
 //! and look-ups in the repositories it owns. Paths are in [`darner_proto::peer`].
 //!
-//! [`uploads`] decides which child gets which piece and when, and [`upload_queue`] makes the requests wait.
+//! [`darner_mirror_exchange::uploads`] decides which child gets which piece and when, and [`upload_queue`] makes the requests wait.
 //! Public content goes to any member: whether it is public was decided when it entered the store.
 //! Private content is in another store, and [`private`] demands a proof of its key.
 

@@ -1,4 +1,4 @@
-//! The asynchronous half of a download: waits for events, passes them to [`super::state`], and carries out the
+//! The asynchronous half of a download: waits for events, passes them to [`DownloadState`], and carries out the
 //! resulting actions.
 
 use std::collections::HashMap;

@@ -1,7 +1,7 @@
 //! Decides which nodes keep each imported blob, and what this node has to do about it. Pure.
 //!
 //! Every holder picks a blob's *targets* in the same way, from the reports of the nodes. One holder sends the blob to the targets
-//! that lack it. So the nodes need not agree on who the members are, and a node without copies has nothing to do. A holder
+//! that lack it. So the nodes need not agree on the list of members, and a node without copies has nothing to do. A holder
 //! releases its copy only when it has seen all targets keep theirs. The best holder is a target in every view, so no two
 //! nodes release a blob for each other's sake.
 

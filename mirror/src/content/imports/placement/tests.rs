@@ -72,7 +72,7 @@ impl ModelCluster {
         )
     }
 
-    /// The node sees those whose bits are set in `seen`.
+    /// `seen` has a bit for each member that the node sees.
     fn view(&self, at: usize, seen: u8) -> ClusterSurvey {
         let others = (0..self.nodes.len()).filter(|it| *it != at && (seen >> it) & 1 == 1);
         ClusterSurvey {
