@@ -28,6 +28,11 @@ class DistantRegistry(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
+    def setup(self) -> None:
+        """A new connection costs a round trip for TCP, and one for TLS."""
+        time.sleep(2 * ROUND_TRIP)
+        super().setup()
+
     def reply(self, status: int, headers: dict[str, str], body: bytes = b"") -> None:
         self.send_response_only(status)
         for name, value in {"Content-Length": str(len(body)), **headers}.items():
