@@ -28,11 +28,12 @@ fn files_below(directory: PathBuf) -> Vec<PathBuf> {
     files
 }
 
-/// The README, and everything in docs but pictures.
+/// The README, the security policy, and everything in docs but pictures.
 fn pages() -> Vec<PathBuf> {
     let mut pages = files_below(workspace().join("docs"));
     pages.retain(|page| !is_picture(page));
     pages.push(workspace().join("README.md"));
+    pages.push(workspace().join(".github/SECURITY.md"));
     pages
 }
 
