@@ -5,20 +5,16 @@
 # `./package image` makes the same image for several architectures and without a container engine. It reads the last stage
 # of this file, and adds the licence notices that an image needs if you give it to others.
 FROM docker.io/library/rust:1.95-bookworm AS build
-# musl links statically. Its compiler is for the C parts: SQLite, aws-lc, the allocator.
-RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates musl-tools
-RUN rustup target add "$(uname -m)-unknown-linux-musl"
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates python3-venv
 WORKDIR /source
 COPY . .
 # The commit for `darner --version`: --build-arg DARNER_BUILD_REVISION=$(git rev-parse --short=8 HEAD)
 ARG DARNER_BUILD_REVISION
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
-    target=$(uname -m)-unknown-linux-musl \
-    && env "CC_$(echo "$target" | tr - _)=musl-gcc" \
-        cargo build --release --locked --bin darner --target "$target" \
+    ./package "$(dpkg --print-architecture)" program \
     && mkdir -p /image/etc/ssl/certs /image/var/lib/darner \
-    && cp "target/$target/release/darner" /image/darner \
+    && cp "target/$(uname -m)-unknown-linux-musl/dist/darner" /image/darner \
     && cp /etc/ssl/certs/ca-certificates.crt /image/etc/ssl/certs/
 
 FROM scratch
