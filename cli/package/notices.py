@@ -1,4 +1,4 @@
-"""Prints the licence notices of what is linked into the program. cargo-about gathers those of the crates."""
+"""Writes Darner's licence, and the notices of what is linked into the program. cargo-about gathers the texts."""
 
 import argparse
 import json
@@ -35,6 +35,16 @@ def gathered(cargo_about: Path) -> dict[str, Any]:
         return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
 
 
+def own_licence(report: dict[str, Any]) -> str:
+    """Darner's notice, and the whole text of its licence, of which section 4 gives each recipient a copy."""
+    (text,) = (
+        licence["text"]
+        for licence in report["licenses"]
+        if any(user["crate"]["name"] == "darner" for user in licence["used_by"])
+    )
+    return f"{(WORKSPACE / 'LICENSE').read_text()}\n{text.strip()}\n"
+
+
 def notices(report: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Each text, with the software that it is for."""
     for licence in report["licenses"]:
@@ -52,14 +62,19 @@ def notices(report: dict[str, Any]) -> Iterator[tuple[str, str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cargo_about", type=Path)
+    parser.add_argument("directory", type=Path, help="where to write `copyright` and `third-party-notices`")
     parser.add_argument("--musl", type=Path, help="the notice of the C library, if that is linked statically")
     arguments = parser.parse_args()
-    texts = list(notices(gathered(arguments.cargo_about)))
+    report = gathered(arguments.cargo_about)
+    texts = list(notices(report))
     if arguments.musl:
         texts.append(("musl", arguments.musl.read_text()))
-    print(HEADING)
-    for software, text in texts:
-        print("=" * 80, software, "-" * 80, text.strip(), "", sep="\n")
+    arguments.directory.mkdir(exist_ok=True)
+    (arguments.directory / "copyright").write_text(own_licence(report))
+    with (arguments.directory / "third-party-notices").open("w") as file:
+        print(HEADING, file=file)
+        for software, text in texts:
+            print("=" * 80, software, "-" * 80, text.strip(), "", sep="\n", file=file)
 
 
 if __name__ == "__main__":
