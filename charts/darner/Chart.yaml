@@ -6,3 +6,7 @@ type: application
 version: 0.4.0
 appVersion: "0.2.0"
 kubeVersion: ">=1.26.0-0"
+annotations:
+  # `./package push` writes REPOSITORY@DIGEST here. As a default of image.digest it would override a user's repository or
+  # tag, and `helm upgrade --reuse-values` would keep the previous image.
+  darner/image: ""

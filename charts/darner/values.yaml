@@ -2,7 +2,7 @@
 
 image:
   repository: darner
-  # Default: the chart's appVersion.
+  # Default: the digest of the image that was pushed to this repository with the chart, or else the chart's appVersion.
   tag: ""
   # A digest (sha256:…) takes the place of the tag.
   digest: ""

@@ -1,20 +1,24 @@
 """Checks what single values do to the rendered chart. The argument is Helm's path."""
 
+import re
+import shutil
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 
 import yaml
 
 HERE = Path(__file__).parent
+CHART = HERE.parent / "darner"
 USUAL = f"--values={HERE}/usual.yaml"
 MIRROR = "DaemonSet/darner-mirror"
 SEED = "StatefulSet/darner-seed"
 
 
-def render(*flags: str) -> dict[str, dict]:
-    command = [sys.argv[1], "template", "darner", HERE.parent / "darner", "--kube-version=1.34.0", *flags]
+def render(*flags: str, chart: Path = CHART) -> dict[str, dict]:
+    command = [sys.argv[1], "template", "darner", chart, "--kube-version=1.34.0", *flags]
     documents = yaml.safe_load_all(subprocess.check_output(command))
     return {f"{it['kind']}/{it['metadata']['name']}": it for it in documents if it}
 
@@ -70,6 +74,25 @@ def ordinary_forms_are_taken() -> None:
     assert tomllib.loads(objects["ConfigMap/darner-settings"]["data"]["mirror.toml"])["store"]["keep_free"] == 25
 
 
+def a_pushed_chart_names_its_image_unless_values_name_another() -> None:
+    version = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
+    repository = "registry.example:5000/team/darner"
+    pushed = f"sha256:{'a' * 64}"
+    other = f"sha256:{'b' * 64}"
+    with tempfile.TemporaryDirectory() as directory:
+        copy = shutil.copytree(CHART, Path(directory) / "darner")
+        subprocess.check_call([sys.executable, HERE / "../../cli/package/chart.py", copy, repository, pushed])
+        for chart, value, expected in [
+            (CHART, "tag=", f"darner:{version}"),
+            (copy, "tag=", f"{repository}@{pushed}"),
+            (copy, "tag=mine", f"{repository}:mine"),
+            (copy, f"digest={other}", f"{repository}@{other}"),
+            (copy, "repository=registry.example:5000/team", f"registry.example:5000/team:{version}"),
+        ]:
+            images = re.findall("'image': '(.*?)'", str(render(f"--set=image.{value}", chart=chart)))
+            assert set(images) == {expected}, (value, images)
+
+
 def the_relay_is_one_seed_and_all_nodes_of_a_site_use_it() -> None:
     def sections(objects: dict[str, dict]) -> list[dict]:
         files = objects["ConfigMap/darner-settings"]["data"]
@@ -113,6 +136,7 @@ immutable_fields_stay()
 capacity_follows_the_volume()
 values_reach_their_fields()
 ordinary_forms_are_taken()
+a_pushed_chart_names_its_image_unless_values_name_another()
 the_relay_is_one_seed_and_all_nodes_of_a_site_use_it()
 one_proxy_serves_mirrors_and_seeds()
 mirrors_report_events_with_any_runtime()

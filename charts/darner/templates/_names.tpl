@@ -33,7 +33,17 @@
 {{- end }}
 
 {{- define "darner.image" -}}
-{{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ $tag := .Values.image.tag }}{{ if kindIs "float64" $tag }}{{ $tag = int64 $tag }}{{ end }}{{ $tag | default .Chart.AppVersion }}{{ end }}
+{{- $image := .Values.image }}
+{{- $pushed := index .Chart.Annotations "darner/image" }}
+{{- $tag := $image.tag }}
+{{- if kindIs "float64" $tag }}{{ $tag = int64 $tag }}{{ end }}
+{{- if $image.digest }}
+{{- $image.repository }}@{{ $image.digest }}
+{{- else if and (not $tag) (hasPrefix (print $image.repository "@") $pushed) }}
+{{- $pushed }}
+{{- else }}
+{{- $image.repository }}:{{ $tag | default .Chart.AppVersion }}
+{{- end }}
 {{- end }}
 
 {{/* Call with (list . "role"). */}}
