@@ -9,10 +9,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix: { steps: [all, install advisories] }
-    runs-on: [self-hosted, linux]
-    timeout-minutes: 720
-    env: { CI: "1" }
+    runs-on: ubuntu-24.04
+    # The limit of hosted runners.
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v5
-        with: { persist-credentials: false }
-      - run: ./test ${{ matrix.steps }}
+        # A scene installs an earlier chart from the history.
+        with: { persist-credentials: false, fetch-depth: 0 }
+      - run: .github/prepare container
+      - run: e2e/container env CI=1 ./test ${{ matrix.steps }}

@@ -1,19 +1,25 @@
-# A tag such as v0.2.0 publishes the packages, and the signed image and chart.
+# A tag such as v0.2.0 passes the gate, and then publishes the packages, and the signed image and chart.
 name: release
 on:
   push: { tags: ["v*"] }
-permissions: { contents: write, packages: write, id-token: write }
+permissions: { contents: read }
 jobs:
-  package:
+  test:
+    uses: ./.github/workflows/change.yaml
+  publish:
+    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    permissions: { contents: write, packages: write, id-token: write }
+    env: { REGISTRY: "${{ vars.REGISTRY || 'ghcr.io' }}" }
     steps:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
-      - uses: sigstore/cosign-installer@v3
+      - run: .github/prepare rust
+      - uses: sigstore/cosign-installer@v4.1.2
+      # skopeo, Helm and cosign all read Docker's login.
       - uses: docker/login-action@v3
-        with: { registry: "${{ vars.REGISTRY }}", username: "${{ github.actor }}", password: "${{ github.token }}" }
-      - run: ./package release "$GITHUB_REF_NAME" archive deb rpm sbom push "$REGISTRY/${GITHUB_REPOSITORY,,}" sign
-        env: { REGISTRY: "${{ vars.REGISTRY }}" }
-      - run: gh release create "$GITHUB_REF_NAME" --verify-tag target/package/darner* target/package/SHA256SUMS
+        with: { registry: "${{ env.REGISTRY }}", username: "${{ github.actor }}", password: "${{ github.token }}" }
+      - run: ./package release "$GITHUB_REF_NAME" amd64 arm64 archive deb rpm sbom push "$REGISTRY/${GITHUB_REPOSITORY,,}" sign
+      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes target/package/darner* target/package/SHA256SUMS
         env: { GH_TOKEN: "${{ github.token }}" }
