@@ -3,7 +3,6 @@ use std::io::{Read as _, Write as _};
 use flate2::write::GzEncoder;
 use flate2::{Compression, GzBuilder};
 use proptest::prelude::*;
-use proptest::test_runner::{Config, RngSeed};
 
 use super::*;
 use crate::bits::BitWriter;
@@ -24,15 +23,6 @@ const SAMPLES: [[&[u8]; 2]; 3] = [
         include_bytes!("samples/zlib-1.gz"),
     ],
 ];
-
-fn seeded(cases: u32) -> Config {
-    Config {
-        cases,
-        rng_seed: RngSeed::Fixed(1),
-        failure_persistence: None,
-        ..Config::default()
-    }
-}
 
 /// Words of a small vocabulary, runs, and bytes that do not compress.
 fn content(seed: u8, length: usize) -> Vec<u8> {
@@ -201,7 +191,7 @@ fn mutated_tokens_write_a_bounded_number_of_bytes() {
 }
 
 proptest! {
-    #![proptest_config(seeded(48))]
+    #![proptest_config(ProptestConfig::with_cases(48))]
 
     /// Members with names and comments, as eStargz and `cat` make them, with flushes as pgzip has them.
     #[test]

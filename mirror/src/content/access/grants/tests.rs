@@ -78,7 +78,7 @@ fn compare(grants: &Grants, history: &[Exchange], now: Duration, credential: u8,
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, rng_seed: proptest::test_runner::RngSeed::Fixed(61), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
     fn random_histories_are_decided_as_the_model_says(

@@ -239,7 +239,7 @@ fn memories(view: ClientView) -> impl Strategy<Value = ResolutionFacts> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4000, rng_seed: proptest::test_runner::RngSeed::Fixed(61), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
     fn a_client_with_credentials_gets_the_registrys_answer_to_it(world in worlds(), facts in memories(ClientView::Credentials)) {
