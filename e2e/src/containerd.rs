@@ -248,12 +248,7 @@ impl Containerd {
         reference: &str,
         login: ContainerdLogin<'_>,
     ) -> Result<bool> {
-        let Some(crictl) = machine::tool("crictl") else {
-            ensure!(
-                machine::may_skip_go_tools(),
-                "crictl was not built; run e2e/install with Go on the machine"
-            );
-            eprintln!("SKIPPED crictl pull: crictl was not built, since Go is missing");
+        let Some(crictl) = machine::optional_tool("crictl") else {
             return Ok(false);
         };
         let mut command = Command::new(crictl);

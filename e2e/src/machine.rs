@@ -61,9 +61,13 @@ pub fn required_tool(name: &str) -> Result<PathBuf> {
     tool(name).with_context(|| format!("{name} is not installed; run `./test all install` as root"))
 }
 
-/// Whether a check may be skipped if its tool, which is built with Go, is missing.
-pub fn may_skip_go_tools() -> bool {
-    setting("CI").is_none() && setting("DARNER_REQUIRE_GO").is_none()
+/// As [`tool`], and reports the test as skipped without it.
+pub fn optional_tool(name: &str) -> Option<PathBuf> {
+    let path = tool(name);
+    if path.is_none() {
+        darner_mock::report_skipped(name);
+    }
+    path
 }
 
 /// Whether `./test all` runs. A test may then try more clients or cases.

@@ -12,4 +12,5 @@ mod output;
 mod password;
 mod restart;
 mod settings;
+mod terminal;
 mod up;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Output};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::manual::assert_snapshot;
+use crate::terminal;
 
 /// One command for each table, and for each other kind of result.
 const COMMANDS: [&str; 26] = [
@@ -70,9 +71,8 @@ impl LoggedInUser {
         user
     }
 
-    fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
-        let mut command = Command::new(program);
-        command.env_clear().env("XDG_CONFIG_HOME", self.0.path());
+    fn logged_in(&self, mut command: Command) -> Command {
+        command.env("XDG_CONFIG_HOME", self.0.path());
         // Reading the system's certificate authorities would take most of the time.
         command.env(
             "SSL_CERT_FILE",
@@ -82,21 +82,15 @@ impl LoggedInUser {
     }
 
     fn run(&self, line: &str) -> Output {
-        let mut darner = self.command(assert_cmd::cargo::cargo_bin!("darner"));
-        darner.args(line.split(' ')).output().unwrap()
+        let mut darner = Command::new(assert_cmd::cargo::cargo_bin!("darner"));
+        darner.env_clear().args(line.split(' '));
+        self.logged_in(darner).output().unwrap()
     }
 
     /// Starts `darner` on a terminal of 80 columns.
     fn start_on_terminal(&self, line: &str) -> Child {
-        let darner = assert_cmd::cargo::cargo_bin!("darner").display();
-        let line = format!("stty cols 80 rows 24; {darner} {line}");
-        let mut script = self.command("script");
-        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-        script
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap()
+        let line = format!(r#"stty cols 80 rows 24; "$PROGRAM" {line}"#);
+        self.logged_in(terminal::shell(&line)).spawn().unwrap()
     }
 
     fn screen(&self, line: &str) -> String {
@@ -140,6 +134,9 @@ fn stdout(output: Output) -> String {
 
 #[test]
 fn tables_are_the_committed_ones() {
+    if !terminal::is_available() {
+        return;
+    }
     let user = LoggedInUser::at_mock_manager();
     let mut all = String::new();
     for line in COMMANDS {
@@ -200,6 +197,9 @@ mod timed {
     fn a_hanging_manager_blocks_neither_completion_nor_q() {
         /// Far above the time that either takes on a busy machine, and below the timeout of requests.
         const LIMIT: Duration = Duration::from_secs(20);
+        if !terminal::is_available() {
+            return;
+        }
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let user = LoggedInUser::at(listener.local_addr().unwrap());
 

@@ -1,22 +1,17 @@
 //! A password that is typed at a terminal does not show there, and what is typed afterwards does.
 
 use std::io::{Read as _, Write as _};
-use std::process::{Command, Stdio};
+
+use crate::terminal;
 
 const PROMPT: &str = "as you type):";
 
 /// What a terminal shows while `typed` is typed at `darner login`, and what `stty` says of it then.
 fn shown(typed: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
-    let login = format!(
-        "trap : INT; stty echo; {} login http://127.0.0.1:1 --login-file {}/login; echo ended as $?; stty -a",
-        assert_cmd::cargo::cargo_bin!("darner").display(),
-        directory.path().display()
-    );
-    let mut terminal = Command::new("script")
-        .args(["--quiet", "--command", &login, "/dev/null"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
+    let login = r#"trap : INT; stty echo; "$PROGRAM" login http://127.0.0.1:1 --login-file "$LOGIN"; echo ended as $?; stty -a"#;
+    let mut terminal = terminal::shell(login)
+        .env("LOGIN", directory.path().join("login"))
         .spawn()
         .unwrap();
     let (mut keys, mut screen) = (
@@ -38,6 +33,9 @@ fn shown(typed: &str) -> String {
 
 #[test]
 fn a_password_is_not_echoed_and_the_terminal_is_restored() {
+    if !terminal::is_available() {
+        return;
+    }
     // First an unreachable manager, then a user who presses Ctrl-C.
     for (typed, status) in [("hunter2\n", 4), ("hunter2\u{3}", 130)] {
         let printed = shown(typed);

@@ -13,6 +13,8 @@ mod metrics;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::terminal;
+
 /// Longer than any step takes on a busy machine.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
@@ -170,21 +172,17 @@ fn up_serves_logs_its_addresses_and_stops_on_request() {
 
 #[test]
 fn a_terminal_shows_only_the_summary_which_ends_with_the_link() {
+    if !terminal::is_available() {
+        return;
+    }
     with_timeout(|| {
         let data_dir = tempfile::tempdir().unwrap();
-        let darner = assert_cmd::cargo::cargo_bin!("darner").display();
         let line = format!(
-            "exec {darner} up --data-dir {} {}",
-            data_dir.path().display(),
+            r#"exec "$PROGRAM" up --data-dir "$DATA" {}"#,
             FREE_PORTS.join(" ")
         );
-        let mut script = Command::new("script");
-        script
-            .args(["--quiet", "--command", &line, "/dev/null"])
-            .env_clear();
-        let mut terminal = script
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
+        let mut terminal = terminal::shell(&line)
+            .env("DATA", data_dir.path())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(terminal.stdout.take().unwrap())

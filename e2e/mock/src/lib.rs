@@ -10,6 +10,7 @@ mod registry;
 mod request;
 mod response;
 mod server;
+mod skip;
 mod values;
 
 pub use fault::{InjectedFault, InjectionRule, InjectionRules};
@@ -18,4 +19,5 @@ pub use registry::{BLOB, INDEX, MANIFEST, MockImage, MockRegistry, RegistryConte
 pub use request::MockRequest;
 pub use response::{BodyEnd, MockResponse};
 pub use server::MockServer;
+pub use skip::report_skipped;
 pub use values::{headers, host};

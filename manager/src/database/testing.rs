@@ -1,6 +1,6 @@
 //! Databases for tests: a SQLite file, and a database in a PostgreSQL server of this test process.
 //!
-//! Without PostgreSQL the tests use only SQLite, so that `./test quick` needs nothing installed. `./test` installs it.
+//! Without PostgreSQL the tests use only SQLite, and are reported as skipped.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -133,7 +133,10 @@ impl TestPostgresServer {
     /// The server of this process, started on first use. It ends with the process.
     fn of_process() -> Option<&'static Self> {
         static SERVER: OnceLock<TestPostgresServer> = OnceLock::new();
-        let programs = programs()?;
+        let Some(programs) = programs() else {
+            darner_mock::report_skipped("PostgreSQL in /usr/lib/postgresql");
+            return None;
+        };
         Some(SERVER.get_or_init(|| {
             let (sender, receiver) = std::sync::mpsc::channel();
             // The server gets a signal when the thread that started it ends, so that thread never

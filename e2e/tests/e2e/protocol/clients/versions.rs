@@ -127,7 +127,7 @@ async fn containerds(
     };
     let interfaces = interfaces.into_iter();
     let available = interfaces.filter(|interface| {
-        *interface != ContainerdClient::Crictl || machine::tool("crictl").is_some()
+        *interface != ContainerdClient::Crictl || machine::optional_tool("crictl").is_some()
     });
     Ok(available.map(client).collect())
 }
