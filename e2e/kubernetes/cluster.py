@@ -222,39 +222,21 @@ class Node:
             os.posix_fallocate(filler.fileno(), filler.tell(), int(free - total * percent_free / 100))
 
     def start(self):
-        self.cgroups = []
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers:
-                parent = Path("/sys/fs/cgroup", controllers.removeprefix("name="), path.lstrip("/"))
-                cgroup = parent / f"darner-{self.name}"
-                cgroup.mkdir(exist_ok=True)
-                if controllers == "cpuset":
-                    for setting in ("cpuset.cpus", "cpuset.mems"):
-                        (cgroup / setting).write_text((parent / setting).read_text())
-                self.cgroups.append(cgroup)
-
-        def join():
-            for cgroup in self.cgroups:
-                (cgroup / "cgroup.procs").write_text("0")
-
-        unshare = ["--mount", "--uts", "--ipc", "--pid", "--cgroup", "--fork", "--kill-child"]
+        unshare = ["--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child"]
         self.process = start(
             self.name,
             *("nsenter", f"--net=/run/netns/{self.name}", "unshare", *unshare),
+            *(HERE / "cgroups", "enter", self.name),
             *(HERE / "node", self.name, self.address, self.clients, *self.flags),
             env=os.environ
             | {"DISK": self.disk, "SETTINGS": self.settings, "KUBERNETES": TOOLS / "kubernetes", "DNS": CONTROL_PLANE}
             | {"CRICTL": TOOLS / "bin/crictl"},
-            preexec_fn=join,
         )
 
     def cut_power(self):
         """Kills all of the node's processes at once."""
         self.process.kill()
         self.process.wait()
-        for cgroup in self.cgroups:
-            run("find", cgroup, "-depth", "-type", "d", "-exec", "rmdir", "{}", ";")
 
     def run(self, *command, **options):
         """Runs a command on the node."""
