@@ -6,13 +6,10 @@
 //!        |--> machine     ports, disk, whether a closed port refuses
 //!        |--> state       what a running mirror lacks
 //!        |--> upstreams   each registry, its credentials, its rate limit, the clock
-//!        |--> runtimes    versions, mirror configuration
-//!        |     |--> fallback    what they do without the mirror
-//!        |     '--> proxies     proxies between them and the mirror
-//!        |--> snapshotters   those that read layers past the mirror
-//!        |--> tls         whether they can authenticate the mirror
-//!        '--> finding     one line
+//!        '--> tls         whether runtimes can authenticate the mirror
 //! ```
+//!
+//! [`darner_setup`] checks the runtimes' files.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -21,28 +18,23 @@ use clap::ValueEnum;
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_proto::oci::ImageName;
 use darner_service::config::{self, ProcessCommand};
+use darner_service::kubernetes::{KubernetesApi, node_status};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_setup::{Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_host, check_node};
 
-mod fallback;
-mod finding;
 mod machine;
 mod mirror;
-mod proxies;
-mod runtimes;
-mod snapshotters;
 mod state;
 mod tls;
-mod unpacking;
 mod upstreams;
 
 use crate::pull::{MirrorConnection, PullError};
 use crate::run::{self, OutputFormat, RoleArgs};
 use crate::setup::test_pull::{self, MirrorProbeError};
-use crate::setup::{ContainerdAuthorities, HostRoot, RuntimeFamily, SetupOptions};
-use finding::{Finding, Level};
+use crate::setup::{authorities, mirror_upstreams};
 use mirror::{FoundMirror, RegistryChecker};
 
 #[derive(Debug, clap::Args)]
@@ -107,7 +99,7 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
     findings.extend(doctor.run_checks(command, &checked.settings, &found).await);
     let text = match doctor.output {
         OutputFormat::Text => findings.iter().map(Finding::to_string).collect(),
-        OutputFormat::Json => format!("{}\n", finding::json(&findings)),
+        OutputFormat::Json => format!("{}\n", json(&findings)),
     };
     let exit_code = run::result(format_args!("{text}"));
     let broken = findings
@@ -130,7 +122,7 @@ impl Doctor {
         let mut options = SetupOptions::new(&mirror);
         let settings = &match &found.description {
             Some(description) => {
-                options.upstreams.clone_from(&description.registries);
+                options.upstreams = mirror_upstreams::from_descriptions(&description.registries);
                 description.settings.clone()
             }
             None => HostSettings::of(command, given),
@@ -145,14 +137,11 @@ impl Doctor {
         }
         match &settings.host_root {
             Some(root) if host.is_running() => {
-                findings.push(runtimes::of_node(root, given, &settings.node, &mirror).await);
-                findings.extend(snapshotters::of_node(root));
+                let runtime = runtime_of_node(given, &settings.node).await;
+                findings.extend(check_node(root, runtime.as_deref(), &mirror));
             }
             _ => {
-                findings.extend(runtimes::run_checks(&host, &options));
-                let proxy = settings.intercepting_proxy;
-                findings.extend(snapshotters::run_checks(&host, &mirror, proxy));
-                findings.extend(unpacking::run_checks(&host));
+                findings.extend(check_host(&host, &options, settings.intercepting_proxy));
                 findings.extend(tls::run_checks(&host, settings, &mirror, is_up).await);
             }
         }
@@ -174,7 +163,7 @@ impl Doctor {
         {
             Ok(RegistryChecker::Mirror(connection, description))
         } else {
-            let authorities = Some(ContainerdAuthorities::of_node(given));
+            let authorities = Some(authorities::of_node(given));
             darner_mirror::server::upstreams(
                 given,
                 authorities,
@@ -229,4 +218,29 @@ impl Doctor {
         }
         findings
     }
+}
+
+/// The runtime that the kubelet of `node` reports, if the service account may read that.
+async fn runtime_of_node(settings: &Settings, node: &str) -> Option<String> {
+    let api = KubernetesApi::of(&settings.gossip);
+    if !api.has_account() {
+        return None;
+    }
+    Some(node_status(&api, node).await.ok()?.runtime)
+}
+
+/// All findings as JSON, with the numbers of failures and warnings.
+fn json(findings: &[Finding]) -> String {
+    let count = |level| {
+        findings
+            .iter()
+            .filter(|finding| finding.level == level)
+            .count()
+    };
+    let report = serde_json::json!({
+        "broken": count(Level::Failure),
+        "warnings": count(Level::Warning),
+        "findings": findings,
+    });
+    serde_json::to_string_pretty(&report).unwrap_or_default()
 }

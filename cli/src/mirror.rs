@@ -10,7 +10,7 @@ use darner_service::identity::ProcessIdentity;
 use darner_service::kubernetes::add_topology_labels;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
-use crate::setup::{ContainerdAuthorities, watch};
+use crate::setup::{authorities, watch};
 use crate::up::address_of;
 
 /// Runs until a signal.
@@ -49,7 +49,7 @@ pub(crate) async fn serve(
     let (settings, health, shutdown) = (&process.settings, &process.health, &process.shutdown);
     let around = MirrorProcess {
         command: process.command,
-        authorities: Some(ContainerdAuthorities::of_node(settings)),
+        authorities: Some(authorities::of_node(settings)),
     };
     let mirror = MirrorServer::bind(
         around,

@@ -1,26 +1,7 @@
 //! `darner setup` and `darner teardown`: make the container runtimes of this host pull through a mirror,
 //! or stop them from doing so.
 //!
-//! Only the necessary settings are written; keys, comments and their order in files of other programs and
-//! people stay. A journal records the original contents. A runtime that cannot be configured without side
-//! effects is refused, and the other runtimes are still set up. A run that is interrupted at any point is
-//! rolled back, and no service is restarted.
-//!
-//! ```text
-//! setup --> session     one run: recover, plan, apply, probe, then commit or roll back
-//!            |--> runtimes   finds runtimes and decides which files each needs
-//!            |--> service    lets the mirror's service read the runtime's layers
-//!            |--> plan       compares these files with the host: which have to change
-//!            |     '--> edit      changes the text of one file
-//!            |--> apply      makes the changes under a journal, with which they can be undone
-//!            |     |--> journal   the original files, and the changes in progress
-//!            |     '--> step      atomic operations of the file system
-//!            |--> reload     makes runtimes read their changed files
-//!            |--> prove      sends the mirror the requests that runtimes will send
-//!            '--> report     the output
-//!
-//! watch     checks while a mirror runs that the runtimes still pull through it
-//! ```
+//! [`darner_setup`] edits the files. This module has the command line, the output, and all requests to a mirror.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,50 +10,17 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
+use darner_setup::{
+    FoundRuntime, NodeCommand, RuntimeChoice, SetupError, SetupOptions, SetupReport, SetupRun,
+};
 
-mod apply;
-mod authority;
-mod bolt;
-mod discard;
-mod edit;
-mod error;
-mod file_kind;
-mod host;
-mod hosts_file;
-mod images;
-mod journal;
+pub(crate) mod authorities;
+pub(crate) mod mirror_upstreams;
 mod node;
-mod options;
-mod plan;
-mod reload;
-mod report;
-mod runtimes;
-mod service;
-mod session;
-mod step;
 pub(crate) mod test_pull;
-#[cfg(test)]
-mod tests;
-mod trust_store;
 pub(crate) mod watch;
 
 use crate::run::{OutputFormat, result, say, say_lines};
-use error::SetupError;
-use report::SetupReport;
-use runtimes::RuntimeChoice;
-use session::SetupRun;
-
-// Shared with `darner doctor`, which inspects the same files.
-pub(crate) use host::{HostRoot, ProgramVersion};
-pub(crate) use journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
-pub(crate) use options::SetupOptions;
-pub(crate) use plan::{CA_FILE, HostView};
-pub(crate) use reload::ReloadMethod;
-pub(crate) use runtimes::containerd::authorities::ContainerdAuthorities;
-pub(crate) use runtimes::containerd::{self, HOSTS_FILE};
-pub(crate) use runtimes::docker::FILE as DAEMON;
-pub(crate) use runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
-pub(crate) use session::JOURNAL;
 
 /// The exit status of `--dry-run` when something would change.
 const WOULD_CHANGE: u8 = 6;
@@ -86,7 +34,7 @@ const WOULD_CHANGE: u8 = 6;
 )]
 pub(crate) struct SetupArgs {
     #[command(subcommand)]
-    node: Option<node::NodeCommand>,
+    node: Option<NodeCommand>,
     #[command(flatten)]
     run: SetupRunArgs,
     /// URL of the mirror
@@ -157,10 +105,10 @@ struct SetupRunArgs {
 
 pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
     if let Some(node) = args.node {
-        return match node.run().await {
+        return match node::run(&node).await {
             Ok(done) => result(format_args!("{done}\n")),
             Err(error) => {
-                say_lines(format_args!("error: {}", with_causes(&error)));
+                say_lines(format_args!("error: {}", with_causes(&*error)));
                 ExitCode::FAILURE
             }
         };
@@ -192,12 +140,11 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         (None, false) => Some(test_pull::Probe::default_for(&options)),
     };
     if options.adopt || session.has_adopted() || (session.is_of_running_host() && probe.is_some()) {
-        options.ask_for_upstreams().await;
+        options.upstreams = mirror_upstreams::ask(&options).await;
     }
-    print_report(
-        output,
-        session.set_up(&runtimes, &options, probe.as_ref()).await,
-    )
+    let prove =
+        async |found: &[FoundRuntime]| Ok(test_pull::prove(&options, probe.as_ref(), found).await?);
+    print_report(output, session.set_up(&runtimes, &options, prove).await)
 }
 
 pub(crate) fn teardown(args: &TeardownArgs) -> ExitCode {
@@ -219,8 +166,8 @@ fn registry(text: &str) -> Result<RegistryName, Invalid> {
 /// Accepts `http://host:port` and, for use with `--tls`, `https://host:port`.
 fn mirror_url(text: &str) -> Result<String, Invalid> {
     match text.strip_prefix("https://") {
-        Some(rest) => node::mirror_url(&format!("http://{rest}")),
-        None => node::mirror_url(text),
+        Some(rest) => darner_setup::mirror_url(&format!("http://{rest}")),
+        None => darner_setup::mirror_url(text),
     }
 }
 

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use bytesize::ByteSize;
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_service::listener::try_bind;
-
-use super::finding::Finding;
+use darner_setup::Finding;
 
 /// With less of the disk free, runtimes have trouble of their own before long.
 const LOW_FREE_RATIO: f64 = 0.10;

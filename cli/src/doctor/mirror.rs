@@ -12,11 +12,11 @@ use darner_proto::oci::ImageName;
 use darner_proto::pulls::TOKEN_FILE;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};
 use darner_service::settings::Settings;
+use darner_setup::Finding;
 use reqwest::Method;
 use reqwest::header::HeaderValue;
 use rustix::fs::{Mode, OFlags};
 
-use super::finding::Finding;
 use crate::pull::connection::{authorized, bearer};
 use crate::pull::{MirrorConnection, PullError};
 use crate::setup::test_pull::MirrorProbeError;

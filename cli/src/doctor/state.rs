@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use darner_mirror::frontends::diagnosis::HostSettings;
+use darner_setup::Finding;
 use serde::Deserialize;
 
-use super::finding::Finding;
 use crate::pull::connection::read_json;
 use crate::pull::{MirrorConnection, PullError};
 use crate::setup::test_pull::MirrorProbeError;
@@ -78,7 +78,8 @@ fn missing(part: &str, why: String) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Level;
+    use darner_setup::Level;
+
     use super::*;
 
     #[test]

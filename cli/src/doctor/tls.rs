@@ -2,16 +2,13 @@
 //! HTTP.
 
 use std::fs;
-use std::path::Path;
 
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_service::identity::local::{AUTHORITY, DIRECTORY};
+use darner_setup::{Finding, HostRoot, RuntimeTls};
 
-use super::finding::Finding;
-use super::runtimes::address;
 use crate::pull::MirrorConnection;
 use crate::setup::test_pull::MirrorProbeError;
-use crate::setup::{CA_FILE, HostRoot, JOURNAL, JournalDirectory};
 
 const SETUP: &str = "`darner setup --tls`";
 
@@ -22,12 +19,11 @@ pub(super) async fn run_checks(
     mirror: &str,
     is_up: bool,
 ) -> Vec<Finding> {
-    let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
-    // The runtime checks report an unreadable journal.
-    let journal = records.load().unwrap_or_default();
-    let mirrors = || journal.files.values().map(|entry| entry.mirror.as_str());
-    let secured = mirrors().any(|mirror| mirror.starts_with("https://"));
-    let plain = mirrors().any(|mirror| mirror.starts_with("http://"));
+    let RuntimeTls {
+        secured,
+        plain,
+        authorities,
+    } = RuntimeTls::read(host);
     if !settings.has_tls {
         return without_tls(mirror, secured, plain);
     }
@@ -47,8 +43,7 @@ pub(super) async fn run_checks(
     if is_up {
         findings.push(check_certificate(mirror, &authority).await);
     }
-    for path in journal.files.keys().filter(|path| path.ends_with(CA_FILE)) {
-        let trusted = host.text(path).unwrap_or_default();
+    for (path, trusted) in authorities {
         if !trusted.contains(authority.trim()) {
             let found = "is not the authority that the mirror has now: runtimes refuse it, and go to \
                          the registry themselves";
@@ -85,7 +80,7 @@ fn without_tls(mirror: &str, secured: bool, plain: bool) -> Vec<Finding> {
 
 /// Checks that the mirror's certificate is signed by the CA that runtimes trust.
 async fn check_certificate(mirror: &str, authority: &str) -> Finding {
-    let url = format!("https://{}", address(mirror));
+    let url = mirror.replacen("http://", "https://", 1);
     let pinged = async { MirrorConnection::new(&url, Some(authority))?.ping().await }.await;
     match pinged.map_err(MirrorProbeError::from) {
         Ok(()) => Finding::ok("tls", url, "answers, with a certificate of its authority"),

@@ -10,10 +10,10 @@ use darner_mirror_upstream::diagnosis::{
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::config::{HUB, KNOWN};
+use darner_setup::{Finding, Level};
 use futures_util::stream::{self, StreamExt as _};
 use reqwest::StatusCode;
 
-use super::finding::{Finding, Level};
 use super::mirror::RegistryChecker;
 use crate::setup::test_pull;
 

@@ -1,212 +1,57 @@
-//! The commands that a mirror's pod runs on its node.
-//!
-//! Hosts outside Kubernetes are set up by the rest of `darner setup`.
+//! Runs the commands of a mirror's pod, once or until the pod ends.
 
-use std::fs;
-use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use darner_proto::id::parse_address;
-use darner_proto::invalid::Invalid;
+use anyhow::Context as _;
 use darner_service::telemetry::with_causes;
+use darner_setup::{NodeCommand, NodeError};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::discard::DiscardLayersArgs;
-use super::error::NodeError;
-use super::host::FileState;
-use super::hosts_file::HostsFile;
-use super::images::RuntimeImagesArgs;
-use super::step::FileStep;
-use super::trust_store::TrustStoreArgs;
+use super::mirror_upstreams;
 use crate::run::{say, say_lines, show};
-
-#[cfg(test)]
-mod tests;
 
 /// The interval of `--keep`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum NodeCommand {
-    HostsFile(HostsFile),
-    DataDir(DataDir),
-    RuntimeImages(RuntimeImagesArgs),
-    DiscardLayers(DiscardLayersArgs),
-    TrustStore(TrustStoreArgs),
-}
-
-/// Create a directory that belongs to the mirror
-///
-/// Creates the directory with mode 0700 if it is missing, and changes its owner, but not that of
-/// its contents.
-#[derive(Debug, Args)]
-pub(crate) struct DataDir {
-    /// The directory
-    directory: PathBuf,
-    /// Numeric ids of the user and group that the mirror runs as
-    #[arg(long, value_name = "UID:GID", value_parser = owner)]
-    owner: DataDirOwner,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct DataDirOwner {
-    user: u32,
-    group: u32,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WriteOutcome {
-    Written,
-    Unchanged,
-}
-
-impl NodeCommand {
-    /// Runs the command and returns its output. A failure leaves no partly written file.
-    pub(crate) async fn run(&self) -> Result<String, NodeError> {
-        match self {
-            Self::HostsFile(file) if file.keep => self.repeat().await,
-            _ => self.run_once().await,
-        }
+/// Returns the command's last output.
+pub(super) async fn run(command: &NodeCommand) -> anyhow::Result<String> {
+    if command.repeats() {
+        repeat(command).await
+    } else {
+        Ok(run_once(command).await?)
     }
+}
 
-    /// Repeats the command until SIGTERM, and prints the output whenever it changes.
-    async fn repeat(&self) -> Result<String, NodeError> {
-        let mut terminate = signal(SignalKind::terminate()).map_err(NodeError::Signals)?;
-        let mut before = String::new();
-        loop {
-            let done = tokio::select! {
-                _ = terminate.recv() => return self.end(),
-                done = self.run_once() => done,
-            };
-            let (output, failed) = match done {
-                Ok(output) => (output, false),
-                Err(error) => (with_causes(&error), true),
-            };
-            if output != before {
-                if failed {
-                    say_lines(format_args!("error: {output}"));
-                } else {
-                    drop(show(format_args!("{output}\n")));
-                }
-            }
-            before = output;
-            tokio::select! {
-                _ = terminate.recv() => return self.end(),
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
-        }
-    }
+async fn run_once(command: &NodeCommand) -> Result<String, NodeError> {
+    let warn = |error: &NodeError| say(format_args!("warning: {}", with_causes(error)));
+    command.run(mirror_upstreams::ask, warn).await
+}
 
-    fn end(&self) -> Result<String, NodeError> {
-        match self {
-            Self::HostsFile(file) if file.remove_at_end => {
-                file.revert()?;
-                Ok("ended; no host file names the mirror any more".to_owned())
-            }
-            _ => Ok("ended; the host files stay".to_owned()),
-        }
-    }
-
-    async fn run_once(&self) -> Result<String, NodeError> {
-        let (path, done, more) = match self {
-            Self::HostsFile(file) if file.remove => return file.revert(),
-            Self::HostsFile(file) => return file.run().await,
-            Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
-            Self::DiscardLayers(discard) => return discard.run(),
-            Self::TrustStore(store) => return Ok(copy_authorities(store)),
-            Self::RuntimeImages(images) => match list_images(images) {
-                Ok((done, count)) => (images.list.clone(), done, Some(count)),
-                // As an init container, a failure would keep the mirror from starting.
-                Err(error) => {
-                    say(format_args!("warning: {}", with_causes(&error)));
-                    let list = images.list.display();
-                    return Ok(format!(
-                        "{list}: left as it is; the mirror may offer fewer images"
-                    ));
-                }
-            },
+/// Repeats the command until SIGTERM, and prints the output whenever it changes.
+async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
+    let mut terminate =
+        signal(SignalKind::terminate()).context("signal handlers cannot be installed")?;
+    let mut before = String::new();
+    loop {
+        let done = tokio::select! {
+            _ = terminate.recv() => return Ok(command.end()?),
+            done = run_once(command) => done,
         };
-        let done = match done {
-            WriteOutcome::Written => "written",
-            WriteOutcome::Unchanged => "is up to date",
+        let (output, failed) = match done {
+            Ok(output) => (output, false),
+            Err(error) => (with_causes(&error), true),
         };
-        let more = more.map(|more| format!("\n{more}")).unwrap_or_default();
-        Ok(format!("{}: {done}{more}", path.display()))
+        if output != before {
+            if failed {
+                say_lines(format_args!("error: {output}"));
+            } else {
+                drop(show(format_args!("{output}\n")));
+            }
+        }
+        before = output;
+        tokio::select! {
+            _ = terminate.recv() => return Ok(command.end()?),
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+        }
     }
-}
-
-/// Does not fail: as an init container, that would keep the mirror from starting.
-fn copy_authorities(store: &TrustStoreArgs) -> String {
-    let (certificates, file) = (store.read(), store.file.display());
-    let count = certificates.len();
-    match write(&store.file, &String::from_iter(certificates)) {
-        Ok(_) => format!("{file}: written, with {count} certificates"),
-        Err(error) => format!("warning: {file} cannot be written: {error}"),
-    }
-}
-
-/// Also returns the number of entries, as text.
-fn list_images(images: &RuntimeImagesArgs) -> Result<(WriteOutcome, String), NodeError> {
-    let list = images.read().map_err(NodeError::Images)?;
-    let done = write(&images.list, &list).map_err(|source| NodeError::File {
-        path: images.list.clone(),
-        source,
-    })?;
-    Ok((done, format!("{} entries", list.lines().count())))
-}
-
-/// Replaces the file atomically, since another process may read it at any moment. Follows no link in its directory, which may
-/// belong to the mirror while this runs as root.
-pub(super) fn write(path: &Path, text: &str) -> io::Result<WriteOutcome> {
-    let directory = path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(directory)?;
-    for step in FileStep::replace(path.to_owned(), FileState::new(text)) {
-        step.perform()?;
-    }
-    Ok(WriteOutcome::Written)
-}
-
-impl DataDir {
-    fn run(&self) -> Result<WriteOutcome, NodeError> {
-        let done = create_with_owner(&self.directory, self.owner);
-        done.map_err(|source| NodeError::File {
-            path: self.directory.clone(),
-            source,
-        })
-    }
-}
-
-fn create_with_owner(directory: &Path, owner: DataDirOwner) -> io::Result<WriteOutcome> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory)?;
-    let now = fs::metadata(directory)?;
-    if (now.uid(), now.gid()) == (owner.user, owner.group) {
-        return Ok(WriteOutcome::Unchanged);
-    }
-    std::os::unix::fs::chown(directory, Some(owner.user), Some(owner.group))?;
-    Ok(WriteOutcome::Written)
-}
-
-/// Accepts `http://host:port`: containerd expects no path, and no TLS is needed on the loopback
-/// interface.
-pub(super) fn mirror_url(text: &str) -> Result<String, Invalid> {
-    let bad = || Invalid::new("mirror", "is not http://host:port");
-    let address = text.strip_prefix("http://").ok_or_else(bad)?;
-    let address = parse_address(address.trim_end_matches('/').to_owned()).map_err(|_| bad())?;
-    Ok(format!("http://{address}"))
-}
-
-fn owner(text: &str) -> Result<DataDirOwner, Invalid> {
-    let parsed = text.split_once(':').and_then(|(user, group)| {
-        Some(DataDirOwner {
-            user: user.parse().ok()?,
-            group: group.parse().ok()?,
-        })
-    });
-    parsed.ok_or_else(|| Invalid::new("owner", "is not UID:GID, two numbers"))
 }

@@ -4,9 +4,8 @@ use darner_proto::digest::Digest;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
+use darner_setup::{FoundRuntime, ProbeFailure, ProbeReport, RuntimeFamily, SetupOptions};
 
-use super::options::SetupOptions;
-use super::runtimes::{FoundRuntime, RuntimeFamily};
 use crate::pull::client::{PullClient, RegistryNaming, parse_mirror};
 use crate::pull::{self, MirrorConnection, PlatformChoice, PullError, progress};
 use crate::run::temporary_directory;
@@ -14,14 +13,6 @@ use crate::run::temporary_directory;
 /// A small public image for all platforms.
 const IMAGE: &str = "docker.io/library/hello-world:latest";
 const HUB: &str = "docker.io";
-
-/// The results of the test, for the user.
-#[derive(Debug, Default)]
-pub(crate) struct ProbeReport {
-    pub(crate) shown: Vec<String>,
-    /// Problems of single registries or runtimes.
-    pub(crate) probe_warnings: Vec<String>,
-}
 
 #[derive(Debug)]
 pub(crate) enum Probe {
@@ -53,9 +44,6 @@ pub(crate) enum MirrorProbeError {
         why: String,
         status: u8,
     },
-    /// A signal was received.
-    #[error("the run was interrupted")]
-    Interrupted,
     /// The failure is on this host.
     #[error("the pull cannot be tested: {0}")]
     Local(String),
@@ -74,14 +62,26 @@ impl From<PullError> for MirrorProbeError {
     }
 }
 
-impl MirrorProbeError {
-    pub(crate) fn exit_status(&self) -> u8 {
-        match self {
-            Self::Unreachable { .. } => 4,
-            Self::Interrupted => 130,
-            Self::Pull { status, .. } => *status,
-            _ => 1,
+impl From<MirrorProbeError> for ProbeFailure {
+    fn from(error: MirrorProbeError) -> Self {
+        Self {
+            message: format!("{error}{}", advice(&error)),
+            exit_status: match error {
+                MirrorProbeError::Unreachable { .. } => 4,
+                MirrorProbeError::Pull { status, .. } => status,
+                _ => 1,
+            },
         }
+    }
+}
+
+fn advice(error: &MirrorProbeError) -> &'static str {
+    match error {
+        MirrorProbeError::Unreachable { .. } => {
+            "; start it, give another URL with --mirror, or skip the test with --no-proof"
+        }
+        MirrorProbeError::Refused(_) => "; give an image that the mirror can pull with --probe",
+        _ => "",
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) async fn prove(
     let Some(probe) = probe else {
         return Ok(proof);
     };
-    let mirror = &options.connection()?;
+    let mirror = &MirrorConnection::new(&options.mirror, options.ca.as_deref())?;
     mirror.ping().await?;
     let answers = format!("the mirror at {} answers", mirror.url());
     proof.shown.push(answers);
@@ -125,7 +125,7 @@ pub(crate) async fn prove(
     }
     if let Probe::Image(image) = probe {
         let registry = &image.repository.registry;
-        let configured = runtimes.iter().filter(|found| !found.targets.is_empty());
+        let configured = runtimes.iter().filter(|found| found.is_configured());
         let (mirrored, others): (Vec<_>, Vec<_>) =
             configured.partition(|found| found.uses_mirror_for(registry, options));
         let mirrored: Vec<_> = mirrored.iter().map(|found| found.runtime).collect();
@@ -195,5 +195,26 @@ async fn pull(options: &SetupOptions, image: &ImageName) -> Result<String, Mirro
             status: error.exit_status(),
             why: error.full_message(),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unreachable_mirror_fails_the_test_with_advice() {
+        // The port of a listener that was just closed.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let options = SetupOptions::new(&format!("http://{}", listener.local_addr().unwrap()));
+        drop(listener);
+        let failed = prove(&options, Some(&Probe::Ping), &[]).await.unwrap_err();
+        assert!(
+            matches!(failed, MirrorProbeError::Unreachable { .. }),
+            "{failed}"
+        );
+        let failure = ProbeFailure::from(failed);
+        assert_eq!(failure.exit_status, 4);
+        assert!(failure.message.ends_with("--no-proof"), "{failure:?}");
     }
 }

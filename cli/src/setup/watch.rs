@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,16 +17,10 @@ use darner_service::kubernetes::{KubernetesApi, NodeStatus, node_status};
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_setup::{HostRoot, SetupError, why_host_bypasses, why_node_bypasses};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::apply::{ApplyError, HostEditor};
-use super::file_kind::FileKind;
-use super::host::{HostRoot, ProgramVersion};
-use super::journal::{JournalDirectory, SetupJournal};
-use super::plan::{CA_FILE, HostView};
-use super::runtimes::{containerd, docker, k3s};
-use super::session::JOURNAL;
 use crate::pull::MirrorConnection;
 use crate::up::reachable;
 
@@ -38,15 +32,6 @@ const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const KUBERNETES_INTERVAL: Duration = Duration::from_secs(600);
 /// Registries that a message lists by name.
 const MAX_NAMED: usize = 4;
-/// The files in which `darner setup` may have named the mirror, for a process that cannot read the
-/// journal.
-const FILES: [&str; 5] = [
-    "/etc/containerd/certs.d/_default/hosts.toml",
-    docker::FILE,
-    "/etc/containers/registries.conf.d/50-darner.conf",
-    "/etc/rancher/k3s/registries.yaml",
-    "/etc/rancher/rke2/registries.yaml",
-];
 
 #[derive(Debug)]
 struct RuntimeWatch {
@@ -175,10 +160,12 @@ impl RuntimeWatch {
 
     fn check_once(&mut self) -> Option<String> {
         match &mut self.target {
-            WatchTarget::HostRoot(named) => lost(&self.host, &self.mirror, named),
+            WatchTarget::HostRoot(named) => {
+                why_host_bypasses(&self.host, &self.mirror, named, log_restore)
+            }
             WatchTarget::Pod(node) => {
                 let runtime = node.status.as_ref().map(|status| status.runtime.as_str());
-                missed(&self.host, runtime, &self.mirror)
+                why_node_bypasses(&self.host, runtime, &self.mirror)
             }
         }
     }
@@ -237,79 +224,8 @@ async fn unmirrored(mirror: &str, images: &[String]) -> Option<String> {
     })
 }
 
-/// Why a node's runtime does not use the mirror at `mirror` (`host:port`), and what to do.
-/// `runtime` is from its kubelet; if unknown, it is assumed to be containerd.
-pub(crate) fn missed(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Option<String> {
-    let (name, version) = runtime
-        .and_then(|runtime| runtime.split_once("://"))
-        .unwrap_or(("containerd", ""));
-    let is_k3s = ["k3s", "rke2"].iter().any(|of| version.contains(of));
-    let (found, fix) = match name {
-        "containerd" if is_k3s => {
-            let files = k3s::DIRECTORIES.map(|directory| Path::new(directory).join(k3s::FILE));
-            let texts = files.iter().filter_map(|path| host.text(path));
-            if texts.into_iter().any(|text| text.contains(mirror)) {
-                return None;
-            }
-            let found = "k3s or RKE2 has no registries.yaml with the mirror".to_owned();
-            (found, "`darner setup k3s`, and restart it")
-        }
-        "containerd" => {
-            let (records, journal) = (
-                JournalDirectory::open_read_only(host, Path::new(JOURNAL)),
-                SetupJournal::default(),
-            );
-            let view = HostView {
-                host,
-                records: &records,
-                journal: &journal,
-            };
-            let version = ProgramVersion::find(version);
-            let found = containerd::missed(view, version.as_ref(), mirror)?;
-            return Some(format!("images are not pulled through the mirror: {found}"));
-        }
-        "cri-o" => (
-            format!("the node's runtime is CRI-O {version}, which has settings of its own"),
-            "`darner setup crio`",
-        ),
-        _ => (
-            format!("the node's runtime is {name} {version}"),
-            "`darner setup`",
-        ),
-    };
-    Some(format!(
-        "images are not pulled through the mirror: {found}. Run {fix} on the node"
-    ))
-}
-
-/// Finds a file that `darner setup` wrote on this host and that no longer names the mirror. `named`
-/// collects the files that did, for a process that cannot read the journal.
-fn lost(host: &HostRoot, mirror: &str, named: &mut BTreeSet<PathBuf>) -> Option<String> {
-    if !host.exists(JOURNAL) {
-        // Nothing was set up, or it was reverted.
-        named.clear();
-        return None;
-    }
-    let names = |path: &Path| host.text(path).is_some_and(|text| text.contains(mirror));
-    match JournalDirectory::open_read_only(host, Path::new(JOURNAL)).load() {
-        Ok(journal) if !journal.pending.is_empty() => return None,
-        Ok(journal) => {
-            let files = journal.files.iter().filter(|(path, entry)| {
-                let has_name = entry.kind != FileKind::ContainerdConfig && !path.ends_with(CA_FILE);
-                has_name && entry.mirror.ends_with(mirror)
-            });
-            *named = files.map(|(path, _)| path.clone()).collect();
-        }
-        Err(_) => named.extend(
-            FILES
-                .map(PathBuf::from)
-                .into_iter()
-                .filter(|path| names(path)),
-        ),
-    }
-    let lost = || named.iter().find(|path| !names(path));
-    lost()?;
-    match restore(host) {
+fn log_restore(outcome: Result<Vec<PathBuf>, SetupError>) {
+    match outcome {
         Ok(restored) if !restored.is_empty() => {
             tracing::warn!(
                 ?restored,
@@ -322,18 +238,50 @@ fn lost(host: &HostRoot, mirror: &str, named: &mut BTreeSet<PathBuf>) -> Option<
             "removed files cannot be restored"
         ),
     }
-    let lost = lost()?.display();
-    Some(format!(
-        "images are not pulled through the mirror: {lost} no longer names it. Run `darner setup` again, or `darner teardown`"
-    ))
-}
-
-fn restore(host: &HostRoot) -> Result<Vec<PathBuf>, ApplyError> {
-    let editor = HostEditor::open(host.clone(), Path::new(JOURNAL))?;
-    let restored = editor.restore();
-    editor.close()?;
-    restored
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn registries_of_images_that_the_mirror_does_not_know_are_named() {
+        use axum::extract::Query;
+        use axum::http::StatusCode;
+        use std::collections::HashMap;
+        let answer = |Query(query): Query<HashMap<String, String>>| async move {
+            match query["ns"].as_str() {
+                "docker.io" => StatusCode::BAD_REQUEST,
+                _ => StatusCode::NOT_FOUND,
+            }
+        };
+        let mirror = axum::Router::new().route("/v2/any/blobs/none", axum::routing::get(answer));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let shutdown = ProcessShutdown::default();
+        let serving = shutdown.spawn(async move { axum::serve(listener, mirror).await });
+        let names = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<Vec<_>>()
+        };
+        let known = names(&[
+            "docker.io/library/debian:12",
+            "localhost/built:1",
+            "sha256:0",
+        ]);
+        assert_eq!(unmirrored(&address, &known).await, None);
+        let others = names(&[
+            "r.example/a:1",
+            "r.example/b:1",
+            "docker.io/library/debian:12",
+        ]);
+        let found = unmirrored(&address, &others).await.expect("is said");
+        assert!(
+            found.starts_with("images of r.example are not mirrored"),
+            "{found}"
+        );
+        serving.abort();
+    }
+}

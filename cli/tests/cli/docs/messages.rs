@@ -10,8 +10,9 @@ use std::path::Path;
 use super::{files_below, pages, workspace};
 
 const FOREIGN: &str = "cli/tests/cli/docs/foreign.txt";
-const CRATES: [&str; 7] = [
+const CRATES: [&str; 8] = [
     "cli",
+    "cli/setup",
     "cli/simulator",
     "manager",
     "mirror",

@@ -1,0 +1,119 @@
+//! Finds out why a runtime that should pull through the mirror does not, and restores files that were removed.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use crate::apply::{ApplyError, HostEditor};
+use crate::error::SetupError;
+use crate::file_kind::FileKind;
+use crate::host::{HostRoot, ProgramVersion};
+use crate::journal::{JournalDirectory, SetupJournal};
+use crate::plan::{CA_FILE, HostView};
+use crate::runtimes::{containerd, docker, k3s};
+use crate::session::JOURNAL;
+
+/// The files in which `darner setup` may have named the mirror, for a process that cannot read the
+/// journal.
+const FILES: [&str; 5] = [
+    "/etc/containerd/certs.d/_default/hosts.toml",
+    docker::FILE,
+    "/etc/containers/registries.conf.d/50-darner.conf",
+    "/etc/rancher/k3s/registries.yaml",
+    "/etc/rancher/rke2/registries.yaml",
+];
+
+/// Why a node's runtime does not use the mirror at `mirror` (`host:port`), and what to do.
+/// `runtime` is from its kubelet; if unknown, it is assumed to be containerd.
+pub fn why_node_bypasses(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Option<String> {
+    let (name, version) = runtime
+        .and_then(|runtime| runtime.split_once("://"))
+        .unwrap_or(("containerd", ""));
+    let is_k3s = ["k3s", "rke2"].iter().any(|of| version.contains(of));
+    let (found, fix) = match name {
+        "containerd" if is_k3s => {
+            let files = k3s::DIRECTORIES.map(|directory| Path::new(directory).join(k3s::FILE));
+            let texts = files.iter().filter_map(|path| host.text(path));
+            if texts.into_iter().any(|text| text.contains(mirror)) {
+                return None;
+            }
+            let found = "k3s or RKE2 has no registries.yaml with the mirror".to_owned();
+            (found, "`darner setup k3s`, and restart it")
+        }
+        "containerd" => {
+            let (records, journal) = (
+                JournalDirectory::open_read_only(host, Path::new(JOURNAL)),
+                SetupJournal::default(),
+            );
+            let view = HostView {
+                host,
+                records: &records,
+                journal: &journal,
+            };
+            let version = ProgramVersion::find(version);
+            let found = containerd::missed(view, version.as_ref(), mirror)?;
+            return Some(format!("images are not pulled through the mirror: {found}"));
+        }
+        "cri-o" => (
+            format!("the node's runtime is CRI-O {version}, which has settings of its own"),
+            "`darner setup crio`",
+        ),
+        _ => (
+            format!("the node's runtime is {name} {version}"),
+            "`darner setup`",
+        ),
+    };
+    Some(format!(
+        "images are not pulled through the mirror: {found}. Run {fix} on the node"
+    ))
+}
+
+/// Finds a file that `darner setup` wrote on this host and that no longer names the mirror. `named`
+/// collects the files that did, for a process that cannot read the journal.
+///
+/// Files that were removed are restored first; `on_restore` gets the outcome.
+pub fn why_host_bypasses(
+    host: &HostRoot,
+    mirror: &str,
+    named: &mut BTreeSet<PathBuf>,
+    on_restore: impl FnOnce(Result<Vec<PathBuf>, SetupError>),
+) -> Option<String> {
+    if !host.exists(JOURNAL) {
+        // Nothing was set up, or it was reverted.
+        named.clear();
+        return None;
+    }
+    let names = |path: &Path| host.text(path).is_some_and(|text| text.contains(mirror));
+    match JournalDirectory::open_read_only(host, Path::new(JOURNAL)).load() {
+        Ok(journal) if !journal.pending.is_empty() => return None,
+        Ok(journal) => {
+            let files = journal.files.iter().filter(|(path, entry)| {
+                let has_name = entry.kind != FileKind::ContainerdConfig && !path.ends_with(CA_FILE);
+                has_name && entry.mirror.ends_with(mirror)
+            });
+            *named = files.map(|(path, _)| path.clone()).collect();
+        }
+        Err(_) => named.extend(
+            FILES
+                .map(PathBuf::from)
+                .into_iter()
+                .filter(|path| names(path)),
+        ),
+    }
+    let lost = || named.iter().find(|path| !names(path));
+    lost()?;
+    on_restore(restore(host).map_err(SetupError::from));
+    let lost = lost()?.display();
+    Some(format!(
+        "images are not pulled through the mirror: {lost} no longer names it. Run `darner setup` again, or `darner teardown`"
+    ))
+}
+
+fn restore(host: &HostRoot) -> Result<Vec<PathBuf>, ApplyError> {
+    let editor = HostEditor::open(host.clone(), Path::new(JOURNAL))?;
+    let restored = editor.restore();
+    editor.close()?;
+    restored
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,47 @@
+//! The checks of `darner doctor` that read the runtimes' files.
+//!
+//! ```text
+//! checks --> runtimes       versions, mirror configuration
+//!        |     |--> fallback    what they do without the mirror
+//!        |     '--> proxies     proxies between them and the mirror
+//!        |--> snapshotters   those that read layers past the mirror
+//!        |--> unpacking      what slows containerd's unpacking
+//!        |--> tls            the authorities that they were given for the mirror
+//!        '--> finding        one line of the report
+//! ```
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+mod fallback;
+mod finding;
+mod proxies;
+mod runtimes;
+mod snapshotters;
+mod tls;
+mod unpacking;
+
+use crate::host::HostRoot;
+use crate::options::SetupOptions;
+pub use finding::{Finding, Level};
+pub use tls::RuntimeTls;
+
+/// Checks the runtimes of a host. `proxy` is the mirror's intercepting proxy, if it has one.
+pub fn check_host(
+    host: &HostRoot,
+    options: &SetupOptions,
+    proxy: Option<SocketAddr>,
+) -> Vec<Finding> {
+    let mut findings = runtimes::run_checks(host, options);
+    findings.extend(snapshotters::run_checks(host, &options.mirror, proxy));
+    findings.extend(unpacking::run_checks(host));
+    findings
+}
+
+/// Checks the Kubernetes node whose files a pod has below `root`. `runtime` is from its kubelet, and `mirror` is a URL.
+pub fn check_node(root: &Path, runtime: Option<&str>, mirror: &str) -> Vec<Finding> {
+    let host = HostRoot::new(root.to_owned());
+    let mut findings = vec![runtimes::of_node(&host, runtime, mirror)];
+    findings.extend(snapshotters::of_node(root));
+    findings
+}

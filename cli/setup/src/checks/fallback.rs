@@ -1,0 +1,255 @@
+//! Checks in each runtime's settings that it falls back to the registry when the mirror is down. Some settings prevent
+//! that.
+
+use std::path::Path;
+
+use toml::{Table, Value};
+
+use super::finding::Finding;
+use super::runtimes::address;
+use crate::plan::HostView;
+use crate::runtimes::containerd::{self, HOSTS_FILE};
+use crate::runtimes::{FoundRuntime, RuntimeFamily, containers, docker, k3s};
+
+/// Checks an installed runtime.
+pub(super) fn run_checks(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> Vec<Finding> {
+    let mirror = address(mirror);
+    let checked = match found.runtime {
+        RuntimeFamily::Containerd => host_files(view, found, mirror),
+        RuntimeFamily::Docker => docker(view, found, mirror),
+        RuntimeFamily::Containers => tables(view, mirror),
+        RuntimeFamily::K3s => registries_yaml(view, mirror),
+    };
+    let FallbackCheck {
+        named,
+        broken,
+        description,
+    } = checked;
+    if named == 0 || !broken.is_empty() {
+        return broken;
+    }
+    vec![Finding::ok(
+        "fall-back",
+        found.runtime.to_string(),
+        description,
+    )]
+}
+
+/// The result for one runtime.
+#[derive(Debug, Default)]
+struct FallbackCheck {
+    /// How many settings name the mirror.
+    named: usize,
+    broken: Vec<Finding>,
+    /// Describes the fallback; shown if nothing is broken.
+    description: &'static str,
+}
+
+/// Checks containerd's host files that name the mirror, including those written by hand.
+fn host_files(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackCheck {
+    let mut checked = FallbackCheck {
+        description: "without the mirror it goes on to the registry itself, request by request",
+        ..FallbackCheck::default()
+    };
+    let version = found
+        .programs
+        .first()
+        .and_then(|(_, version)| version.as_ref());
+    let location = containerd::host_directory(view, version);
+    for name in view.host.list(&location) {
+        let path = location.join(name).join(HOSTS_FILE);
+        let text = view.host.text(&path).unwrap_or_default();
+        let Ok(table) = text.parse::<Table>() else {
+            continue;
+        };
+        let (names, misconfiguration) = misconfiguration(&table, mirror);
+        checked.named += usize::from(names);
+        if let Some((found, fix)) = misconfiguration {
+            let path = path.display().to_string();
+            checked
+                .broken
+                .push(Finding::failure("hosts.toml", path, found).fix(fix));
+        }
+    }
+    checked
+}
+
+/// Whether a host file names the mirror, and what is wrong with how it does.
+fn misconfiguration(table: &Table, mirror: &str) -> (bool, Option<(&'static str, &'static str)>) {
+    let server = table.get("server").and_then(Value::as_str);
+    if server.is_some_and(|server| address(server) == mirror) {
+        let misconfiguration = (
+            "has the mirror as its `server`: containerd 1.x ignores it there, and 2.x does not go \
+             on to the registry when the mirror is down",
+            "name it in a [host] table in place of `server`",
+        );
+        return (true, Some(misconfiguration));
+    }
+    let hosts = table.get("host").and_then(Value::as_table);
+    let ours = hosts.into_iter().flatten();
+    let ours = ours.filter(|(url, _)| address(url) == mirror);
+    let mut names = false;
+    for (url, host) in ours {
+        names = true;
+        let of_tls = host.get("ca").is_some() || host.get("skip_verify").is_some();
+        if of_tls && !url.starts_with("https://") {
+            let misconfiguration = (
+                "has `ca` or `skip_verify` for a mirror on plain http: containerd 1.7 and later \
+                 speak TLS to it first",
+                "remove both from the mirror's table, or use https:// (`darner setup --tls`)",
+            );
+            return (true, Some(misconfiguration));
+        }
+        if host.get("skip_verify").and_then(Value::as_bool) == Some(true) {
+            let misconfiguration = (
+                "has `skip_verify` for the mirror: any process that takes its port is trusted",
+                "pin the mirror's authority instead: `darner setup --tls`",
+            );
+            return (true, Some(misconfiguration));
+        }
+    }
+    (names, None)
+}
+
+/// Docker always falls back to Docker Hub.
+fn docker(view: HostView<'_>, found: &FoundRuntime, mirror: &str) -> FallbackCheck {
+    let texts = [view.host.text(docker::FILE), docker::hub_hosts(view.host)];
+    let named = texts.iter().flatten().filter(|text| text.contains(mirror));
+    let mut checked = FallbackCheck {
+        named: named.count(),
+        description: "without the mirror it goes on to the registry itself; what it had of an image from the \
+              mirror it may fetch again",
+        ..FallbackCheck::default()
+    };
+    if docker::trusts_any_hub(view.host, found.version()) {
+        let found = "has a mirror whose certificate Docker does not check, and there is no host file for Docker \
+                     Hub: Docker 28 and later then accept any certificate, and plain HTTP, for Docker Hub itself";
+        checked.broken.push(
+            Finding::failure("tls", docker::FILE, found)
+                .fix("`darner setup docker`, which writes that host file; or remove the mirror"),
+        );
+    }
+    checked
+}
+
+/// Checks the `registries.conf` tables (Podman, CRI-O) that name the mirror.
+fn tables(view: HostView<'_>, mirror: &str) -> FallbackCheck {
+    let mut checked = FallbackCheck {
+        description: "without the mirror they go on to the registry itself; a pull that the mirror breaks \
+              off in the middle fails, and has to be repeated",
+        ..FallbackCheck::default()
+    };
+    for path in containers::files(view) {
+        let text = view.host.text(&path).unwrap_or_default();
+        let Ok(parsed) = text.parse::<Table>() else {
+            continue;
+        };
+        let tables = parsed.get("registry").and_then(Value::as_array);
+        for table in tables.into_iter().flatten() {
+            let text = |key: &str| table.get(key).and_then(Value::as_str).unwrap_or_default();
+            let is_mirror = |location: &str| location.split('/').next() == Some(mirror);
+            let mirrors = table.get("mirror").and_then(Value::as_array);
+            let mirrors = mirrors.into_iter().flatten();
+            let named = mirrors.filter_map(|entry| entry.get("location")?.as_str());
+            let is_mirrored = named.into_iter().any(is_mirror);
+            checked.named += usize::from(is_mirrored);
+            let name = match text("prefix") {
+                "" => text("location"),
+                prefix => prefix,
+            };
+            if is_mirror(text("location")) && !is_mirror(name) {
+                let subject = format!("{} in {}", name, path.display());
+                let found = "has the mirror as its `location`: there is no fallback when the mirror \
+                             is down";
+                checked.broken.push(
+                    Finding::failure("fall-back", subject, found)
+                        .fix("name the registry there, and the mirror in a [[registry.mirror]]"),
+                );
+            }
+            if is_mirrored && table.get("blocked").and_then(Value::as_bool) == Some(true) {
+                let subject = format!("{} in {}", name, path.display());
+                let found = "is `blocked`, so it is pulled neither from the registry nor from a \
+                             mirror";
+                checked.broken.push(
+                    Finding::failure("fall-back", subject, found).fix("remove `blocked` there"),
+                );
+            }
+        }
+    }
+    let outdated = containers::outdated(view);
+    if !outdated.is_empty() {
+        let found = "have a table for the mirror that no longer fits the other settings of this host, and overrules \
+                     them";
+        checked.broken.push(
+            Finding::failure("registries.conf", outdated.join(", "), found)
+                .fix("`darner setup` again"),
+        );
+    }
+    checked
+}
+
+/// k3s and RKE2 fall back to the registry, unless that is disabled.
+fn registries_yaml(view: HostView<'_>, mirror: &str) -> FallbackCheck {
+    let mut checked = FallbackCheck {
+        description: "without the mirror it goes on to the registry itself",
+        ..FallbackCheck::default()
+    };
+    for directory in k3s::DIRECTORIES.map(Path::new) {
+        let path = directory.join(k3s::FILE);
+        let text = view.host.text(&path).unwrap_or_default();
+        if !text.contains(mirror) {
+            continue;
+        }
+        checked.named += 1;
+        for file in k3s::files_with(view.host, directory, k3s::NO_DEFAULT) {
+            let found = format!(
+                "has `{}`: no registry is asked when the mirror is down",
+                k3s::NO_DEFAULT
+            );
+            let subject = file.display().to_string();
+            checked.broken.push(
+                Finding::failure("fall-back", subject, found)
+                    .fix("remove it there, and restart k3s or RKE2"),
+            );
+        }
+        let bypassing = k3s::bypassing(&text, mirror);
+        if !bypassing.is_empty() {
+            let found = format!(
+                "has credentials or TLS settings for {}, so those pulls bypass the mirror",
+                bypassing.join(", ")
+            );
+            let subject = path.display().to_string();
+            checked.broken.push(
+                Finding::warning("registries.yaml", subject, found)
+                    .fix("`darner setup` again, and restart k3s or RKE2"),
+            );
+        }
+    }
+    checked
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misconfigured_host_files_are_detected() {
+        let mirror = "127.0.0.1:7420";
+        let checked = |text: &str| misconfiguration(&text.parse().unwrap(), mirror);
+        let problem = |text: &str| checked(text).1.map(|(found, _)| found);
+        let server = problem("server = \"http://127.0.0.1:7420/\"");
+        assert!(server.unwrap().contains("server"));
+        let tls = problem("[host.\"http://127.0.0.1:7420\"]\nskip_verify = true");
+        assert!(tls.unwrap().contains("TLS"));
+        let unverified = problem("[host.\"https://127.0.0.1:7420\"]\nskip_verify = true");
+        assert!(unverified.unwrap().contains("any process"));
+        for fine in [
+            "server = \"https://a\"\n[host.\"http://127.0.0.1:7420\"]\ncapabilities = [\"pull\"]",
+            "[host.\"https://127.0.0.1:7420\"]\nca = \"/a.crt\"",
+        ] {
+            assert_eq!(checked(fine), (true, None), "{fine}");
+        }
+        let other = "[host.\"https://other\"]\nskip_verify = true";
+        assert_eq!(checked(other), (false, None));
+    }
+}

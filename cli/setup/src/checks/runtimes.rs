@@ -1,0 +1,277 @@
+//! Checks the container runtimes: their versions, their mirror configuration, and settings that bypass the mirror or
+//! prevent fallback.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use darner_service::telemetry::with_causes;
+
+use super::finding::Finding;
+use super::{fallback, proxies};
+use crate::bypass::why_node_bypasses;
+use crate::host::{HostRoot, ProgramVersion};
+use crate::journal::{JournalDirectory, JournalEntry, SetupJournal, digest};
+use crate::options::SetupOptions;
+use crate::plan::HostView;
+use crate::reload::ReloadMethod;
+use crate::runtimes::{FoundRuntime, RuntimeFamily, containerd};
+use crate::session::JOURNAL;
+
+/// What to do about a runtime that `darner setup` refuses.
+const REFUSED: &str =
+    "do as the message says; until then `darner setup` leaves this runtime as it is";
+
+pub(super) fn of_node(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Finding {
+    let subject = runtime.unwrap_or("containerd");
+    match why_node_bypasses(host, runtime, address(mirror)) {
+        None => Finding::ok("runtime", subject, "pulls through the mirror"),
+        Some(found) => Finding::failure("runtime", subject, found),
+    }
+}
+
+pub(super) fn run_checks(host: &HostRoot, options: &SetupOptions) -> Vec<Finding> {
+    let records = JournalDirectory::open_read_only(host, Path::new(JOURNAL));
+    let journal = match records.load() {
+        Ok(journal) => journal,
+        Err(error) => {
+            return vec![
+                Finding::failure("setup", "", with_causes(&error))
+                    .fix("run this as root, or see what the message says"),
+            ];
+        }
+    };
+    let mut findings = Vec::new();
+    if !journal.pending.is_empty() {
+        findings.push(
+            Finding::failure("setup", "", "a run was interrupted and is unfinished")
+                .fix("run `darner setup` or `darner teardown`, which rolls it back first"),
+        );
+    }
+    let view = HostView {
+        host,
+        records: &records,
+        journal: &journal,
+    };
+    for runtime in RuntimeFamily::ALL {
+        findings.extend(check_runtime(view, runtime, options));
+    }
+    if !findings.iter().any(|finding| finding.check == "runtime") {
+        let none = Finding::note("runtime", "", "none was found on this host");
+        findings.push(match std::env::var_os("KUBERNETES_SERVICE_HOST") {
+            Some(_) => none.fix(
+                "in a pod: mount the node's /etc/containerd, and set [runtimes] host_root to where it is",
+            ),
+            None => none,
+        });
+    }
+    findings
+}
+
+fn check_runtime(
+    view: HostView<'_>,
+    runtime: RuntimeFamily,
+    options: &SetupOptions,
+) -> Vec<Finding> {
+    let mirror = options.mirror.as_str();
+    let entries: Vec<_> = entries_of(view.journal, runtime).collect();
+    // A file that was written by hand may name the mirror with TLS.
+    let with_tls = |fault| runtime.find(view, &secured(options)).map_err(|_| fault);
+    let found = match runtime.find(view, options).or_else(with_tls) {
+        Ok(None) => return Vec::new(),
+        Ok(Some(found)) => found,
+        Err(fault) => {
+            let refused = Finding::failure("runtime", runtime.to_string(), with_causes(&fault));
+            let version = view.host.version(runtime.name());
+            return check_effective(view, runtime, version.as_ref())
+                .into_iter()
+                .chain([refused.fix(REFUSED)])
+                .collect();
+        }
+    };
+    let programs = programs(&found);
+    let subject = format!("{runtime}{programs}");
+    let mut findings = if entries.is_empty() {
+        vec![check_manual_setup(view, &found, options, subject)]
+    } else {
+        check_written_files(view, &entries, mirror, &subject)
+    };
+    findings.extend(check_effective(view, runtime, found.version()));
+    let notes = found.notes.iter();
+    findings.extend(notes.map(|note| Finding::note("runtime", runtime.to_string(), note)));
+    let named = entries.iter().map(|(_, entry)| entry.mirror.as_str());
+    let named: BTreeSet<_> = named.filter(|mirror| !mirror.is_empty()).collect();
+    findings.extend(check_remote_mirrors(&named, &runtime));
+    let mirrors: Vec<_> = if named.is_empty() {
+        vec![mirror]
+    } else {
+        named.into_iter().collect()
+    };
+    findings.extend(proxies::run_checks(view.host, runtime, &mirrors));
+    findings.extend(fallback::run_checks(view, &found, mirror));
+    findings
+}
+
+/// Settings because of which the runtime does not read what was written for it, or does not start.
+fn check_effective(
+    view: HostView<'_>,
+    runtime: RuntimeFamily,
+    version: Option<&ProgramVersion>,
+) -> Option<Finding> {
+    let fault = match runtime {
+        RuntimeFamily::Containerd => containerd::fault(view, version),
+        RuntimeFamily::Docker | RuntimeFamily::Containers | RuntimeFamily::K3s => None,
+    };
+    let (found, fix) = fault?;
+    Some(Finding::failure("runtime", runtime.to_string(), found).fix(fix))
+}
+
+fn entries_of(
+    journal: &SetupJournal,
+    runtime: RuntimeFamily,
+) -> impl Iterator<Item = (&PathBuf, &JournalEntry)> {
+    let files = journal.files.iter();
+    files.filter(move |(_, entry)| entry.runtime == runtime.name())
+}
+
+fn programs(found: &FoundRuntime) -> String {
+    let programs = found.programs.iter().map(|(name, version)| match version {
+        Some(version) => format!("; {name} {}", version.text),
+        None => format!("; {name}"),
+    });
+    programs.collect()
+}
+
+/// Checks a runtime that `darner setup` has not configured: the journal has no entry for it.
+fn check_manual_setup(
+    view: HostView<'_>,
+    found: &FoundRuntime,
+    options: &SetupOptions,
+    subject: String,
+) -> Finding {
+    if !found.mirrored.is_empty() {
+        let registries = found.mirrored.join(", ");
+        let found = format!("knows the mirror for {registries}, set up by hand");
+        return Finding::ok("runtime", subject, found);
+    }
+    let by_hand = || {
+        Finding::ok(
+            "runtime",
+            subject.clone(),
+            "knows the mirror, set up by hand",
+        )
+    };
+    match view.plan(found.runtime.name(), &found.targets, &options.mirror) {
+        Ok(plan) if plan.changes.is_empty() => by_hand(),
+        _ if names(view, found.runtime, &secured(options)) => by_hand(),
+        Ok(_) => Finding::warning("runtime", subject, "does not pull through the mirror")
+            .fix("`darner setup`; --dry-run shows what that would change"),
+        Err(faults) => {
+            let faults: Vec<_> = faults.iter().map(|fault| with_causes(fault)).collect();
+            Finding::failure("runtime", subject, faults.join("\n")).fix(REFUSED)
+        }
+    }
+}
+
+fn secured(options: &SetupOptions) -> SetupOptions {
+    SetupOptions {
+        mirror: format!("https://{}", address(&options.mirror)),
+        ..options.clone()
+    }
+}
+
+/// Whether a runtime has all that `options` ask for.
+fn names(view: HostView<'_>, runtime: RuntimeFamily, options: &SetupOptions) -> bool {
+    let Ok(Some(found)) = runtime.find(view, options) else {
+        return false;
+    };
+    let plan = view.plan(runtime.name(), &found.targets, &options.mirror);
+    !found.targets.is_empty() && plan.is_ok_and(|plan| plan.changes.is_empty())
+}
+
+/// Checks that the files written by `darner setup` are unchanged, name this mirror, and are in effect.
+fn check_written_files(
+    view: HostView<'_>,
+    entries: &[(&PathBuf, &JournalEntry)],
+    mirror: &str,
+    subject: &str,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (path, entry) in entries {
+        let now = view.host.read(path).ok().flatten();
+        if now.is_none_or(|now| digest(&now.bytes) != entry.written) {
+            let found = format!(
+                "{} was changed or removed after it was set up",
+                path.display()
+            );
+            findings.push(
+                Finding::warning("runtime", subject, found)
+                    .fix("`darner setup` again, or `darner teardown`"),
+            );
+        } else if address(&entry.mirror) != address(mirror) {
+            let found = format!(
+                "{} names the mirror {}, not {mirror}",
+                path.display(),
+                entry.mirror
+            );
+            findings.push(
+                Finding::warning("runtime", subject, found)
+                    .fix(format!("`darner setup --mirror {mirror}`")),
+            );
+        }
+        findings.extend(stale(view.host, path, entry, subject));
+    }
+    if findings.is_empty() {
+        let files = entries.len();
+        findings.push(Finding::ok(
+            "runtime",
+            subject,
+            format!("is set up, in {files} files"),
+        ));
+    }
+    findings
+}
+
+/// Warns of mirrors on another machine: when it is off, connections time out instead of being refused.
+fn check_remote_mirrors(mirrors: &BTreeSet<&str>, runtime: &RuntimeFamily) -> Option<Finding> {
+    let is_local = |url: &&&str| {
+        let address = address(url).replace("localhost", "127.0.0.1");
+        let address = address.parse::<SocketAddr>();
+        address.is_ok_and(|address| address.ip().is_loopback())
+    };
+    let remote = mirrors.iter().find(|url| !is_local(url))?;
+    let found = format!(
+        "its mirror {remote} is not on loopback: when that machine is down, each connection takes 15 \
+         (Docker) to 60 s (Podman) before the registry is asked"
+    );
+    let fix = "run a mirror on this host; or, for containerd 2.1 and later, set dial_timeout for it in \
+               hosts.toml";
+    Some(Finding::warning("fall-back", runtime.to_string(), found).fix(fix))
+}
+
+/// Warns if the runtime has not been restarted since its file was written.
+fn stale(host: &HostRoot, path: &Path, entry: &JournalEntry, subject: &str) -> Option<Finding> {
+    let ReloadMethod::Restart(command) = ReloadMethod::of(path) else {
+        return None;
+    };
+    let name = &entry.runtime;
+    let written = host.resolve(path).metadata().ok()?.modified().ok()?;
+    let since = host
+        .processes(name)
+        .into_iter()
+        .filter_map(|pid| host.started(pid));
+    (since.max()? < written).then(|| {
+        let found = format!(
+            "has not been restarted since {} was changed",
+            path.display()
+        );
+        Finding::warning("runtime", subject, found).fix(command)
+    })
+}
+
+/// `host:port` of a mirror's URL.
+pub(super) fn address(url: &str) -> &str {
+    let plain = url.strip_prefix("http://");
+    let rest = plain.or(url.strip_prefix("https://")).unwrap_or(url);
+    rest.trim_end_matches('/')
+}

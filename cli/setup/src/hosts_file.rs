@@ -1,0 +1,299 @@
+//! `darner setup hosts-file`: carries out the plan for containerd's host files from a mirror's pod. It keeps no journal, and knows
+//! its own files and lines by their marks. Each file is replaced atomically.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use crate::edit::hosts::{self, HostFields};
+use crate::edit::line_endings;
+use crate::error::NodeError;
+use crate::host::{FileState, HostRoot};
+use crate::journal::{JournalDirectory, SetupJournal};
+use crate::node::{mirror_url, write};
+use crate::options::{MirrorUpstream, SetupOptions};
+use crate::plan::{Edit, HostView, OURS, TargetFile};
+use crate::runtimes::containerd::authorities::AuthorityList;
+use crate::runtimes::containerd::host_directories::HostsRoot;
+use crate::runtimes::containerd::host_files::{HostFilePlan, HostFilePlanner};
+use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, Obstacle};
+use crate::runtimes::containerd::{CONFIG, HOSTS_FILE, config_path};
+use crate::session::JOURNAL;
+use crate::step::FileStep;
+
+#[cfg(test)]
+mod tests;
+
+const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
+
+/// Write containerd's host file for every registry into a directory, and nothing else
+///
+/// Writes _default/hosts.toml in the directory that containerd's config_path names. containerd
+/// reads the file at every pull and needs no restart. It does not apply to registries with a
+/// directory of their own: the command lists those that do not use the mirror, unless --adopt adds
+/// the mirror to their files. Certificates and host files that the new file would hide stay in effect.
+#[derive(Debug, Args)]
+pub struct HostsFile {
+    /// containerd's directory of host files
+    #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
+    certs_dir: PathBuf,
+    /// The node's own name for that directory, if it is mounted elsewhere
+    #[arg(long, value_name = "DIR")]
+    node_certs_dir: Option<PathBuf>,
+    /// Where the node's /etc is mounted, without the /etc: for containerd's settings and the files that they name
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+    /// List the registries' certificate authorities in this file; a mirror reads /run/darner-node/authorities.json
+    #[arg(long, value_name = "FILE")]
+    authorities: Option<PathBuf>,
+    /// URL of the mirror
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = mirror_url)]
+    mirror: String,
+    /// Exit with status 0 if the file was not written by darner; it is left as it is in any case
+    #[arg(long)]
+    leave_foreign: bool,
+    /// Also add the mirror to hosts.toml files that darner did not write, if it reads from the same hosts;
+    /// --remove removes it again
+    #[arg(long)]
+    adopt: bool,
+    /// Keep running, and write files again that were removed
+    #[arg(long)]
+    pub(crate) keep: bool,
+    /// With --keep: remove at the end what this command wrote
+    #[arg(long, requires = "keep")]
+    pub(crate) remove_at_end: bool,
+    /// Remove what this command wrote
+    #[arg(long, conflicts_with_all = ["adopt", "keep"])]
+    pub(crate) remove: bool,
+}
+
+impl HostsFile {
+    /// Brings the files up to date, and returns the output.
+    pub(crate) async fn run(
+        &self,
+        ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
+    ) -> Result<String, NodeError> {
+        let own = self.own_root();
+        let later = self.later_roots();
+        // First, so that the mirror trusts a registry before containerd asks for it.
+        self.list_authorities(&own, &later)?;
+        let plan = self.plan(&own, &later, ask_mirror).await;
+        let path = own.directory_of(DEFAULT_DIRECTORY).file();
+        let before = own.host.text(&path);
+        // Without --adopt, the lines and files of a `darner setup` on the node stay.
+        let is_stale = |text: &str| {
+            text.starts_with(HEADING) || (!text.starts_with(OURS) && self.is_named_in(text))
+        };
+        self.clear(&own, &plan.files, is_stale)?;
+        for TargetFile { path, edit } in &plan.files {
+            self.update(&own.host, path, Some(edit))?;
+        }
+        let has_mirror = |path: &Path| {
+            own.host
+                .text(path)
+                .is_some_and(|text| self.is_named_in(&text))
+        };
+        let mut left: Vec<_> = own
+            .directories()
+            .into_iter()
+            .filter(|it| !it.is_default())
+            .collect();
+        left.retain(|it| !has_mirror(&it.file()));
+        let why = |registry: &str| {
+            let found = plan
+                .left
+                .iter()
+                .find(|(directory, _)| directory.registry == registry);
+            found.map_or_else(
+                || "its hosts.toml is a link, or is for another mirror".to_owned(),
+                |(_, obstacle)| obstacle.to_string(),
+            )
+        };
+        let done = match (has_mirror(&path), before == own.host.text(&path)) {
+            (true, true) => "is up to date".to_owned(),
+            (true, false) => "written".to_owned(),
+            (false, _) if self.leave_foreign || self.adopt => {
+                format!("does not name the mirror: {}", why(DEFAULT_DIRECTORY))
+            }
+            (false, _) => {
+                let table = hosts::table(&self.mirror, &HostFields::default());
+                return Err(NodeError::Foreign {
+                    path,
+                    why: why(DEFAULT_DIRECTORY),
+                    table,
+                });
+            }
+        };
+        let left = left.iter().map(|it| {
+            format!(
+                "\nnot pulled through the mirror: {}: {}",
+                it.registry,
+                why(&it.registry)
+            )
+        });
+        Ok(format!(
+            "{}: {done}{}",
+            path.display(),
+            String::from_iter(left)
+        ))
+    }
+
+    /// Removes this command's files, and the mirror from other host files. Returns the output.
+    pub(crate) fn revert(&self) -> Result<String, NodeError> {
+        let own = self.own_root();
+        let path = own.directory_of(DEFAULT_DIRECTORY).file();
+        self.update(&own.host, &path, None)?;
+        self.clear(&own, &[], |text| {
+            text.starts_with(HEADING) || !text.starts_with(OURS)
+        })?;
+        Ok(format!("{}: no longer names the mirror", path.display()))
+    }
+
+    fn own_root(&self) -> HostsRoot {
+        let path = std::path::absolute(&self.certs_dir).unwrap_or_else(|_| self.certs_dir.clone());
+        HostsRoot::new(&HostRoot::new("/".into()), path)
+    }
+
+    /// The directories of `config_path` after the one that is written. Distributions that move containerd's settings keep them
+    /// beside that directory.
+    fn later_roots(&self) -> Vec<HostsRoot> {
+        let node = HostRoot::new(self.root.clone());
+        let own = self.node_certs_dir.clone().unwrap_or(self.own_root().path);
+        let config = Some(own.with_file_name("config.toml")).filter(|path| node.exists(path));
+        let roots = config_path(&node, &config.unwrap_or(CONFIG.into())).into_iter();
+        // One may be a link to the other.
+        let is_own = |root: &HostsRoot| {
+            node.resolve_for_write(&root.path).ok() == node.resolve_for_write(&own).ok()
+        };
+        roots
+            .skip_while(|root| !is_own(root))
+            .filter(|root| !is_own(root))
+            .collect()
+    }
+
+    async fn plan(
+        &self,
+        own: &HostsRoot,
+        later: &[HostsRoot],
+        ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
+    ) -> HostFilePlan {
+        let plan_with = |options: &SetupOptions| {
+            let view = HostView {
+                host: &own.host,
+                records: &JournalDirectory::open_read_only(&own.host, Path::new(JOURNAL)),
+                journal: &SetupJournal::default(),
+            };
+            HostFilePlanner {
+                view,
+                options,
+                hosts_dir: &own.path,
+                later,
+                heading: HEADING,
+                fields: HostFields::default(),
+            }
+            .plan()
+        };
+        let mut options = SetupOptions {
+            adopt: self.adopt,
+            ..SetupOptions::new(&self.mirror)
+        };
+        let plan = plan_with(&options);
+        if !plan
+            .left
+            .iter()
+            .any(|(_, obstacle)| matches!(obstacle, Obstacle::OtherHosts(_)))
+        {
+            return plan;
+        }
+        options.upstreams = ask_mirror(&options).await;
+        plan_with(&options)
+    }
+
+    fn list_authorities(&self, own: &HostsRoot, later: &[HostsRoot]) -> Result<(), NodeError> {
+        let Some(path) = &self.authorities else {
+            return Ok(());
+        };
+        let roots = [std::slice::from_ref(own), later].concat();
+        let list = AuthorityList::read(&HostRoot::new(self.root.clone()), &roots);
+        let json = serde_json::to_string(&list).unwrap_or_default();
+        if fs::read_to_string(path).is_ok_and(|written| written == json) {
+            return Ok(());
+        }
+        write(path, &json)
+            .map(drop)
+            .map_err(|source| NodeError::File {
+                path: path.clone(),
+                source,
+            })
+    }
+
+    fn is_named_in(&self, text: &str) -> bool {
+        hosts::names(text, &self.mirror) == Ok(true)
+    }
+
+    /// Removes darner's part of each stale file that is not `wanted`. `_default` comes first: alone, it would hide other files.
+    fn clear(
+        &self,
+        own: &HostsRoot,
+        wanted: &[TargetFile],
+        is_stale: impl Fn(&str) -> bool,
+    ) -> Result<(), NodeError> {
+        let mut names = own.host.list(&own.path);
+        names.sort_by_key(|name| name != DEFAULT_DIRECTORY);
+        for path in names
+            .iter()
+            .map(|name| own.path.join(name).join(HOSTS_FILE))
+        {
+            let is_wanted = wanted.iter().any(|target| target.path == path);
+            if !is_wanted && own.host.text(&path).is_some_and(|text| is_stale(&text)) {
+                self.update(&own.host, &path, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes `edit` darner's only part of a file. A link may point outside this directory, so it stays as it is, and so does a
+    /// file that cannot be edited.
+    fn update(&self, host: &HostRoot, path: &Path, edit: Option<&Edit>) -> Result<(), NodeError> {
+        let Some(now) = host.read(path).ok().filter(|_| !path.is_symlink()) else {
+            return Ok(());
+        };
+        let theirs = now
+            .as_ref()
+            .filter(|file| !file.bytes.starts_with(OURS.as_bytes()));
+        let wanted = match (theirs, edit) {
+            (Some(file), _) => Some(self.edited(file, edit).unwrap_or_else(|| file.clone())),
+            (None, Some(Edit::Own(text))) => Some(FileState::new(text)),
+            (None, _) => None,
+        };
+        if now.as_ref().map(|file| &file.bytes) == wanted.as_ref().map(|file| &file.bytes) {
+            return Ok(());
+        }
+        let failed = |source| NodeError::File {
+            path: path.to_owned(),
+            source,
+        };
+        let directory = path.parent().unwrap_or(path);
+        let steps = match wanted {
+            Some(file) => {
+                fs::create_dir_all(directory).map_err(failed)?;
+                FileStep::replace(path.to_owned(), file)
+            }
+            None => [
+                FileStep::Remove(path.to_owned()),
+                FileStep::RemoveDirectory(directory.to_owned()),
+            ],
+        };
+        steps.iter().try_for_each(FileStep::perform).map_err(failed)
+    }
+
+    fn edited(&self, file: &FileState, edit: Option<&Edit>) -> Option<FileState> {
+        let text = std::str::from_utf8(&file.bytes).ok()?;
+        let mut edited = hosts::strip(&line_endings::plain(text)).ok()?;
+        if let Some(edit) = edit {
+            edited = edit.apply(Some(&edited), &self.mirror).ok()?;
+        }
+        Some(file.with_text(&line_endings::saved_as(text, &edited)))
+    }
+}

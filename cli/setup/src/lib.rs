@@ -1,0 +1,64 @@
+//! Edits and checks the files that make container runtimes pull through a mirror. It sends no request, and neither prints
+//! nor logs.
+//!
+//! Only the necessary settings are written; keys, comments and their order in files of other programs and
+//! people stay. A journal records the original contents. A runtime that cannot be configured without side
+//! effects is refused, and the other runtimes are still set up. A run that is interrupted at any point is
+//! rolled back, and no service is restarted.
+//!
+//! ```text
+//! session   one run on a host: recover, plan, apply, probe, then commit or roll back
+//!  |--> runtimes   finds runtimes and decides which files each needs
+//!  |--> service    lets the mirror's service read the runtime's layers
+//!  |--> plan       compares these files with the host: which have to change
+//!  |     '--> edit      changes the text of one file
+//!  |--> apply      makes the changes under a journal, with which they can be undone
+//!  |     |--> journal   the original files, and the changes in progress
+//!  |     '--> step      atomic operations of the file system
+//!  |--> reload     makes runtimes read their changed files
+//!  '--> report     the output
+//!
+//! node      the commands of a mirror's pod, which keep no journal
+//! checks    what `darner doctor` finds in the same files
+//! bypass    what a running mirror finds in them
+//! ```
+
+mod apply;
+mod authority;
+mod bolt;
+mod bypass;
+mod checks;
+mod discard;
+mod edit;
+mod error;
+mod file_kind;
+mod file_lock;
+mod host;
+mod hosts_file;
+mod images;
+mod journal;
+mod node;
+mod options;
+mod plan;
+mod probe;
+mod reload;
+mod report;
+mod runtimes;
+mod service;
+mod session;
+mod step;
+#[cfg(test)]
+mod tests;
+mod trust_store;
+
+pub use bypass::{why_host_bypasses, why_node_bypasses};
+pub use checks::{Finding, Level, RuntimeTls, check_host, check_node};
+pub use error::{NodeError, SetupError};
+pub use host::HostRoot;
+pub use node::{NodeCommand, mirror_url};
+pub use options::{MirrorUpstream, SetupOptions};
+pub use probe::{ProbeFailure, ProbeReport};
+pub use report::SetupReport;
+pub use runtimes::containerd::authorities::ContainerdAuthorities;
+pub use runtimes::{FoundRuntime, RuntimeChoice, RuntimeFamily};
+pub use session::SetupRun;

@@ -1,0 +1,74 @@
+//! What the user has asked `darner setup` for.
+
+use std::path::Path;
+
+use darner_proto::name::RegistryName;
+
+use crate::plan::{CA_FILE, Edit, OURS, TargetFile};
+
+#[derive(Debug, Clone, Default)]
+pub struct SetupOptions {
+    /// `http://host:port`, or `https://host:port` if [`SetupOptions::ca`] is set.
+    pub mirror: String,
+    /// The certificate authority of a mirror with TLS, in PEM form.
+    pub ca: Option<String>,
+    /// The registries of `--registry`.
+    pub registries: Vec<RegistryName>,
+    /// Whether only these registries are set up.
+    pub only: bool,
+    /// Whether the mirror may be added to host files that darner did not create.
+    pub adopt: bool,
+    /// Whether containerd is to remove layers once they are unpacked.
+    pub discard_unpacked_layers: bool,
+    /// Whether the mirror's service is to read the runtime's layers.
+    pub runtime_content: bool,
+    /// Where the mirror reads its registries; empty if it has not said so.
+    pub upstreams: Vec<MirrorUpstream>,
+}
+
+/// A registry as the mirror reads it.
+#[derive(Debug, Clone)]
+pub struct MirrorUpstream {
+    pub name: String,
+    /// The URLs that repositories' names are appended to, in the order in which they are asked.
+    pub endpoints: Vec<String>,
+}
+
+impl SetupOptions {
+    pub fn new(mirror: &str) -> Self {
+        Self {
+            mirror: mirror.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// The registries to set up: those of `--registry` and, unless `--only` is given, `defaults`.
+    pub(crate) fn names<'a>(&'a self, defaults: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+        let mut names: Vec<_> = defaults.filter(|_| !self.only).collect();
+        for name in self.registries.iter().map(|name| name.as_str()) {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        names
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        let url = &self.mirror;
+        let plain = url.strip_prefix("http://");
+        plain.or(url.strip_prefix("https://")).unwrap_or(url)
+    }
+
+    /// The file in `directory` with the mirror's certificate authority, if it uses TLS. Readers of
+    /// PEM skip the text before the certificate.
+    pub(crate) fn ca_in(&self, directory: &Path) -> Option<TargetFile> {
+        let text = format!(
+            "{OURS} --tls`, which overwrites changes; `darner teardown` removes it.\n{}",
+            self.ca.as_ref()?
+        );
+        Some(TargetFile {
+            path: directory.join(CA_FILE),
+            edit: Edit::Own(text),
+        })
+    }
+}

@@ -1,0 +1,348 @@
+//! Compares the files on the host with those wanted, and plans the changes. Only reads.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::edit::{EditError, hosts, json, line_endings, yaml};
+use crate::file_kind::FileKind;
+use crate::host::{FileState, HostError, HostRoot};
+use crate::journal::{
+    Backup, JournalDirectory, JournalEntry, JournalError, RecordedChange, SetupJournal, digest,
+};
+
+/// The beginning of the first line of every file that darner creates; the rest differs between
+/// versions.
+pub(crate) const OURS: &str = "# Written by `darner setup";
+/// The name of the file with the mirror's certificate authority, in a directory of the runtime.
+pub(crate) const CA_FILE: &str = "darner-ca.crt";
+
+/// The files that a runtime needs.
+#[derive(Debug, Default)]
+pub(crate) struct RuntimePlan {
+    pub(crate) files: Vec<TargetFile>,
+    pub(crate) notes: Vec<String>,
+    /// Registries for which settings of other programs or people bypass the mirror.
+    pub(crate) not_mirrored: Vec<String>,
+    /// Registries for which the existing settings name the mirror already.
+    pub(crate) mirrored: Vec<String>,
+}
+
+/// How a file is to be changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Edit {
+    /// Create the file with this text.
+    Own(String),
+    /// Add the mirror before the other hosts.
+    Hosts(hosts::HostFields),
+    /// Add the mirror before the other ones.
+    DaemonJson,
+    /// Replace containerd's configuration by this text, which has the key for the directory of host
+    /// files.
+    ContainerdConfig(String),
+    /// Add the mirror for these registries. With TLS, the path is that of the mirror's certificate
+    /// authority.
+    RegistriesYaml(Vec<String>, Option<PathBuf>),
+}
+
+/// A file that has to name the mirror.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct TargetFile {
+    pub(crate) path: PathBuf,
+    pub(crate) edit: Edit,
+}
+
+/// Reads the host's files with and without darner's changes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HostView<'a> {
+    pub(crate) host: &'a HostRoot,
+    pub(crate) records: &'a JournalDirectory,
+    pub(crate) journal: &'a SetupJournal,
+}
+
+/// Changes of files, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct FilePlan {
+    pub(crate) changes: Vec<PlannedChange>,
+    /// New and updated entries of the journal.
+    pub(crate) files: BTreeMap<PathBuf, JournalEntry>,
+    /// Entries to remove from the journal.
+    pub(crate) forget: Vec<PathBuf>,
+    /// Contents to add to the backups.
+    pub(crate) keep: Vec<Vec<u8>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PlannedChange {
+    pub(crate) runtime: String,
+    pub(crate) path: PathBuf,
+    pub(crate) before: Option<FileState>,
+    pub(crate) after: Option<FileState>,
+    /// See [`RecordedChange`].
+    pub(crate) makes: Vec<PathBuf>,
+    pub(crate) drops: Vec<PathBuf>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PlanError {
+    #[error(transparent)]
+    HostRoot(#[from] HostError),
+    #[error(transparent)]
+    SetupJournal(#[from] JournalError),
+    #[error("{path}: {why}")]
+    Edit { path: PathBuf, why: EditError },
+}
+
+impl Edit {
+    fn kind(&self) -> FileKind {
+        match self {
+            Self::Own(_) => FileKind::Own,
+            Self::Hosts(_) => FileKind::Hosts,
+            Self::DaemonJson => FileKind::DaemonJson,
+            Self::ContainerdConfig(_) => FileKind::ContainerdConfig,
+            Self::RegistriesYaml(..) => FileKind::RegistriesYaml,
+        }
+    }
+
+    pub(crate) fn apply(&self, base: Option<&str>, mirror: &str) -> Result<String, EditError> {
+        match (self, base) {
+            (Self::Own(text), None) => Ok(text.clone()),
+            (Self::Own(text), Some(_)) => Err(EditError::Shape(format!(
+                "it was not written by darner, and was left as it is. Add this to it, or for a \
+                 hosts.toml run this with --adopt:\n{}",
+                without_comments(text)
+            ))),
+            (Self::Hosts(fields), base) => hosts::adopt(base.unwrap_or_default(), mirror, fields),
+            (Self::DaemonJson, base) => json::add(base, mirror),
+            (Self::ContainerdConfig(text), _) => Ok(text.clone()),
+            (Self::RegistriesYaml(registries, ca), base) => {
+                let base = base.unwrap_or_default();
+                yaml::add(base, registries, mirror, ca.as_deref())
+            }
+        }
+    }
+}
+
+fn without_comments(text: &str) -> String {
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.map(|line| format!("{line}\n")).collect()
+}
+
+impl HostView<'_> {
+    /// The file without darner's changes.
+    pub(crate) fn base(&self, path: &Path) -> Result<Option<FileState>, PlanError> {
+        let Some(now) = self.host.read(path)? else {
+            return Ok(None);
+        };
+        match self.journal.files.get(path) {
+            // Written by another version of darner, or in a pod without journal.
+            None if now.bytes.starts_with(OURS.as_bytes()) => Ok(None),
+            None => Ok(Some(now)),
+            Some(entry) if digest(&now.bytes) == entry.written => {
+                let original = entry.original.as_ref();
+                Ok(original
+                    .map(|backup| self.records.restore(backup))
+                    .transpose()?)
+            }
+            Some(entry) => {
+                let left = entry.kind.strip(text(path, &now)?, &entry.mirror);
+                let left = left.map_err(|why| edit_error(path, why))?;
+                Ok(left.map(|text| now.with_text(&text)))
+            }
+        }
+    }
+
+    /// The text of [`Self::base`] in the form that editors use.
+    pub(crate) fn base_text(&self, path: &Path) -> Result<Option<String>, PlanError> {
+        let base = self.base(path)?;
+        base.map(|base| Ok(line_endings::plain(text(path, &base)?)))
+            .transpose()
+    }
+
+    /// Plans the changes that `targets` need, and reverts all other changes that were made for
+    /// `runtime`.
+    pub(crate) fn plan(
+        &self,
+        runtime: &str,
+        targets: &[TargetFile],
+        mirror: &str,
+    ) -> Result<FilePlan, Vec<PlanError>> {
+        let mut plan = FilePlan::default();
+        let mut faults = Vec::new();
+        for target in targets {
+            if let Err(fault) = self.plan_target(runtime, target, mirror, &mut plan) {
+                faults.push(fault);
+            }
+        }
+        let entries = self.journal.files.iter().rev();
+        let mut entries: Vec<_> = entries
+            .filter(|(_, entry)| entry.runtime == runtime)
+            .collect();
+        // A runtime may read the files at any moment: remove settings before the host files that
+        // they refer to, and the certificate authority last.
+        entries.sort_by_key(|(path, _)| path.ends_with(CA_FILE));
+        for (path, entry) in entries {
+            if targets.iter().any(|target| target.path == *path) {
+                continue;
+            }
+            if let Err(fault) = self.revert(path, entry, &mut plan) {
+                faults.push(fault);
+            }
+        }
+        if faults.is_empty() {
+            Ok(plan)
+        } else {
+            Err(faults)
+        }
+    }
+
+    fn plan_target(
+        &self,
+        runtime: &str,
+        target: &TargetFile,
+        mirror: &str,
+        plan: &mut FilePlan,
+    ) -> Result<(), PlanError> {
+        let path = &target.path;
+        let entry = self.journal.files.get(path);
+        let base = self.base(path)?;
+        let base_text = base.as_ref().map(|base| text(path, base)).transpose()?;
+        let plain = base_text.map(line_endings::plain);
+        let wanted = target.edit.apply(plain.as_deref(), mirror);
+        let wanted = wanted.map_err(|why| edit_error(path, why))?;
+        let wanted = match base_text {
+            Some(text) => line_endings::saved_as(text, &wanted),
+            None => wanted,
+        };
+        if base_text == Some(wanted.as_str()) {
+            // The file names the mirror without darner's changes: there is nothing to do, and later
+            // nothing to revert.
+            return match entry {
+                Some(entry) => self.revert(path, entry, plan),
+                None => Ok(()),
+            };
+        }
+        let after = match &base {
+            Some(base) => base.with_text(&wanted),
+            None => FileState::new(&wanted),
+        };
+        let before = self.host.read(path)?;
+        let makes = self.missing_directories(path);
+        let directories = self.created_directories(path, &makes);
+        let new = JournalEntry {
+            runtime: runtime.to_owned(),
+            kind: target.edit.kind(),
+            mirror: mirror.to_owned(),
+            original: base.as_ref().map(Backup::of),
+            written: digest(wanted.as_bytes()),
+            directories,
+        };
+        let is_as_wanted = before.as_ref() == Some(&after);
+        if entry == Some(&new) && is_as_wanted {
+            return Ok(());
+        }
+        plan.keep.extend(base.map(|base| base.bytes));
+        if new.kind == FileKind::Own {
+            // Needed by `HostEditor::restore`.
+            plan.keep.push(after.bytes.clone());
+        }
+        plan.files.insert(path.clone(), new);
+        if !is_as_wanted {
+            plan.changes.push(PlannedChange {
+                runtime: runtime.to_owned(),
+                path: path.clone(),
+                before,
+                after: Some(after),
+                makes,
+                drops: Vec::new(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Plans to restore the file without darner's changes.
+    pub(crate) fn revert(
+        &self,
+        path: &Path,
+        entry: &JournalEntry,
+        plan: &mut FilePlan,
+    ) -> Result<(), PlanError> {
+        let before = self.host.read(path)?;
+        let after = self.base(path)?;
+        plan.forget.push(path.to_owned());
+        if before != after {
+            plan.changes.push(PlannedChange {
+                runtime: entry.runtime.clone(),
+                path: path.to_owned(),
+                drops: match after {
+                    Some(_) => Vec::new(),
+                    None => entry.directories.clone(),
+                },
+                before,
+                after,
+                makes: Vec::new(),
+            });
+        }
+        Ok(())
+    }
+
+    /// The parent directories that exist only for files that darner created, outermost first. They
+    /// are removed with the last of these files.
+    fn created_directories(&self, path: &Path, makes: &[PathBuf]) -> Vec<PathBuf> {
+        let before = self.journal.files.values();
+        let before: Vec<_> = before.flat_map(|entry| &entry.directories).collect();
+        let ancestors = path.ancestors().skip(1).map(Path::to_owned);
+        let mut made: Vec<_> = ancestors
+            .filter(|directory| makes.contains(directory) || before.contains(&directory))
+            .collect();
+        made.reverse();
+        made
+    }
+
+    /// The parent directories that do not exist, outermost first.
+    pub(crate) fn missing_directories(&self, path: &Path) -> Vec<PathBuf> {
+        let mut missing: Vec<_> = path
+            .ancestors()
+            .skip(1)
+            .take_while(|directory| !self.host.exists(directory))
+            .map(Path::to_owned)
+            .collect();
+        missing.reverse();
+        missing
+    }
+}
+
+impl FilePlan {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty() && self.files.is_empty() && self.forget.is_empty()
+    }
+
+    pub(crate) fn extend(&mut self, other: Self) {
+        self.changes.extend(other.changes);
+        self.files.extend(other.files);
+        self.forget.extend(other.forget);
+        self.keep.extend(other.keep);
+    }
+}
+
+impl PlannedChange {
+    pub(crate) fn change(&self) -> RecordedChange {
+        RecordedChange {
+            path: self.path.clone(),
+            before: self.before.as_ref().map(Backup::of),
+            after: self.after.as_ref().map(Backup::of),
+            makes: self.makes.clone(),
+            drops: self.drops.clone(),
+        }
+    }
+}
+
+fn text<'a>(path: &Path, file: &'a FileState) -> Result<&'a str, HostError> {
+    std::str::from_utf8(&file.bytes).map_err(|_| HostError::NotText(path.to_owned()))
+}
+
+fn edit_error(path: &Path, why: EditError) -> PlanError {
+    PlanError::Edit {
+        path: path.to_owned(),
+        why,
+    }
+}

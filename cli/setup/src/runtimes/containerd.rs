@@ -1,0 +1,449 @@
+//! containerd: writes a host file for every registry, and the key in containerd's configuration
+//! that makes it read host files.
+//!
+//! A directory with entries of other programs is used only if containerd reads it already: otherwise these entries would
+//! start or cease to apply.
+
+use std::path::{Path, PathBuf};
+
+use darner_service::telemetry::with_causes;
+
+use crate::edit::{EditError, hosts, line_endings};
+use crate::host::{HostRoot, ProgramVersion};
+use crate::options::SetupOptions;
+use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
+use host_directories::{HostsRoot, RegistryDirectory};
+use host_files::{HostFilePlan, HostFilePlanner, foreign};
+use host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
+pub(crate) use settings::CONFIG;
+use settings::{ContainerdKey, ContainerdSettings, refused};
+
+pub(crate) mod authorities;
+mod dump;
+pub(crate) mod host_directories;
+pub(crate) mod host_files;
+pub(crate) mod host_list;
+mod settings;
+
+/// The runtime's name in the journal and in JSON output.
+pub(super) const NAME: &str = "containerd";
+/// The host file's name in the directory of a registry.
+pub(crate) const HOSTS_FILE: &str = "hosts.toml";
+/// The customary directory of host files.
+const CERTS_DIR: &str = "/etc/containerd/certs.d";
+/// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
+const DOCKER_CERTS_DIR: &str = "/etc/docker/certs.d";
+
+/// The advice if containerd does not read the mirror's host file.
+const SET_UP: &str = "`darner setup containerd`, and restart containerd";
+/// The advice if other host files bypass the mirror.
+const ADOPT: &str = "`darner setup containerd --adopt`";
+/// Registries that a message lists by name.
+const MAX_NAMED: usize = 2;
+
+pub(super) fn targets(
+    view: HostView<'_>,
+    options: &SetupOptions,
+    version: Option<&ProgramVersion>,
+) -> Result<RuntimePlan, PlanError> {
+    let settings = ContainerdSettings::read(view.host, version, |path| view.base_text(path))?;
+    let mut targets = RuntimePlan::default();
+    let hosts_dir = if settings.is_cri_disabled() {
+        targets.notes.push(format!(
+            "its CRI plugin is disabled in {CONFIG}, as in Docker's package: only nerdctl uses the mirror, and \
+             `ctr` with --hosts-dir"
+        ));
+        if options.discard_unpacked_layers {
+            let note = "--discard-unpacked-layers has no effect without the CRI plugin";
+            targets.notes.push(note.to_owned());
+        }
+        let directories = or_default(settings.directories()?);
+        if let Some(directory) = directories[1..]
+            .iter()
+            .find(|directory| !foreign(view, directory).is_empty())
+        {
+            targets.notes.push(format!(
+                "nothing is written, since a host file for every registry would take precedence over those in {}",
+                directory.display()
+            ));
+            return Ok(targets);
+        }
+        directories[0].clone()
+    } else {
+        targets.notes.push(
+            "`ctr` does not read this configuration: use `ctr images pull --hosts-dir`".to_owned(),
+        );
+        let hosts_dir = choose_hosts_dir(view, &settings, version)?;
+        targets.files.extend(keys(&settings, &hosts_dir, options)?);
+        hosts_dir
+    };
+    // The host files refer to it.
+    let ca = options.ca_in(&hosts_dir);
+    let planner = HostFilePlanner {
+        view,
+        options,
+        hosts_dir: &hosts_dir,
+        later: &[],
+        heading: &format!("{OURS}`, which overwrites changes; `darner teardown` removes it.\n"),
+        fields: hosts::HostFields {
+            ca: ca.as_ref().map(|target| target.path.clone()),
+            has_referrers: false,
+        },
+    };
+    let HostFilePlan { files, left } = planner.plan();
+    for (directory, obstacle) in left {
+        if planner.is_wanted(&directory) {
+            return Err(PlanError::Edit {
+                path: directory.file(),
+                why: EditError::Shape(obstacle.to_string()),
+            });
+        }
+        targets.notes.push(format!(
+            "pulls with a directory of their own in {} do not use the mirror: {}; {obstacle}",
+            hosts_dir.display(),
+            directory.registry
+        ));
+        targets.not_mirrored.push(directory.registry);
+    }
+    targets.files.extend(ca.into_iter().chain(files));
+    Ok(targets)
+}
+
+/// The directories of host files that the settings in `config` name, or else the customary ones.
+pub(crate) fn config_path(host: &HostRoot, config: &Path) -> Vec<HostsRoot> {
+    let settings = ContainerdSettings::read_from(config, host, None, |path| Ok(host.text(path)));
+    let directories = settings.map(|settings| settings.most_directories());
+    or_default(directories.unwrap_or_default())
+        .into_iter()
+        .map(|path| HostsRoot::new(host, path))
+        .collect()
+}
+
+/// The one directory of host files that containerd reads now, or will read.
+fn choose_hosts_dir(
+    view: HostView<'_>,
+    settings: &ContainerdSettings,
+    version: Option<&ProgramVersion>,
+) -> Result<PathBuf, PlanError> {
+    let set = settings.directories()?;
+    // The second is the key that an earlier run set.
+    for directories in [&set, &current_settings(view, version)?.directories()?] {
+        if let [directory] = &directories[..] {
+            return Ok(directory.clone());
+        }
+    }
+    let is_set = !set.is_empty();
+    let are_all_read = is_set && reads_lists(version);
+    let mut directories = or_default(set);
+    if !is_set && version.is_some_and(|version| !version.is_at_least(2, 2)) {
+        directories.truncate(1);
+    }
+    let mut used = directories
+        .iter()
+        .filter(|directory| !foreign(view, directory).is_empty());
+    match (used.next(), used.next()) {
+        (None, _) => Ok(directories[0].clone()),
+        (Some(directory), None) if are_all_read => Ok(directory.clone()),
+        (Some(directory), _) => {
+            let names = foreign(view, directory).into_iter();
+            let names: Vec<_> = names.map(|foreign| foreign.registry).collect();
+            let why = if is_set {
+                "its `config_path` names several directories, which containerd 2.1 and later read as one path that \
+                     does not exist"
+            } else {
+                "its `config_path` is not set"
+            };
+            Err(refused(format!(
+                "{why}. The mirror needs a single directory, with which other host files would apply than now: there are \
+                 some in {}, for {}. Set `config_path` to the directory whose host files should apply, restart \
+                 containerd, and run this again",
+                directory.display(),
+                names.join(", ")
+            )))
+        }
+    }
+}
+
+/// Whether containerd reads every directory in a list. The transfer service, with which 2.1 and
+/// later pull, does not.
+fn reads_lists(version: Option<&ProgramVersion>) -> bool {
+    version.is_some_and(|version| !version.is_at_least(2, 1))
+}
+
+fn or_default(directories: Vec<PathBuf>) -> Vec<PathBuf> {
+    if directories.is_empty() {
+        vec![CERTS_DIR.into(), DOCKER_CERTS_DIR.into()]
+    } else {
+        directories
+    }
+}
+
+/// The current configuration, including darner's changes.
+fn current_settings(
+    view: HostView<'_>,
+    version: Option<&ProgramVersion>,
+) -> Result<ContainerdSettings, PlanError> {
+    ContainerdSettings::read(view.host, version, |path| Ok(view.host.text(path)))
+}
+
+/// The changes that make containerd read host files in `place`, and discard layers if `options` ask for that.
+fn keys(
+    settings: &ContainerdSettings,
+    hosts_dir: &Path,
+    options: &SetupOptions,
+) -> Result<Vec<TargetFile>, PlanError> {
+    if let Some(name) = settings.excluding()? {
+        return Err(refused(format!(
+            "it has `{name}`, and with `config_path` beside it the CRI plugin does not load; write each as a \
+             hosts.toml under {CERTS_DIR}, remove it, and run this again"
+        )));
+    }
+    let mut wanted = settings.clone();
+    if settings.directories()? != [hosts_dir] {
+        wanted = wanted.with(ContainerdKey::ConfigPath(&hosts_dir.display().to_string()))?;
+    }
+    if options.discard_unpacked_layers {
+        wanted = wanted.with(ContainerdKey::DiscardUnpackedLayers(true))?;
+    }
+    let files = wanted.changed_files(settings).into_iter();
+    let targets = files.map(|(path, text)| TargetFile {
+        path,
+        edit: Edit::ContainerdConfig(text),
+    });
+    Ok(targets.collect())
+}
+
+/// The files to change, with their new text, so that `discard_unpacked_layers` has this value for every version of
+/// containerd.
+pub(crate) fn with_discard(
+    host: &HostRoot,
+    discard: bool,
+) -> Result<Vec<(PathBuf, String)>, PlanError> {
+    let settings = read_settings(host)?;
+    let wanted = settings.with(ContainerdKey::DiscardUnpackedLayers(discard))?;
+    Ok(wanted.changed_files(&settings))
+}
+
+/// The directory with containerd's data, if its configuration names one.
+pub(crate) fn configured_root(host: &HostRoot) -> Option<PathBuf> {
+    read_settings(host).ok()?.root().map(PathBuf::from)
+}
+
+/// The snapshotters that are programs of their own, by their names in `proxy_plugins`.
+pub(crate) fn remote_snapshotters(host: &HostRoot) -> Vec<String> {
+    let settings = read_settings(host).ok();
+    let files = settings.iter().flat_map(ContainerdSettings::tables);
+    let plugins = files
+        .filter_map(|file| file.get("proxy_plugins")?.as_table())
+        .flatten();
+    plugins
+        .filter(|(_, plugin)| plugin.get("type").and_then(|it| it.as_str()) == Some("snapshot"))
+        .map(|(name, _)| name.clone())
+        .collect()
+}
+
+fn read_settings(host: &HostRoot) -> Result<ContainerdSettings, PlanError> {
+    ContainerdSettings::read(host, None, |path| {
+        Ok(host.read_text(path)?.map(|text| line_endings::plain(&text)))
+    })
+}
+
+/// Lets containerd itself check that the plan changes its configuration as intended, and nothing
+/// else.
+pub(super) fn check(
+    view: HostView<'_>,
+    targets: &[TargetFile],
+    version: Option<&ProgramVersion>,
+    plan: &FilePlan,
+    options: &SetupOptions,
+) -> Result<(), PlanError> {
+    let file = targets
+        .iter()
+        .find(|target| target.path.ends_with(HOSTS_FILE));
+    let Some(hosts_dir) = file.and_then(|target| target.path.ancestors().nth(2)) else {
+        return Ok(());
+    };
+    if plan.is_empty() || current_settings(view, version)?.is_cri_disabled() {
+        return Ok(());
+    }
+    dump::check(
+        view,
+        version,
+        plan,
+        hosts_dir,
+        options.discard_unpacked_layers,
+    )
+}
+
+/// The directory in which containerd looks for host files at present.
+pub(crate) fn host_directory(view: HostView<'_>, version: Option<&ProgramVersion>) -> PathBuf {
+    let directories = current_settings(view, version).and_then(|settings| settings.directories());
+    or_default(directories.unwrap_or_default()).swap_remove(0)
+}
+
+/// Why containerd bypasses the mirror at `address` (`host:port`), and what to do about it. For
+/// nodes of a cluster, where another program than `darner setup` may have written the files.
+pub(crate) fn missed(
+    view: HostView<'_>,
+    version: Option<&ProgramVersion>,
+    address: &str,
+) -> Option<String> {
+    let advise = |found: String, command| Some(format!("{found}. Run {command} on the node"));
+    let host = view.host;
+    let is_unreadable = host.exists(CONFIG) && host.text(CONFIG).is_none();
+    let directories =
+        match current_settings(view, version).and_then(|settings| settings.directories()) {
+            Ok(directories) if directories.is_empty() && is_unreadable => vec![CERTS_DIR.into()],
+            Ok(directories) => directories,
+            Err(error) => {
+                let found = format!(
+                    "its configuration cannot be interpreted: {}",
+                    with_causes(&error)
+                );
+                return advise(found, SET_UP);
+            }
+        };
+    let hosts_dir = match &directories[..] {
+        [] => return advise(format!("{CONFIG} has no `config_path`"), SET_UP),
+        [hosts_dir] => hosts_dir,
+        [hosts_dir, ..] if reads_lists(version) => hosts_dir,
+        _ => {
+            let found = format!("`config_path` in {CONFIG} names several directories");
+            return advise(found, SET_UP);
+        }
+    };
+    let root = HostsRoot::new(host, hosts_dir);
+    let lacks_mirror = |directory: &RegistryDirectory| {
+        !host
+            .text(directory.file())
+            .unwrap_or_default()
+            .contains(address)
+    };
+    let explain = |found: String, registry: &str| match obstacle_to_adoption(
+        view, hosts_dir, address, registry,
+    ) {
+        Some(obstacle) => Some(format!("{found}. {registry}: {obstacle}")),
+        None => advise(found, ADOPT),
+    };
+    let every = root.directory_of(DEFAULT_DIRECTORY);
+    if lacks_mirror(&every) {
+        return explain(
+            format!("{} does not name the mirror", every.file().display()),
+            DEFAULT_DIRECTORY,
+        );
+    }
+    let names: Vec<_> = root
+        .directories()
+        .into_iter()
+        .filter(lacks_mirror)
+        .map(|own| own.registry)
+        .collect();
+    let more = names.len().saturating_sub(MAX_NAMED);
+    let more = match more {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let named = names.iter().take(MAX_NAMED).map(String::as_str);
+    let named = named.collect::<Vec<_>>().join(", ");
+    let found = format!(
+        "{named}{more} have directories of their own in {}",
+        hosts_dir.display()
+    );
+    explain(found, names.first()?)
+}
+
+/// Why `--adopt` alone would not put the mirror at `address` before the hosts of a registry.
+fn obstacle_to_adoption(
+    view: HostView<'_>,
+    hosts_dir: &Path,
+    address: &str,
+    registry: &str,
+) -> Option<Obstacle> {
+    let planner = HostFilePlanner {
+        view,
+        options: &SetupOptions {
+            adopt: true,
+            ..SetupOptions::new(&format!("http://{address}"))
+        },
+        hosts_dir,
+        later: &[],
+        heading: "",
+        fields: hosts::HostFields::default(),
+    };
+    let mut left = planner.plan().left.into_iter();
+    left.find_map(|(directory, obstacle)| (directory.registry == registry).then_some(obstacle))
+}
+
+/// A host file of `darner setup` that names other certificates than are beside it now.
+fn outdated_file(view: HostView<'_>) -> Option<&PathBuf> {
+    let own = view.journal.files.iter().filter(|(path, entry)| {
+        entry.runtime == NAME && entry.original.is_none() && path.ends_with(HOSTS_FILE)
+    });
+    own.map(|(path, _)| path).find(|path| {
+        let written = view
+            .host
+            .text(path)
+            .and_then(|text| HostList::parse(&text).ok());
+        let beside = HostList::of_certificates(&view.host.list(path.parent().unwrap_or(path)));
+        written.is_some_and(|written| written.files_beside() != beside.files_beside())
+    })
+}
+
+/// Why containerd does not load its CRI plugin, or does not read darner's host files, and what to
+/// do about it.
+pub(crate) fn fault(
+    view: HostView<'_>,
+    version: Option<&ProgramVersion>,
+) -> Option<(String, &'static str)> {
+    let settings = current_settings(view, version).ok()?;
+    if settings.is_cri_disabled() {
+        return None;
+    }
+    let directories = settings.directories().ok()?;
+    if let Some(name) = settings
+        .excluding()
+        .ok()?
+        .filter(|_| !directories.is_empty())
+    {
+        let found = format!(
+            "its configuration has `config_path` beside `{name}`: once containerd restarts, its CRI plugin does not \
+             load, and no pod starts"
+        );
+        return Some((found, "`darner teardown containerd`, or remove one of them"));
+    }
+    let without = ContainerdSettings::read(view.host, version, |path| view.base_text(path)).ok()?;
+    let without = without.directories().ok()?;
+    if without.len() == 1 && without != directories {
+        let found = format!(
+            "does not read the host files in {}, since `darner setup` has set another `config_path`",
+            without[0].display()
+        );
+        return Some((found, SET_UP));
+    }
+    if let Some(file) = outdated_file(view) {
+        let found = format!(
+            "{} names other certificates than are beside it, and only the named ones count",
+            file.display()
+        );
+        return Some((found, "`darner setup containerd` again"));
+    }
+    let mut files = view.journal.files.iter();
+    let (file, _) =
+        files.find(|(path, entry)| entry.runtime == NAME && path.ends_with(HOSTS_FILE))?;
+    let is_read = directories
+        .iter()
+        .any(|directory| file.starts_with(directory));
+    if is_read && (directories.len() == 1 || reads_lists(version)) {
+        return None;
+    }
+    let found = format!(
+        "does not read {}: {}",
+        file.display(),
+        match &directories[..] {
+            [] => "`config_path` is not set in its configuration",
+            [_] => "`config_path` names another directory",
+            _ => "`config_path` names several directories, which it reads as one path",
+        }
+    );
+    Some((found, SET_UP))
+}

@@ -1,0 +1,469 @@
+//! The configuration that containerd reads: `config.toml` and the files that it imports. Releases
+//! merge them differently, and the settings of plugins have moved between versions of the file
+//! format.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+
+use crate::edit::{EditError, toml as edit};
+use crate::host::{HostRoot, ProgramVersion};
+use crate::plan::PlanError;
+
+pub(crate) const CONFIG: &str = "/etc/containerd/config.toml";
+/// The CRI plugin in files without a version.
+const BARE: &str = "cri";
+/// The CRI plugin in files of version 2.
+const CRI: &str = "io.containerd.grpc.v1.cri";
+/// The part of the CRI plugin that pulls images, in files of version 3 and later.
+const IMAGES: &str = "io.containerd.cri.v1.images";
+const OF_BARE: &edit::Path = &["plugins", BARE, "registry"];
+const OF_CRI: &edit::Path = &["plugins", CRI, "registry"];
+const OF_IMAGES: &edit::Path = &["plugins", IMAGES, "registry"];
+/// Makes containerd remove a layer from its content store once it is unpacked.
+pub(super) const DISCARD: &str = "discard_unpacked_layers";
+const DISCARD_OF_BARE: &edit::Path = &["plugins", BARE, "containerd"];
+const DISCARD_OF_CRI: &edit::Path = &["plugins", CRI, "containerd"];
+const DISCARD_OF_IMAGES: &edit::Path = &["plugins", IMAGES];
+
+/// A setting that darner changes, with its new value.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ContainerdKey<'a> {
+    /// The directory of host files.
+    ConfigPath(&'a str),
+    DiscardUnpackedLayers(bool),
+}
+
+impl ContainerdKey<'_> {
+    fn name(self) -> &'static str {
+        match self {
+            Self::ConfigPath(_) => edit::CONFIG_PATH,
+            Self::DiscardUnpackedLayers(_) => DISCARD,
+        }
+    }
+
+    fn value(self) -> Value {
+        match self {
+            Self::ConfigPath(directory) => directory.into(),
+            Self::DiscardUnpackedLayers(discard) => discard.into(),
+        }
+    }
+
+    /// Its table within the section of the plugin that pulls images.
+    fn table(self, rules: MergeRules) -> &'static [&'static str] {
+        match (self, rules) {
+            (Self::ConfigPath(_), _) => &["registry"],
+            (Self::DiscardUnpackedLayers(_), MergeRules::Replace) => &["containerd"],
+            (Self::DiscardUnpackedLayers(_), _) => &[],
+        }
+    }
+
+    /// The tables that can contain it in a file of this version, the best choice first. If the
+    /// version is missing, containerd 1.x reads one table and 2.x the other. In version 2, 2.x
+    /// converts `discard_unpacked_layers` only beside a table `runtimes`.
+    fn tables(self, version: Option<i64>) -> &'static [&'static [&'static edit::Path]] {
+        match (self, version) {
+            (Self::ConfigPath(_), None | Some(1)) => {
+                &[&[OF_BARE, OF_IMAGES], &[OF_BARE], &[OF_IMAGES]]
+            }
+            (Self::ConfigPath(_), Some(2)) => &[&[OF_CRI]],
+            (Self::ConfigPath(_), Some(_)) => &[&[OF_IMAGES]],
+            (_, None | Some(1)) => &[&[DISCARD_OF_BARE, DISCARD_OF_IMAGES]],
+            (_, Some(2)) => &[&[DISCARD_OF_CRI, DISCARD_OF_IMAGES]],
+            (_, Some(_)) => &[&[DISCARD_OF_IMAGES]],
+        }
+    }
+}
+
+/// How a release of containerd merges its configuration files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MergeRules {
+    /// 1.x: a plugin's section replaces the one in earlier files.
+    Replace,
+    /// 2.0 to 2.2: all files are merged key by key. The result is converted if the last file has version 2.
+    MergeFirst,
+    /// 2.3 and later: each file is converted, then they are merged.
+    ConvertFirst,
+}
+
+#[derive(Debug, Clone)]
+struct ConfigFile {
+    path: PathBuf,
+    text: String,
+    table: Table,
+}
+
+/// All configuration files in the order in which containerd reads them.
+#[derive(Debug, Clone)]
+pub(super) struct ContainerdSettings {
+    files: Vec<ConfigFile>,
+    /// One for each release that may read the files.
+    rules: Vec<MergeRules>,
+}
+
+impl MergeRules {
+    /// All rules if the version is unknown.
+    fn of(version: Option<&ProgramVersion>) -> Vec<Self> {
+        match version {
+            None => vec![Self::Replace, Self::MergeFirst, Self::ConvertFirst],
+            Some(version) if version.major < 2 => vec![Self::Replace],
+            Some(version) if version.is_at_least(2, 3) => vec![Self::ConvertFirst],
+            Some(_) => vec![Self::MergeFirst],
+        }
+    }
+
+    /// The section with `registry` after the files are merged.
+    fn section(self, files: &[ConfigFile]) -> Table {
+        match self {
+            Self::Replace => {
+                let mut versions = files.iter().filter_map(ConfigFile::version);
+                let name = match versions.next_back() {
+                    None | Some(1) => BARE,
+                    Some(_) => CRI,
+                };
+                let mut sections = files.iter().rev();
+                match sections.find_map(|file| file.plugins().remove(name)) {
+                    Some(Value::Table(section)) => section,
+                    _ => Table::new(),
+                }
+            }
+            Self::MergeFirst => {
+                let mut plugins = Table::new();
+                for file in files {
+                    merge(&mut plugins, file.renamed());
+                }
+                if files.last().and_then(ConfigFile::version) == Some(2) {
+                    convert(&mut plugins);
+                }
+                section(&plugins, IMAGES)
+            }
+            Self::ConvertFirst => {
+                let mut plugins = Table::new();
+                for file in files {
+                    let mut converted = file.renamed();
+                    if file.version().is_none_or(|version| version < 3) {
+                        convert(&mut converted);
+                    }
+                    merge(&mut plugins, converted);
+                }
+                section(&plugins, IMAGES)
+            }
+        }
+    }
+}
+
+impl ConfigFile {
+    fn new(path: PathBuf, text: String) -> Result<Self, PlanError> {
+        match text.parse() {
+            Ok(table) => Ok(Self { path, text, table }),
+            Err(error) => Err(PlanError::Edit {
+                path,
+                why: EditError::broken("TOML", error),
+            }),
+        }
+    }
+
+    fn with_key(&self, tables: &[&edit::Path], key: ContainerdKey<'_>) -> Result<Self, PlanError> {
+        let text = edit::set(&self.text, tables, key.name(), &key.value());
+        let text = text.map_err(|why| PlanError::Edit {
+            path: self.path.clone(),
+            why,
+        })?;
+        Self::new(self.path.clone(), text)
+    }
+
+    /// `None` for files without a version, which have the format of version 1.
+    fn version(&self) -> Option<i64> {
+        let version = self.table.get("version").and_then(Value::as_integer);
+        version.filter(|version| *version != 0)
+    }
+
+    fn plugins(&self) -> Table {
+        section(&self.table, "plugins")
+    }
+
+    /// The plugins by their names in version 2.
+    fn renamed(&self) -> Table {
+        let mut plugins = self.plugins();
+        if self.version().is_none_or(|version| version == 1)
+            && let Some(cri) = plugins.remove(BARE)
+        {
+            plugins.insert(CRI.to_owned(), cri);
+        }
+        plugins
+    }
+
+    fn list(&self, key: &str) -> impl Iterator<Item = &str> {
+        let items = self.table.get(key).and_then(Value::as_array);
+        items.into_iter().flatten().filter_map(Value::as_str)
+    }
+}
+
+fn section(table: &Table, name: &str) -> Table {
+    let section = table.get(name).and_then(Value::as_table);
+    section.cloned().unwrap_or_default()
+}
+
+fn is_empty(value: &Value) -> bool {
+    value.as_str() == Some("") || value.as_table().is_some_and(Table::is_empty)
+}
+
+/// Migrates a section of version 2 as containerd does: `registry` is replaced as a whole.
+fn convert(plugins: &mut Table) {
+    let (mut cri, mut images) = (section(plugins, CRI), section(plugins, IMAGES));
+    images.extend(cri.remove_entry("registry"));
+    let mut containerd = section(&cri, "containerd");
+    if containerd.contains_key("runtimes") {
+        images.extend(containerd.remove_entry(DISCARD));
+    }
+    plugins.insert(IMAGES.to_owned(), images.into());
+}
+
+/// Merges key by key; the later value wins, even if it is empty.
+fn merge(into: &mut Table, from: Table) {
+    for (key, value) in from {
+        if let (Some(Value::Table(existing)), Value::Table(more)) = (into.get_mut(&key), &value) {
+            merge(existing, more.clone());
+        } else {
+            into.insert(key, value);
+        }
+    }
+}
+
+impl ContainerdSettings {
+    /// `read` returns the text of a file, or `None` if it does not exist.
+    pub(super) fn read(
+        host: &HostRoot,
+        version: Option<&ProgramVersion>,
+        read: impl Fn(&Path) -> Result<Option<String>, PlanError>,
+    ) -> Result<Self, PlanError> {
+        Self::read_from(Path::new(CONFIG), host, version, read)
+    }
+
+    /// Like [`Self::read`], with the main file at `config`.
+    pub(super) fn read_from(
+        config: &Path,
+        host: &HostRoot,
+        version: Option<&ProgramVersion>,
+        read: impl Fn(&Path) -> Result<Option<String>, PlanError>,
+    ) -> Result<Self, PlanError> {
+        let mut files: Vec<ConfigFile> = Vec::new();
+        let mut pending = VecDeque::from([config.to_owned()]);
+        while let Some(path) = pending.pop_front() {
+            if files.iter().any(|file| file.path == path) {
+                continue;
+            }
+            let text = match read(&path)? {
+                Some(text) => text,
+                None if files.is_empty() => new_file(version),
+                None => continue,
+            };
+            let file = ConfigFile::new(path, text)?;
+            for pattern in file.list("imports") {
+                pending.extend(matching(host, &file.path, pattern)?);
+            }
+            files.push(file);
+        }
+        let mut rules = MergeRules::of(version);
+        let is_late = |file: &ConfigFile| file.version().is_some_and(|version| version > 2);
+        if version.is_none() && files.iter().any(is_late) {
+            // containerd 1.x does not support these files.
+            rules.retain(|rules| *rules != MergeRules::Replace);
+        }
+        Ok(Self { files, rules })
+    }
+
+    pub(super) fn tables(&self) -> impl Iterator<Item = &Table> {
+        self.files.iter().map(|file| &file.table)
+    }
+
+    /// Whether the CRI plugin, which pulls images for Kubernetes and `crictl`, is disabled.
+    pub(super) fn is_cri_disabled(&self) -> bool {
+        let mut disabled = self
+            .files
+            .iter()
+            .flat_map(|file| file.list("disabled_plugins"));
+        disabled.any(|plugin| [BARE, CRI, IMAGES].contains(&plugin))
+    }
+
+    /// The plugin's `registry` settings. Fails if releases that may read these files disagree on
+    /// them.
+    fn registry(&self) -> Result<Table, PlanError> {
+        let mut registries = self.rules.iter().map(|rules| {
+            let mut registry = section(&rules.section(&self.files), "registry");
+            registry.retain(|_, value| !is_empty(value));
+            registry
+        });
+        let first = registries.next().unwrap_or_default();
+        if registries.all(|other| other == first) {
+            return Ok(first);
+        }
+        Err(refused(
+            "containerd 1.x and 2.x read it differently, together with the files that it imports; run this on \
+             the host itself, where the version of containerd is known",
+        ))
+    }
+
+    /// The directories of host files in their order; none if they are not configured.
+    pub(super) fn directories(&self) -> Result<Vec<PathBuf>, PlanError> {
+        let registry = self.registry()?;
+        let path = registry.get("config_path").and_then(Value::as_str);
+        let parts = path.into_iter().flat_map(|path| path.split(':'));
+        let parts = parts.filter(|part| !part.is_empty());
+        Ok(parts.map(PathBuf::from).collect())
+    }
+
+    /// The longest list of directories that any release reads in these files.
+    pub(super) fn most_directories(&self) -> Vec<PathBuf> {
+        let lists = self.rules.iter().filter_map(|&rules| {
+            Self {
+                files: self.files.clone(),
+                rules: vec![rules],
+            }
+            .directories()
+            .ok()
+        });
+        lists.max_by_key(Vec::len).unwrap_or_default()
+    }
+
+    /// The setting, if any, that keeps the CRI plugin from loading once there is a directory of
+    /// host files.
+    pub(super) fn excluding(&self) -> Result<Option<&'static str>, PlanError> {
+        let registry = self.registry()?;
+        let configs = section(&registry, "configs");
+        let mut configs = configs.values();
+        Ok(if !section(&registry, "mirrors").is_empty() {
+            Some("registry.mirrors")
+        } else if self.rules.contains(&MergeRules::Replace)
+            && configs.any(|config| config.get("tls").is_some())
+        {
+            Some("registry.configs.*.tls")
+        } else {
+            None
+        })
+    }
+
+    /// The directory with containerd's data, if it is configured.
+    pub(super) fn root(&self) -> Option<&str> {
+        let roots = self
+            .tables()
+            .filter_map(|table| table.get("root")?.as_str());
+        roots.filter(|root| !root.is_empty()).last()
+    }
+
+    /// The configuration with `key` set in one of its files, and all other settings as before.
+    pub(super) fn with(&self, key: ContainerdKey<'_>) -> Result<Self, PlanError> {
+        let sections = |files: &[ConfigFile]| -> Vec<_> {
+            let rules = self.rules.iter();
+            rules.map(|rules| rules.section(files)).collect()
+        };
+        let before = sections(&self.files);
+        let mut wanted = before.clone();
+        for (section, rules) in wanted.iter_mut().zip(&self.rules) {
+            edit::with_key(section, key.table(*rules), key.name(), &key.value());
+        }
+        if wanted == before {
+            return Ok(self.clone());
+        }
+        let candidates = self.files.iter().enumerate().flat_map(|(number, file)| {
+            let tables = key.tables(file.version()).iter();
+            tables.map(move |tables| (number, *tables))
+        });
+        let mut fault = None;
+        for (number, tables) in candidates {
+            let mut changed = self.clone();
+            match self.files[number].with_key(tables, key) {
+                Ok(file) => changed.files[number] = file,
+                Err(error) => {
+                    fault.get_or_insert(error);
+                    continue;
+                }
+            }
+            if sections(&changed.files) == wanted {
+                return Ok(changed);
+            }
+        }
+        Err(fault.unwrap_or_else(|| {
+            refused(format!(
+                "`{}` cannot be added to it or to the files that it imports without changing other \
+                 settings; set it by hand, and run this again",
+                key.name()
+            ))
+        }))
+    }
+
+    /// The files that differ from those of `before`, with their new text.
+    pub(super) fn changed_files(self, before: &Self) -> Vec<(PathBuf, String)> {
+        let files = self.files.into_iter().zip(&before.files);
+        let changed = files.filter(|(new, old)| new.text != old.text);
+        changed.map(|(new, _)| (new.path, new.text)).collect()
+    }
+}
+
+fn new_file(version: Option<&ProgramVersion>) -> String {
+    let form = match version {
+        Some(version) if version.major >= 2 => 3,
+        _ => 2,
+    };
+    format!("version = {form}\n")
+}
+
+/// An error of the configuration as a whole.
+pub(super) fn refused(why: impl Into<String>) -> PlanError {
+    PlanError::Edit {
+        path: CONFIG.into(),
+        why: EditError::Shape(why.into()),
+    }
+}
+
+/// The files that an import in `parent` refers to. The file name may contain `*`.
+fn matching(host: &HostRoot, parent: &Path, import: &str) -> Result<Vec<PathBuf>, PlanError> {
+    let path = parent.parent().unwrap_or(parent).join(import);
+    let is_pattern = |text: &str| text.contains(['*', '?', '[', '\\']);
+    let (Some(directory), Some(name)) = (
+        path.parent(),
+        path.file_name().and_then(|name| name.to_str()),
+    ) else {
+        return Ok(Vec::new());
+    };
+    if !is_pattern(import) {
+        return Ok(vec![path]);
+    }
+    let parts: Vec<_> = name.split('*').collect();
+    if parts.iter().any(|part| is_pattern(part)) || directory.to_str().is_none_or(is_pattern) {
+        return Err(PlanError::Edit {
+            path: parent.to_owned(),
+            why: EditError::Shape(format!(
+                "it imports files by a pattern that darner does not support, {import:?}; list them, or use `*` in \
+                 the file's name only"
+            )),
+        });
+    }
+    let names = host.list(directory).into_iter();
+    let names = names.filter(|name| matches_glob(name, &parts));
+    Ok(names.map(|name| directory.join(name)).collect())
+}
+
+/// Whether `name` consists of these parts with any text between them.
+fn matches_glob(name: &str, parts: &[&str]) -> bool {
+    let [first, middle @ .., last] = parts else {
+        return parts == [name];
+    };
+    let inner = name
+        .strip_prefix(first)
+        .and_then(|rest| rest.strip_suffix(last));
+    let Some(mut rest) = inner else {
+        return false;
+    };
+    middle.iter().all(|part| match rest.split_once(part) {
+        Some((_, after)) => {
+            rest = after;
+            true
+        }
+        None => false,
+    })
+}
+
+#[cfg(test)]
+mod tests;

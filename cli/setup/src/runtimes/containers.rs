@@ -1,0 +1,287 @@
+//! Podman, Buildah, Skopeo and CRI-O: writes a drop-in with a table for each registry. They support
+//! no mirror for every registry, and do not send the registry's name, so it is part of the path.
+//!
+//! A table overrides all others that apply to the registry. A registry therefore gets one only
+//! where the other tables set nothing but `insecure`, which the new table repeats, and only if that
+//! holds for all users of the host.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use ::toml::Table;
+use darner_proto::name::RegistryName;
+use darner_service::config::KNOWN;
+
+use crate::host::HostRoot;
+use crate::options::SetupOptions;
+use crate::plan::{Edit, HostView, OURS, PlanError, RuntimePlan, TargetFile};
+use policy::{SignaturePolicy, Signatures};
+use registries::{RegistryTable, RegistryTables};
+use signatures::SignatureLookups;
+
+mod policy;
+mod registries;
+mod signatures;
+
+pub(crate) const DIRECTORY: &str = "/etc/containers/registries.conf.d";
+const FILE: &str = "/etc/containers/registries.conf.d/50-darner.conf";
+/// Certificates by host and port.
+const CERTIFICATES: &str = "/etc/containers/certs.d";
+/// The default port of registries.
+const HTTPS: u16 = 443;
+const PORTS: &str = "\n# These allow pulls of images named with the port. Without them, containers/image would request an\n\
+    # invalid name from the mirror.\n";
+
+/// A user of the host, whose programs may read settings in the home directory.
+#[derive(Debug)]
+struct HostUser {
+    /// The numeric id, which is part of directory names.
+    id: String,
+    /// The directory of the user's settings; `None` for users without any.
+    settings: Option<PathBuf>,
+}
+
+/// The settings that decide whether a registry can have a table.
+struct ContainersSettings {
+    registries: RegistryTables,
+    policies: Vec<SignaturePolicy>,
+    lookups: SignatureLookups,
+}
+
+/// Why a table for a registry would change which images are trusted or can be pulled.
+enum Obstacle<'a> {
+    /// Its signatures cannot be looked up under the mirror's address.
+    Signed(&'a SignaturePolicy),
+    Table(&'a RegistryTable),
+}
+
+pub(super) fn targets(
+    view: HostView<'_>,
+    options: &SetupOptions,
+) -> Result<RuntimePlan, PlanError> {
+    let settings = ContainersSettings::read(view)?;
+    let mut targets = RuntimePlan {
+        notes: notes(&settings, options),
+        ..RuntimePlan::default()
+    };
+    let (mut new, mut signed) = (Vec::new(), Vec::new());
+    for name in options.names(KNOWN.iter().map(|(name, _)| *name)) {
+        if settings
+            .registries
+            .name_mirror(&location(name, options), name)
+        {
+            targets.mirrored.push(name.to_owned());
+            continue;
+        }
+        let location = location(name, options);
+        match settings
+            .is_signed(name, &location)
+            .and_then(|is_signed| Ok((is_signed, settings.insecure(name)?)))
+        {
+            Ok((is_signed, insecure)) => {
+                new.push((name, insecure));
+                signed.extend(is_signed.then_some(location));
+            }
+            Err(obstacle) => {
+                targets.notes.push(obstacle.note(name, options));
+                targets.not_mirrored.push(name.to_owned());
+            }
+        }
+    }
+    if new.is_empty() {
+        return Ok(targets);
+    }
+    let directory = Path::new(CERTIFICATES).join(options.address());
+    targets.files.extend(options.ca_in(&directory));
+    targets.files.extend(signatures::file(&signed));
+    targets.files.push(TargetFile {
+        path: PathBuf::from(FILE),
+        edit: Edit::Own(settings.drop_in(&new, options)),
+    });
+    Ok(targets)
+}
+
+/// Notes that do not depend on the settings of single registries.
+fn notes(settings: &ContainersSettings, options: &SetupOptions) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !options.only {
+        notes.push(
+            "they support no mirror for every registry: the mirror's built-in registries are set \
+             up, others with --registry"
+                .to_owned(),
+        );
+    }
+    let without_port = options.registries.iter().filter(|name| !name.has_port());
+    let without_port: Vec<_> = without_port
+        .map(RegistryName::as_str)
+        .filter(|name| KNOWN.iter().all(|(known, _)| known != name))
+        .collect();
+    if let Some(name) = without_port.first() {
+        notes.push(format!(
+            "images of another port of {}, such as {name}:5000/image, can be pulled only if that is given \
+             too: --registry {name}:5000",
+            without_port.join(", ")
+        ));
+    }
+    for file in settings.registries.hiding() {
+        notes.push(format!(
+            "programs before Podman 6 that read {} ignore registries.conf of the system, and do not use the \
+             mirror; move its tables to {DIRECTORY}",
+            file.display()
+        ));
+    }
+    notes
+}
+
+impl ContainersSettings {
+    fn read(view: HostView<'_>) -> Result<Self, PlanError> {
+        let users = users(view.host);
+        Ok(Self {
+            registries: RegistryTables::read(view, &users)?,
+            policies: SignaturePolicy::read(view.host, &users),
+            lookups: SignatureLookups::read(view.host, &users),
+        })
+    }
+
+    /// Whether signatures of the registry's images must be fetched from the mirror's `location`.
+    fn is_signed(&self, registry: &str, location: &str) -> Result<bool, Obstacle<'_>> {
+        let required = self
+            .policies
+            .iter()
+            .map(|policy| (policy.signatures(registry), policy));
+        match required.max_by_key(|(signatures, _)| *signatures) {
+            None | Some((Signatures::None, _)) => Ok(false),
+            Some((Signatures::Sigstore, _)) if self.lookups.can_add(registry, location) => Ok(true),
+            Some((_, policy)) => Err(Obstacle::Signed(policy)),
+        }
+    }
+
+    /// Whether a new table for the registry has to set `insecure`.
+    fn insecure(&self, registry: &str) -> Result<bool, Obstacle<'_>> {
+        self.registries.insecure(registry).map_err(Obstacle::Table)
+    }
+
+    /// The text of the drop-in with a table for each of `new`; the flag says whether the registry
+    /// is insecure.
+    fn drop_in(&self, new: &[(&str, bool)], options: &SetupOptions) -> String {
+        let mut text = format!(
+            "{OURS}`, which overwrites changes; `darner teardown` removes it.\n\
+             # These tables override others for the same registries: run `darner setup` again after changing those.\n"
+        );
+        let mut ported = String::new();
+        for (name, insecure) in new {
+            text.push_str(&table(name, *insecure));
+            text.push('\n');
+            text.push_str(&mirror(name, options));
+            let port = format!("{name}:{HTTPS}");
+            let has_port = name.parse().is_ok_and(|name: RegistryName| name.has_port());
+            let is_named = has_port || new.iter().any(|(other, _)| *other == port);
+            if let (false, Ok(insecure)) = (is_named, self.insecure(&port)) {
+                ported.push_str(&table(&port, insecure));
+            }
+        }
+        if !ported.is_empty() {
+            text.push_str(PORTS);
+            text.push_str(ported.trim_start());
+        }
+        text
+    }
+}
+
+impl Obstacle<'_> {
+    fn note(&self, name: &str, options: &SetupOptions) -> String {
+        let table = match self {
+            Self::Signed(policy) => {
+                return format!(
+                    "images of {name} must be signed according to {}, and their signatures would not be found \
+                     under the mirror's address: it does not use the mirror",
+                    policy.file.display()
+                );
+            }
+            Self::Table(table) => table,
+        };
+        let file = table.file.display();
+        if table.blocked {
+            format!("{name} is blocked in {file}, and stays blocked")
+        } else if table.prefix == name {
+            format!(
+                "{name} has a table in {file} already and does not use the mirror; add this to it:\n{}",
+                mirror(name, options)
+            )
+        } else {
+            format!(
+                "{name} is covered by the table for {} in {file}, which a table of its own would override, and does \
+                 not use the mirror; to change that, copy that table for {name}, and add this to it:\n{}",
+                table.prefix,
+                mirror(name, options)
+            )
+        }
+    }
+}
+
+fn table(name: &str, insecure: bool) -> String {
+    let insecure = if insecure { "insecure = true\n" } else { "" };
+    format!("\n[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{insecure}")
+}
+
+fn mirror(name: &str, options: &SetupOptions) -> String {
+    let insecure = match options.ca {
+        Some(_) => "",
+        None => "insecure = true\n",
+    };
+    let location = location(name, options);
+    format!("[[registry.mirror]]\nlocation = \"{location}\"\n{insecure}")
+}
+
+fn location(name: &str, options: &SetupOptions) -> String {
+    // They refuse images of a mirror with a colon in its path.
+    let element = name
+        .parse()
+        .map_or(name.to_owned(), |name: RegistryName| name.to_path());
+    format!("{}/{element}", options.address())
+}
+
+/// The users of the host, and root and one other user without settings of their own.
+fn users(host: &HostRoot) -> Vec<HostUser> {
+    let text = host.text("/etc/passwd").unwrap_or_default();
+    let listed = text.lines().filter_map(|line| {
+        let mut fields = line.split(':').skip(2);
+        let id = fields.next()?.to_owned();
+        let home = Path::new(fields.nth(2)?);
+        let settings = Some(home.join(".config/containers"));
+        Some(HostUser { id, settings })
+    });
+    let others = ["0", "65534"].map(|id| HostUser {
+        id: id.to_owned(),
+        settings: None,
+    });
+    others.into_iter().chain(listed).collect()
+}
+
+/// The files with registry settings that these programs read.
+pub(crate) fn files(view: HostView<'_>) -> BTreeSet<PathBuf> {
+    registries::files(view.host, &users(view.host))
+}
+
+/// The registries for which the drop-in has a table that `darner setup` would not write now,
+/// because other settings have changed. The table may allow pulls of blocked images, accept
+/// untrusted certificates, or hide signatures.
+pub(crate) fn outdated(view: HostView<'_>) -> Vec<String> {
+    let text = view.host.text(FILE).unwrap_or_default();
+    let (Ok(parsed), Ok(settings)) = (text.parse::<Table>(), ContainersSettings::read(view)) else {
+        return Vec::new();
+    };
+    let ours = registries::of_file(&parsed, Path::new(FILE)).into_iter();
+    let ours = ours.filter(|_| text.starts_with(OURS));
+    let outdated = ours.filter(|table| {
+        let insecure = settings.insecure(&table.prefix);
+        let lacks_signatures = |location: &String| match settings.is_signed(&table.prefix, location)
+        {
+            Ok(is_signed) => is_signed && !signatures::has_entry(view.host, location),
+            Err(_) => true,
+        };
+        !insecure.is_ok_and(|insecure| insecure == table.insecure)
+            || table.mirrors.iter().any(lacks_signatures)
+    });
+    outdated.map(|table| table.prefix).collect()
+}

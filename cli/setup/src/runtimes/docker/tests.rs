@@ -1,0 +1,208 @@
+use std::fs;
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::journal::{JournalDirectory, SetupJournal};
+
+const MIRROR: &str = "http://127.0.0.1:7420";
+const HUB_FILE: &str = "/etc/docker/certs.d/docker.io/hosts.toml";
+const CONTAINERDS: &str = "{\"features\": {\"containerd-snapshotter\": true}}";
+
+/// A host with these files. Its settings determine the image store.
+fn host(files: &[(&str, &str)]) -> (TempDir, HostRoot) {
+    let root = tempfile::tempdir().unwrap();
+    let host = HostRoot::new(root.path().to_owned());
+    for (path, text) in files {
+        let place = host.resolve(Path::new(path));
+        fs::create_dir_all(place.parent().unwrap()).unwrap();
+        fs::write(place, text).unwrap();
+    }
+    (root, host)
+}
+
+fn options(registries: &[&str]) -> SetupOptions {
+    SetupOptions {
+        mirror: MIRROR.to_owned(),
+        ca: None,
+        registries: registries
+            .iter()
+            .map(|name| name.parse().unwrap())
+            .collect(),
+        only: false,
+        adopt: false,
+        upstreams: Vec::new(),
+        discard_unpacked_layers: false,
+        runtime_content: true,
+    }
+}
+
+fn planned(host: &HostRoot, version: &str, options: &SetupOptions) -> RuntimePlan {
+    let view = HostView {
+        host,
+        records: &JournalDirectory::open_read_only(host, Path::new("/var/lib/darner-setup")),
+        journal: &SetupJournal::default(),
+    };
+    targets(view, options, ProgramVersion::find(version).as_ref()).unwrap()
+}
+
+fn has(targets: &RuntimePlan, path: &str) -> bool {
+    targets
+        .files
+        .iter()
+        .any(|target| target.path == Path::new(path))
+}
+
+fn text(targets: &RuntimePlan, path: &str) -> String {
+    let mut files = targets.files.iter();
+    match files.find(|target| target.path == Path::new(path)) {
+        Some(TargetFile {
+            edit: Edit::Own(text),
+            ..
+        }) => text.clone(),
+        other => panic!("{path}: {other:?}"),
+    }
+}
+
+#[test]
+fn docker_hub_has_a_host_file_and_the_key_stands_where_it_is_needed() {
+    for (version, settings, others, key) in [
+        ("20.10.24", "{}", false, true),
+        ("27.5.1", CONTAINERDS, false, true),
+        ("28.5.2", "{}", true, true),
+        ("28.5.2", CONTAINERDS, true, false),
+        ("29.1.0", "", true, true),
+        ("unknown", CONTAINERDS, true, true),
+    ] {
+        let (_root, host) = host(&[(FILE, settings)]);
+        let targets = planned(&host, version, &options(&["a.example"]));
+        assert!(text(&targets, HUB_FILE).contains(MIRROR), "{version}");
+        for name in ["ghcr.io", "a.example"] {
+            let path = format!("/etc/docker/certs.d/{name}/hosts.toml");
+            assert_eq!(has(&targets, &path), others, "{version} {settings}");
+        }
+        assert_eq!(has(&targets, FILE), key, "{version} {settings}");
+    }
+}
+
+#[test]
+fn registries_that_may_speak_plain_http_have_no_host_file() {
+    let requested = ["a.example:5000", "b.example"];
+    for (insecure, hidden) in [
+        ("\"a.example:5000\"", &requested[..1]),
+        ("\"http://a.example:5000\"", &requested[..1]),
+        ("\"10.0.0.0/8\"", &requested[..]),
+        ("\"c.example\"", &[]),
+    ] {
+        let settings = format!("{{\"insecure-registries\": [{insecure}]}}");
+        let (_root, host) = host(&[(FILE, &settings)]);
+        let targets = planned(&host, "28.5.2", &options(&requested));
+        assert_eq!(targets.not_mirrored, hidden, "{insecure}");
+        assert!(has(&targets, HUB_FILE) && has(&targets, FILE), "{insecure}");
+    }
+    // With the mirror, Docker Hub's certificate is not checked, which is acceptable only if it was
+    // not before.
+    for insecure in ["0.0.0.0/0", "registry-1.docker.io"] {
+        let settings = format!("{{\"insecure-registries\": [\"{insecure}\"]}}");
+        let (_root, host) = host(&[(FILE, &settings)]);
+        let targets = planned(&host, "28.5.2", &options(&[]));
+        assert!(
+            !has(&targets, HUB_FILE) && !has(&targets, FILE),
+            "{insecure}"
+        );
+        assert!(has(&planned(&host, "27.5.1", &options(&[])), FILE));
+    }
+}
+
+#[test]
+fn host_file_keeps_dockers_previous_mirrors_and_certificates() {
+    let settings = "{\"insecure-registries\": [\"b.example\"], \"registry-mirrors\": \
+        [\"https://a.example/hub/\", \"https://b.example\", \"http://127.0.0.1:7420/\"]}";
+    let (_root, host) = host(&[
+        (FILE, settings),
+        ("/etc/docker/certs.d/docker.io/ca.crt", ""),
+        ("/etc/docker/certs.d/_default/a.cert", ""),
+        ("/etc/docker/certs.d/_default/a.key", ""),
+    ]);
+    let targets = planned(&host, "28.5.2", &options(&[]));
+    let hub: toml::Table = text(&targets, HUB_FILE).parse().unwrap();
+    let hosts: Vec<_> = hub["host"].as_table().unwrap().keys().collect();
+    assert_eq!(hosts.len(), 3, "{hub}");
+    let place = |name: &str| text(&targets, HUB_FILE).find(name).unwrap();
+    assert!(place(MIRROR) < place("https://a.example/hub\""));
+    let [a, b] = ["https://a.example/hub", "https://b.example"].map(|url| &hub["host"][url]);
+    for table in [&hub["ca"], &a["ca"], &b["ca"]] {
+        assert_eq!(
+            table[0].as_str(),
+            Some("/etc/docker/certs.d/docker.io/ca.crt")
+        );
+    }
+    assert!(a.get("skip_verify").is_none(), "{hub}");
+    assert_eq!(b["skip_verify"].as_bool(), Some(true));
+    assert!(hub["host"][MIRROR].get("ca").is_none(), "{hub}");
+    let ghcr: toml::Table = text(&targets, "/etc/docker/certs.d/ghcr.io/hosts.toml")
+        .parse()
+        .unwrap();
+    assert_eq!(
+        ghcr["client"][0][1].as_str(),
+        Some("/etc/docker/certs.d/_default/a.key")
+    );
+    assert_eq!(ghcr["host"].as_table().unwrap().len(), 1, "{ghcr}");
+}
+
+#[test]
+fn a_foreign_host_file_is_left_unless_it_is_adopted() {
+    let theirs = "[host.\"https://cache.example\"]\n";
+    let empty = "server = \"https://registry-1.docker.io\"\n";
+    let by_hand = format!("[host.\"{MIRROR}\"]\n");
+    for (text, is_mirrored, key) in [
+        (theirs, false, true),
+        (empty, false, false),
+        (&by_hand, true, true),
+    ] {
+        let (_root, host) = host(&[(FILE, "{}"), (HUB_FILE, text)]);
+        let targets = planned(&host, "28.5.2", &options(&[]));
+        assert!(!has(&targets, HUB_FILE), "{text}");
+        assert_eq!(
+            targets.mirrored.contains(&HUB.to_owned()),
+            is_mirrored,
+            "{text}"
+        );
+        assert_eq!(
+            targets.not_mirrored.contains(&HUB.to_owned()),
+            !is_mirrored,
+            "{text}"
+        );
+        assert_eq!(has(&targets, FILE), key, "{text}");
+    }
+    let (_root, host) = host(&[(FILE, "{}"), (HUB_FILE, empty)]);
+    let adopt = SetupOptions {
+        adopt: true,
+        ..options(&[])
+    };
+    let targets = planned(&host, "28.5.2", &adopt);
+    assert!(targets.not_mirrored.is_empty() && has(&targets, HUB_FILE) && has(&targets, FILE));
+    let (_root, cached) = self::host(&[(FILE, "{}"), (HUB_FILE, theirs)]);
+    assert_eq!(planned(&cached, "28.5.2", &adopt).not_mirrored, [HUB]);
+}
+
+#[test]
+fn detects_mirrors_that_disable_tls_checks_for_docker_hub() {
+    let hosts = (HUB_FILE, "[host.\"http://127.0.0.1:7420\"]\n");
+    for (mirror, version, file, trusts) in [
+        (MIRROR, "28.5.2", None, true),
+        ("https://127.0.0.1:7420", "29.1.0", None, true),
+        (MIRROR, "unknown", None, true),
+        (MIRROR, "27.5.1", None, false),
+        (MIRROR, "28.5.2", Some(hosts), false),
+        (MIRROR, "28.5.2", Some((HUB_FILE, "")), true),
+        ("http://10.0.0.1:7420", "28.5.2", None, false),
+    ] {
+        let settings = format!("\u{feff}{{\"registry-mirrors\": [\"{mirror}\"]}}");
+        let mut files = vec![(FILE, settings.as_str())];
+        files.extend(file);
+        let (_root, host) = host(&files);
+        let found = trusts_any_hub(&host, ProgramVersion::find(version).as_ref());
+        assert_eq!(found, trusts, "{mirror} {version} {file:?}");
+    }
+}

@@ -1,0 +1,24 @@
+//! Asks a mirror where it reads its registries. That decides which host files can be adopted.
+
+use darner_mirror_upstream::diagnosis::RegistryDescription;
+use darner_setup::{MirrorUpstream, SetupOptions};
+
+use crate::pull::MirrorConnection;
+
+/// Empty if the mirror does not respond. Then no file with other hosts is adopted.
+pub(super) async fn ask(options: &SetupOptions) -> Vec<MirrorUpstream> {
+    if let Ok(mirror) = MirrorConnection::new(&options.mirror, options.ca.as_deref())
+        && let Ok(description) = mirror.describe(None).await
+    {
+        return from_descriptions(&description.registries);
+    }
+    Vec::new()
+}
+
+pub(crate) fn from_descriptions(registries: &[RegistryDescription]) -> Vec<MirrorUpstream> {
+    let upstreams = registries.iter().map(|registry| MirrorUpstream {
+        name: registry.name.clone(),
+        endpoints: registry.endpoints.clone(),
+    });
+    upstreams.collect()
+}
