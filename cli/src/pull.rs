@@ -200,13 +200,13 @@ async fn fill_layout(
     observer: &impl PullObserver,
 ) -> Result<Pulled, PullError> {
     let commit = latest_commit(request).await?;
-    let pinned = &ImagePullRequest {
+    let at_commit = &ImagePullRequest {
         image: commit.as_ref().unwrap_or(request.image),
         choice: request.choice.clone(),
         ..*request
     };
-    let client = pinned.client()?;
-    let content = manifests::fetch(&client, layout, pinned, observer).await?;
+    let client = at_commit.client()?;
+    let content = manifests::fetch(&client, layout, at_commit, observer).await?;
     layout.keep();
     let PullImageContent { top, blobs } = &content;
     observer.on_event(PullEvent::Planned { blobs });

@@ -167,7 +167,7 @@ impl RoleProcess {
         })
     }
 
-    /// Starts the role with `start`, serves until a signal, and returns the exit status. `meanwhile` runs once the role
+    /// Starts the role with `start`, serves until a signal, and returns the exit status. `when_ready` runs once the role
     /// is ready, and need not end.
     pub(crate) async fn run(
         mut self,

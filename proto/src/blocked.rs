@@ -89,7 +89,7 @@ impl<'a> RepositorySpellings<'a> {
 }
 
 impl Blocked {
-    /// Whether it blocks all of a repository, or else `tag` in it.
+    /// Whether it blocks all of a repository, or else the tag `asked` in it.
     pub fn covers(&self, spellings: &RepositorySpellings<'_>, asked: Option<&Tag>) -> bool {
         let Self::Name { repository, tag } = self else {
             return false;

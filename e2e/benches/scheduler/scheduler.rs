@@ -58,7 +58,7 @@ impl Scheduler {
         format!("/proc/{}/{file}", self.process.id())
     }
 
-    /// Waits until a gauge is at least `least`.
+    /// Waits until a gauge is at least `min`.
     pub(crate) async fn wait_for(&self, gauge: &str, min: usize) -> Result<()> {
         let started = std::time::Instant::now();
         loop {

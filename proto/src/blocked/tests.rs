@@ -154,7 +154,7 @@ fn forms_of_one_block_are_the_same() {
 
 #[test]
 fn mutated_blocks_have_a_normal_form_that_earlier_versions_accept() {
-    let pinned = format!("r.test/a:b@{DIGEST}");
+    let with_digest = format!("r.test/a:b@{DIGEST}");
     let good = [
         "*",
         "*:RC*",
@@ -162,7 +162,7 @@ fn mutated_blocks_have_a_normal_form_that_earlier_versions_accept() {
         "r.*:5000/a/*",
         "hf://datasets/Team/d*@refs/pr/1",
         "huggingface.co/Team/Model",
-        &pinned,
+        &with_digest,
     ];
     darner_mutate::each_text("blocks", &good, |text| {
         let Ok(blocked) = text.parse::<Blocked>() else {

@@ -167,7 +167,7 @@ mod tests {
     fn names_are_written_out_as_docker_does() {
         let debian = "docker.io/library/debian:12";
         let model = "huggingface.co/models/team/model/main:latest";
-        let pinned = format!("ghcr.io/o/n@{DIGEST}");
+        let with_digest = format!("ghcr.io/o/n@{DIGEST}");
         let both = format!("ghcr.io/o/n:1@{DIGEST}");
         for (text, full, short) in [
             ("debian", "docker.io/library/debian:latest", "latest"),
@@ -180,7 +180,7 @@ mod tests {
             ("owner/name:RC1", "docker.io/owner/name:RC1", "RC1"),
             ("localhost/a", "localhost/a:latest", "latest"),
             ("oci://r:5000/a/b:c", "r:5000/a/b:c", "c"),
-            (&pinned, &pinned, DIGEST),
+            (&with_digest, &with_digest, DIGEST),
             (&both, &both, "1"),
             ("hf://team/model", model, "latest"),
             ("huggingface.co/team/model@main", model, "latest"),

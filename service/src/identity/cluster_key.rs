@@ -239,18 +239,18 @@ mod tests {
         (accepted, connected.is_ok())
     }
 
-    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `relay`
+    /// Bytes of a handshake and one byte each way, from the client and from the server. Calls with the same `forwarder`
     /// resume the session of the first.
     async fn handshake_bytes(
         server: &ProcessIdentity,
         client: &ProcessIdentity,
-        relay: &tokio::net::TcpListener,
+        forwarder: &tokio::net::TcpListener,
     ) -> (u64, u64) {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         use tower::Service as _;
         let backend = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let relaying = async {
-            let (mut from, _) = relay.accept().await.unwrap();
+        let forwarding = async {
+            let (mut from, _) = forwarder.accept().await.unwrap();
             let to = backend.local_addr().unwrap();
             let mut to = tokio::net::TcpStream::connect(to).await.unwrap();
             tokio::io::copy_bidirectional(&mut from, &mut to)
@@ -271,7 +271,7 @@ mod tests {
             stream.shutdown().await.unwrap();
         };
         let requesting = async {
-            let url = format!("https://{}/", relay.local_addr().unwrap());
+            let url = format!("https://{}/", forwarder.local_addr().unwrap());
             let mut connector = client.connector(Protocol::Http1, PeerRole::NODES);
             let stream = connector.call(url.parse().unwrap()).await.unwrap();
             let mut stream = stream.into_inner();
@@ -279,7 +279,7 @@ mod tests {
             assert_eq!(stream.read_u8().await.unwrap(), 1);
             stream.shutdown().await.unwrap();
         };
-        tokio::join!(relaying, serving, requesting).0
+        tokio::join!(forwarding, serving, requesting).0
     }
 
     #[tokio::test]
@@ -288,10 +288,10 @@ mod tests {
             identity("the key", "one").await,
             identity("the key", "other").await,
         );
-        let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let forwarder = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (first, second) = (
-            handshake_bytes(&one, &other, &relay).await,
-            handshake_bytes(&one, &other, &relay).await,
+            handshake_bytes(&one, &other, &forwarder).await,
+            handshake_bytes(&one, &other, &forwarder).await,
         );
         println!("client and server sent {first:?} bytes, then {second:?}");
         // The simulation of membership assumes these sizes.

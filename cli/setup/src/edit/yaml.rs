@@ -235,7 +235,7 @@ pub(crate) fn configured(text: &str) -> Result<Vec<String>, EditError> {
     })
 }
 
-/// The names in `section` whose settings fulfil `is_meant`.
+/// The names in `section` whose settings fulfil `predicate`.
 fn names(
     text: &str,
     section: &str,

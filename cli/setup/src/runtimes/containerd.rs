@@ -186,7 +186,7 @@ fn current_settings(
     ContainerdSettings::read(view.host, version, |path| Ok(view.host.text(path)))
 }
 
-/// The changes that make containerd read host files in `place`, and discard layers if `options` ask for that.
+/// The changes that make containerd read host files in `hosts_dir`, and discard layers if `options` ask for that.
 fn keys(
     settings: &ContainerdSettings,
     hosts_dir: &Path,

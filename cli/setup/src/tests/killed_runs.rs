@@ -4,7 +4,7 @@ use super::super::journal::JournalDirectory;
 use super::super::plan::FilePlan;
 use super::*;
 
-/// A run that is killed after `life` steps. Returns whether it finished before.
+/// A run that is killed after `steps_left` steps. Returns whether it finished before.
 fn run(sandbox: &Sandbox, steps_left: usize, plan: impl Fn(&HostEditor) -> FilePlan) -> bool {
     let mut editor = HostEditor::open(sandbox.host(), Path::new(JOURNAL)).unwrap();
     editor.recover().unwrap();
