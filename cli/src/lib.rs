@@ -19,7 +19,6 @@ mod controller;
 mod created;
 mod demo;
 mod doctor;
-mod file_lock;
 mod flags;
 mod get;
 mod help;

@@ -10,6 +10,7 @@ pub mod clock;
 pub mod cloud;
 pub mod config;
 pub mod directory;
+pub mod file_lock;
 pub mod gossip;
 pub mod health;
 pub mod identity;

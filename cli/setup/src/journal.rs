@@ -12,10 +12,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use darner_proto::digest::Digest;
+use darner_service::file_lock::FileLock;
 use serde::{Deserialize, Serialize};
 
 use crate::file_kind::FileKind;
-use crate::file_lock::FileLock;
 use crate::host::{FileState, HostRoot};
 use crate::step::FileStep;
 

@@ -32,7 +32,6 @@ mod discard;
 mod edit;
 mod error;
 mod file_kind;
-mod file_lock;
 mod host;
 mod hosts_file;
 mod images;

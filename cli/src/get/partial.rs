@@ -20,10 +20,10 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
+use darner_service::file_lock::FileLock;
 use tempfile::TempDir;
 
 use super::{GetError, GetTarget};
-use crate::file_lock::FileLock;
 use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, blocking};
 
 /// No file system takes longer names.

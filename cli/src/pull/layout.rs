@@ -11,13 +11,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 use darner_proto::oci::ImageName;
+use darner_service::file_lock::FileLock;
 use serde_json::{Value, json};
 
 use super::PullError;
 use super::locked_directory::LockedDirectory;
 use super::manifests::RootDescriptor;
 use crate::created::CreatedPaths;
-use crate::file_lock::FileLock;
 use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, blocking};
 
 /// The version of the layout that this is, by the image specification.

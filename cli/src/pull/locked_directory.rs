@@ -6,10 +6,10 @@
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
+use darner_service::file_lock::FileLock;
 use tokio_util::task::TaskTracker;
 
 use crate::created::CreatedPaths;
-use crate::file_lock::FileLock;
 
 #[derive(Debug)]
 pub(super) struct LockedDirectory {

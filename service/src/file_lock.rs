@@ -5,7 +5,7 @@ use std::fs::File;
 /// Holds a locked file, and unlocks it when dropped. Closing is not enough: a child process that another thread has
 /// just forked shares the lock until it runs its program.
 #[derive(Debug)]
-pub(crate) struct FileLock(pub(crate) File);
+pub struct FileLock(pub File);
 
 impl Drop for FileLock {
     fn drop(&mut self) {
