@@ -45,7 +45,7 @@ use crate::content::removal::Remover;
 use crate::content::repair::Repair;
 use crate::content::runtime::RuntimeContent;
 use crate::content::runtime::images::RuntimeImageList;
-use crate::content::service::{ContentService, PrivateContent};
+use crate::content::service::{ContentService, FileService, ImportService, PrivateContent};
 use crate::content::sharing::offers::PrivateOffers;
 use crate::control::figures;
 use crate::control::preheat::Preheater;
@@ -65,7 +65,7 @@ mod private;
 mod relay;
 
 pub use check::{start_faults, start_warnings};
-use clients::ClientListeners;
+use clients::{ClientListeners, ClientServices};
 use cluster::{announce, directory, gossip, host, inventory, report_state, schedulers};
 use relay::RelayListener;
 
@@ -230,12 +230,14 @@ impl MirrorServer {
         );
         let resolver = Resolver::new(&store, &upstreams, &swarm, peers, shutdown);
         let blocked = rules.blocked().clone();
+        let files = FileService::new(&downloads, private.as_ref(), blocked.clone());
+        let import_service = ImportService::new(known_imports.clone(), &parts, blocked.clone());
         let content = ContentService::new(
             resolver.clone(),
             downloads.clone(),
             private.clone(),
             blocked,
-            known_imports.clone(),
+            import_service.clone(),
             metrics,
         );
         let repair = Repair::new(
@@ -254,7 +256,11 @@ impl MirrorServer {
         let clients = ClientListeners::bind(
             process.command,
             settings,
-            &content,
+            ClientServices {
+                content: &content,
+                files: &files,
+                imports: &import_service,
+            },
             &parts,
             &scanner,
             &imports,
@@ -292,6 +298,7 @@ impl MirrorServer {
             swarm,
             preheat: Preheater::new(
                 content,
+                files,
                 for_sites,
                 upstreams,
                 settings.runtimes.unpacker.clone(),

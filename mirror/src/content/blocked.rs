@@ -18,6 +18,10 @@ const MAX_REFUSED_TAGS: usize = 4096;
 /// Revisions of renamed models that are remembered. Each look-up of a revision records it again.
 const MAX_RENAMED: usize = 4096;
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the rules of this cluster block this content")]
+pub(crate) struct ContentBlocked;
+
 /// What this node refuses to serve. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Blocklist {
@@ -49,6 +53,13 @@ impl Blocklist {
             .read()
             .blocked
             .contains(&Blocked::Digest(*digest))
+    }
+
+    pub(crate) fn check_digest(&self, digest: &Digest) -> Result<(), ContentBlocked> {
+        if self.digest(digest) {
+            return Err(ContentBlocked);
+        }
+        Ok(())
     }
 
     /// Whether content is blocked by its digest, or in each of the repositories that have it.

@@ -1,25 +1,31 @@
-//! The one way to content, for front ends, preheating, repair and prefetch. It alone knows what is blocked, which caller may
-//! read what, which store holds it, and what happens when that store has no room.
+//! The one way to content, for front ends, preheating, repair and prefetch. These services alone know what is blocked, which
+//! caller may read what, which store holds it, and what happens when that store has no room.
+//!
+//! | service | its job |
+//! |---|---|
+//! | [`ContentService`] | serves pulls, and reads the content of any descriptor |
+//! | [`FileService`] | describes a file by digest or by URL, and puts a file into the cluster |
+//! | [`ImportService`] | checks new imports, and describes the content of imported images |
+//! | [`RelayService`](relay::RelayService) | on a relay, gives sites blobs and patches |
 //!
 //! A caller first gets a [`Descriptor`], and then uses it. Only code below [`crate::content`] can make one, or reach the
-//! parts behind the service. Pieces for other nodes are the exception: the front end for peers is given the stores and the
+//! parts behind the services. Pieces for other nodes are the exception: the front end for peers is given the stores and the
 //! downloads, and asks here only what is blocked.
 //!
-//! | module | its calls |
+//! | module | its calls of [`ContentService`] |
 //! |---|---|
 //! | [`resolve`] | turn a name in a repository into a descriptor, if the caller may read the content |
 //! | [`listed`] | describe what a manifest lists |
-//! | [`files`] | describe a file by digest or by URL, `put` a file into the cluster, and list the `holders` of a digest |
-//! | [`imports`] | describe the content of imported images |
 //! | [`referrers`] | hold lists of referrers for an outage, and list those of imported images |
-//! | [`relay`] | on a relay, give sites blobs and patches |
 //! | [`open`] | read ranges of content for a client |
 //! | [`blocks`] | check content against the operator's blocks |
+//! | [`holders`] | list the nodes that hold a blob |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
 
 mod blocks;
 mod failed_names;
 pub(crate) mod files;
+mod holders;
 mod imports;
 mod listed;
 mod no_copy;
@@ -45,7 +51,7 @@ use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::{ContentStore, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
-use darner_proto::name::Repository;
+use darner_proto::name::{RegistryName, Repository};
 use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::Semaphore;
@@ -54,12 +60,13 @@ use crate::content::access::challenges::Challenges;
 use crate::content::access::checker::AccessRequest;
 use crate::content::access::logins::ClientLogins;
 use crate::content::blocked::Blocklist;
+pub(crate) use crate::content::blocked::ContentBlocked;
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
-use crate::content::imports::KnownImports;
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
-pub(crate) use blocks::ContentBlocked;
 use failed_names::FailedNames;
+pub(crate) use files::FileService;
+pub(crate) use imports::ImportService;
 pub(crate) use open::{ContentBody, OpenError};
 use peek::SentPeeks;
 pub(crate) use private::PrivateContent;
@@ -84,7 +91,7 @@ struct ContentServiceInner {
     /// `None` if this node keeps no private content.
     private: Option<PrivateContent>,
     blocked: Blocklist,
-    imports: KnownImports,
+    imports: ImportService,
     /// Repositories for which an anonymous request was recently refused.
     not_public: LazyCache<Repository, ()>,
     /// Repositories in which a runtime has just resolved a name to private content.
@@ -204,7 +211,7 @@ impl ContentService {
         public: Downloads,
         private: Option<PrivateContent>,
         blocked: Blocklist,
-        imports: KnownImports,
+        imports: ImportService,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self(Arc::new(ContentServiceInner {
@@ -270,6 +277,10 @@ impl ContentService {
     pub(crate) fn downloaded_bytes(&self, content: &Descriptor) -> Option<u64> {
         let download = self.downloads_of(content).running(&content.digest)?;
         Some(download.held_bytes())
+    }
+
+    pub(crate) fn has_imports_of(&self, registry: &RegistryName) -> bool {
+        self.0.imports.has_registry(registry)
     }
 
     /// Whether an anonymous request for the repository was refused a moment ago.

@@ -38,8 +38,8 @@ use resolve::PreheatContent;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::content::service::ContentService;
 use crate::content::service::relay::RelayService;
+use crate::content::service::{ContentService, FileService};
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
 /// an order is no heavier than a pull.
@@ -52,6 +52,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub(crate) struct Preheater {
     content: ContentService,
+    files: FileService,
     /// `None` unless this mirror is a relay.
     relay: Option<RelayService>,
     upstreams: Upstreams,
@@ -72,12 +73,14 @@ struct OrderBoard {
 impl Preheater {
     pub(crate) fn new(
         content: ContentService,
+        files: FileService,
         relay: Option<RelayService>,
         upstreams: Upstreams,
         unpacker: PathBuf,
     ) -> Self {
         Self {
             content,
+            files,
             relay,
             upstreams,
             unpacker,

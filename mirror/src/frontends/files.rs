@@ -47,7 +47,7 @@ use url::Url;
 
 use crate::content::downloads::ClientKind;
 use crate::content::service::files::FileVersion;
-use crate::content::service::{ContentBlocked, ContentService, Descriptor, OpenError};
+use crate::content::service::{ContentBlocked, ContentService, Descriptor, FileService, OpenError};
 use crate::frontends::respond::conditions::wants_other_version;
 use crate::frontends::respond::{ContentCall, Reply, SOURCE, respond};
 use forward::{file_response_headers, remove_body_digests};
@@ -61,6 +61,7 @@ const CUT_OFF_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Debug, Clone)]
 pub(crate) struct FileFront {
     content: ContentService,
+    files: FileService,
     upstreams: Upstreams,
     /// By the hash of a URL, the version of which a response broke off.
     cut_off: Arc<LazyCache<Digest, Digest>>,
@@ -129,11 +130,13 @@ impl From<OpenError> for FileRefusal {
 impl FileFront {
     pub(crate) fn new(
         content: &ContentService,
+        files: &FileService,
         upstreams: &Upstreams,
         metrics: &MetricsRegistry,
     ) -> Self {
         Self {
             content: content.clone(),
+            files: files.clone(),
             upstreams: upstreams.clone(),
             cut_off: Arc::new(LazyCache::expiring(MAX_CUT_OFF, CUT_OFF_TTL)),
             metrics: FileMetrics::new(metrics),
@@ -185,9 +188,9 @@ impl FileFront {
         let checked = self.hosts().check(request.url);
         checked.map_err(|error| FileRefusal::new(StatusCode::FORBIDDEN, error.to_string()))?;
         if let Some(digest) = &request.digest {
-            self.content.check_digest(digest)?;
+            self.files.check_digest(digest)?;
         }
-        self.content
+        self.files
             .check_url(request.method, request.url, &HeaderMap::new())?;
         let to = self.hosts().route(request.url).unwrap_or(otherwise);
         let reads = matches!(*request.method, Method::GET | Method::HEAD) && body.is_none();
@@ -214,7 +217,7 @@ impl FileFront {
     async fn version(&self, request: &FileRequest<'_>) -> Result<Option<FileVersion>, FileRefusal> {
         let head = async {
             if request.follows {
-                self.content.check_redirect(request.url).await?;
+                self.files.check_redirect(request.url).await?;
             }
             Ok::<_, ContentBlocked>(self.hosts().head(request.url, request.follows).await)
         };
@@ -233,7 +236,7 @@ impl FileFront {
             }
         };
         Ok(self
-            .content
+            .files
             .describe_version(head, request.url, request.digest))
     }
 

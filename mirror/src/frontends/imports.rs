@@ -35,7 +35,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
 use crate::content::imports::{ImportReplicator, ImportUploads, UploadError};
-use crate::content::service::ContentService;
+use crate::content::service::ImportService;
 use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
 
@@ -43,7 +43,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct ImportsFront {
-    pub(crate) content: ContentService,
+    pub(crate) service: ImportService,
     pub(crate) imports: Arc<ImportReplicator>,
     pub(crate) uploads: ImportUploads,
     pub(crate) token: OperatorToken,
@@ -128,7 +128,7 @@ impl ImportsFront {
             .add(images.clone(), TagChange::Replace, 0)
             .map_err(bad)?;
         if tag_change(request) == TagChange::KeepPlatforms {
-            self.content.check_platforms(&images).await.map_err(bad)?;
+            self.service.check_platforms(&images).await.map_err(bad)?;
         }
         let lacking = self
             .uploads
@@ -139,7 +139,7 @@ impl ImportsFront {
 
     async fn upload(&self, request: &Parts, body: Body) -> Result<Response<Body>, FileRefusal> {
         let digest = parameter(request, "digest")?;
-        self.content
+        self.service
             .check_digest(&digest)
             .map_err(|blocked| FileRefusal::new(StatusCode::FORBIDDEN, blocked.to_string()))?;
         let length = request.headers.get(header::CONTENT_LENGTH);

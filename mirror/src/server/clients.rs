@@ -14,7 +14,7 @@ use super::MirrorStartError;
 use crate::content::downloads::DownloadDependencies;
 use crate::content::holdings::StoreScanner;
 use crate::content::imports::{ImportReplicator, ImportUploads};
-use crate::content::service::ContentService;
+use crate::content::service::{ContentService, FileService, ImportService};
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::clients::{AllRoutes, ClientListener, ModelRoutes};
 use crate::frontends::diagnosis::{DiagnosisFront, HostSettings};
@@ -32,16 +32,24 @@ pub(super) struct ClientListeners {
     models: Option<ClientListener<ModelRoutes>>,
 }
 
+/// The services that the front ends call.
+pub(super) struct ClientServices<'a> {
+    pub(super) content: &'a ContentService,
+    pub(super) files: &'a FileService,
+    pub(super) imports: &'a ImportService,
+}
+
 impl ClientListeners {
     pub(super) async fn bind(
         command: ProcessCommand,
         settings: &Settings,
-        content: &ContentService,
+        services: ClientServices<'_>,
         parts: &DownloadDependencies,
         scanner: &StoreScanner,
         imports: &Arc<ImportReplicator>,
         metrics: &MetricsRegistry,
     ) -> Result<Self, MirrorStartError> {
+        let content = services.content;
         let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
         let accounting = Arc::new(RequestAccounting::new(&settings.registry, metrics));
         let (upstreams, shutdown) = (&parts.upstreams, &parts.shutdown);
@@ -58,7 +66,7 @@ impl ClientListeners {
             shutdown,
         );
         let images = Arc::new(images.map_err(MirrorStartError::Registry)?);
-        let files = FileFront::new(content, upstreams, metrics);
+        let files = FileFront::new(content, services.files, upstreams, metrics);
         let models = Arc::new(ModelsFront::new(
             content,
             &files,
@@ -79,7 +87,7 @@ impl ClientListeners {
                 scanner.clone(),
             )),
             imports: ImportsFront {
-                content: content.clone(),
+                service: services.imports.clone(),
                 imports: imports.clone(),
                 uploads: ImportUploads::new(imports),
                 token,

@@ -1,20 +1,29 @@
-//! Files by digest: finds them in the cluster, and takes them from clients. [`version`] describes files by URL.
+//! The service for files. It finds files by digest in the cluster, and takes them from clients. [`version`] describes files
+//! by URL. The [content service](super::ContentService) reads the bytes of what is described here.
 
+mod blocks;
 pub(in crate::content) mod replicas;
 mod version;
 mod writer;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darner_mirror_store::{RetentionTerm, StoreError};
+use darner_mirror_store::{ContentStore, RetentionTerm, StoreError};
+use darner_mirror_swarm::{Peers, SwarmHandle};
+use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MAX_SIZE;
-use darner_proto::id::Host;
+use darner_proto::piece_map::PieceSigner;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{ContentBlocked, ContentService, Descriptor};
+use super::{ContentBlocked, Descriptor, PrivateContent};
+use crate::content::access::checker::AccessChecker;
+use crate::content::blocked::Blocklist;
+use crate::content::downloads::Downloads;
+use crate::content::downloads::buffers::Buffers;
 pub(crate) use replicas::MAX_REPLICAS;
 use replicas::TooFewReplicas;
 pub(crate) use version::FileVersion;
@@ -25,6 +34,25 @@ const MAX_HOLDERS_QUERIED: usize = 3;
 /// Without any data for this long, the upload is aborted.
 pub(crate) const PUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Clones share the state.
+#[derive(Debug, Clone)]
+pub(crate) struct FileService(Arc<FileServiceInner>);
+
+#[derive(Debug)]
+struct FileServiceInner {
+    /// The public store.
+    store: ContentStore,
+    downloads: Downloads,
+    upstreams: Upstreams,
+    swarm: SwarmHandle,
+    peers: Peers,
+    signer: Arc<PieceSigner>,
+    buffers: Buffers,
+    blocked: Blocklist,
+    /// Keeps clients' credentials for downloads; `None` if this node keeps no private content.
+    checker: Option<AccessChecker>,
+}
+
 /// How to keep a file that is put into the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PutOptions {
@@ -32,14 +60,6 @@ pub(crate) struct PutOptions {
     pub(crate) term: Option<Duration>,
     /// The number of other nodes that must hold it.
     pub(crate) replicas: usize,
-}
-
-/// The nodes that hold public content.
-#[derive(Debug)]
-pub(crate) struct ContentHolders {
-    pub(crate) is_here: bool,
-    /// A limited number, the nearest first.
-    pub(crate) nodes: Vec<Host>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,9 +95,28 @@ pub(crate) enum PutError {
     Replicas(#[from] TooFewReplicas),
 }
 
-impl ContentService {
+impl FileService {
+    pub(crate) fn new(
+        public: &Downloads,
+        private: Option<&PrivateContent>,
+        blocked: Blocklist,
+    ) -> Self {
+        let parts = public.parts();
+        Self(Arc::new(FileServiceInner {
+            store: parts.store.clone(),
+            downloads: public.clone(),
+            upstreams: parts.upstreams.clone(),
+            swarm: parts.swarm.clone(),
+            peers: parts.peers.clone(),
+            signer: parts.signer.clone(),
+            buffers: parts.buffers.clone(),
+            blocked,
+            checker: private.map(|private| private.checker.clone()),
+        }))
+    }
+
     /// Describes public content that this node or another one holds.
-    pub(crate) async fn resolve_file(
+    pub(crate) async fn resolve(
         &self,
         digest: Digest,
         deadline: Instant,
@@ -87,20 +126,6 @@ impl ContentService {
         let size = size.map_err(|_| ResolveFileError::TimedOut)?;
         let size = size.ok_or(ResolveFileError::NotHeld(digest))?;
         Ok(Descriptor::public(digest, size, None))
-    }
-
-    /// The holders that the scheduler names by `deadline`.
-    pub(crate) async fn holders(
-        &self,
-        digest: &Digest,
-        deadline: Instant,
-    ) -> Result<ContentHolders, ContentBlocked> {
-        self.check_digest(digest)?;
-        let parts = self.0.public.parts();
-        let is_here = parts.store.size_of(digest).is_some();
-        let found = timeout_at(deadline, parts.swarm.find(digest)).await;
-        let nodes = found.unwrap_or_default();
-        Ok(ContentHolders { is_here, nodes })
     }
 
     /// Stores a file and makes it available to the cluster. `chunks` are read only if the store lacks the file.
@@ -115,8 +140,7 @@ impl ContentService {
         if size > MAX_SIZE {
             return Err(PutError::TooLarge);
         }
-        let parts = self.0.public.parts();
-        if parts.store.size_of(&digest) != Some(size) {
+        if self.0.store.size_of(&digest) != Some(size) {
             let received = self.receive(digest, size, chunks).await;
             received.map_err(|error| match error {
                 PutError::Store(StoreError::Mismatch { .. }) => PutError::WrongDigest(digest),
@@ -125,10 +149,10 @@ impl ContentService {
         }
         if let Some(time) = options.term {
             let term = RetentionTerm::lasting(time, true);
-            let set = parts.store.set_term(&digest, size, term);
+            let set = self.0.store.set_term(&digest, size, term);
             set.map_err(PutError::Term)?;
         }
-        Ok(replicas::replicate(parts, digest, size, options).await?)
+        Ok(replicas::replicate(&self.0, digest, size, options).await?)
     }
 
     async fn receive<E>(
@@ -137,11 +161,10 @@ impl ContentService {
         size: u64,
         mut chunks: impl Stream<Item = Result<Bytes, E>> + Unpin,
     ) -> Result<(), PutError> {
-        let parts = self.0.public.parts();
         if size == 0 {
-            return Ok(parts.store.put(&digest, Bytes::new()).await?);
+            return Ok(self.0.store.put(&digest, Bytes::new()).await?);
         }
-        let mut writer = FileWriter::begin(parts, digest, size).await?;
+        let mut writer = FileWriter::begin(&self.0, digest, size).await?;
         let mut received = 0u64;
         loop {
             let chunk = timeout(PUT_STALL_TIMEOUT, chunks.next()).await;
@@ -162,18 +185,17 @@ impl ContentService {
     }
 
     async fn size_at_holders(&self, digest: &Digest) -> Option<u64> {
-        let parts = self.0.public.parts();
-        if let Some(size) = parts.store.size_of(digest) {
+        if let Some(size) = self.0.store.size_of(digest) {
             return Some(size);
         }
-        if let Some(running) = self.0.public.running(digest) {
+        if let Some(running) = self.0.downloads.running(digest) {
             return Some(running.geometry.size());
         }
-        let me = &parts.swarm.me().id;
-        let holders = parts.swarm.find(digest).await;
+        let me = &self.0.swarm.me().id;
+        let holders = self.0.swarm.find(digest).await;
         let others = holders.iter().filter(|host| host.id != *me);
         for host in others.take(MAX_HOLDERS_QUERIED) {
-            match parts.peers.size(host, digest).await {
+            match self.0.peers.size(host, digest).await {
                 Ok((size, ends_in)) => {
                     self.adopt_term(digest, size, ends_in);
                     return Some(size);
@@ -190,7 +212,7 @@ impl ContentService {
     fn adopt_term(&self, digest: &Digest, size: u64, ends_in: Option<Duration>) {
         let Some(time) = ends_in else { return };
         let term = RetentionTerm::lasting(time, false);
-        if let Err(error) = self.0.public.parts().store.set_term(digest, size, term) {
+        if let Err(error) = self.0.store.set_term(digest, size, term) {
             tracing::debug!(%digest, %error, "cannot limit how long content is kept");
         }
     }

@@ -1,6 +1,8 @@
-//! Serves imported images. The registry is not asked, unless the cluster has lost a part: that is then read by its digest.
+//! The service for imported images. The registry is not asked, unless the cluster has lost a part: that is then read by its digest.
 
 use bytes::Bytes;
+use darner_mirror_store::ContentStore;
+use darner_mirror_swarm::{Peers, SwarmHandle};
 use darner_proto::digest::Digest;
 use darner_proto::imports::{ImportedContent, ImportedImage, platform_of_config};
 use darner_proto::invalid::Invalid;
@@ -9,21 +11,53 @@ use darner_proto::oci::{MAX_MANIFEST, Manifest};
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use tokio::time::{Instant, timeout_at};
 
-use super::{ContentService, Descriptor, ManifestBytes, ResolveError};
-use crate::content::downloads::ServedFrom;
+use super::blocks::refuse_resolved;
+use super::{ContentBlocked, Descriptor, ManifestBytes, ResolveError};
+use crate::content::blocked::Blocklist;
+use crate::content::downloads::{DownloadDependencies, ServedFrom};
+use crate::content::imports::KnownImports;
 
-impl ContentService {
-    pub(crate) fn has_imports_of(&self, registry: &RegistryName) -> bool {
-        self.0.imports.lists().confirmed().has_registry(registry)
+/// Checks new imports, and describes imported content for pulls. Clones share the state.
+#[derive(Debug, Clone)]
+pub(crate) struct ImportService {
+    known: KnownImports,
+    blocked: Blocklist,
+    /// The public store.
+    store: ContentStore,
+    swarm: SwarmHandle,
+    peers: Peers,
+}
+
+impl ImportService {
+    pub(crate) fn new(
+        known: KnownImports,
+        public: &DownloadDependencies,
+        blocked: Blocklist,
+    ) -> Self {
+        Self {
+            known,
+            blocked,
+            store: public.store.clone(),
+            swarm: public.swarm.clone(),
+            peers: public.peers.clone(),
+        }
+    }
+
+    pub(crate) fn check_digest(&self, digest: &Digest) -> Result<(), ContentBlocked> {
+        self.blocked.check_digest(digest)
+    }
+
+    pub(super) fn has_registry(&self, registry: &RegistryName) -> bool {
+        self.known.lists().confirmed().has_registry(registry)
     }
 
     /// The imported manifests that refer to `subject`; `None` if the subject is not imported.
-    pub(super) fn imported_with_subject(
+    pub(super) fn with_subject(
         &self,
         repository: &Repository,
         subject: &Digest,
     ) -> Option<Vec<Digest>> {
-        let lists = self.0.imports.lists();
+        let lists = self.known.lists();
         let list = lists.confirmed();
         list.find(
             repository,
@@ -38,12 +72,12 @@ impl ContentService {
     }
 
     /// What the imports say about a name; `None` if it is left to the registry.
-    pub(super) fn find_imported(
+    pub(super) fn find(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<Result<ImportedContent, ResolveError>> {
-        let lists = self.0.imports.lists();
+        let lists = self.known.lists();
         let list = lists.confirmed();
         if let Some(content) = list.find(repository, target) {
             return Some(Ok(content.clone()));
@@ -58,13 +92,13 @@ impl ContentService {
     }
 
     /// Fails with [`ResolveError::Unavailable`] for a manifest that no node delivers.
-    pub(super) async fn describe_imported(
+    pub(super) async fn describe(
         &self,
         (repository, target): (&Repository, &ResolveTarget),
         content: &ImportedContent,
         deadline: Instant,
     ) -> Result<Descriptor, ResolveError> {
-        self.refuse_resolved(repository, target, &content.digest)?;
+        refuse_resolved(&self.blocked, repository, target, &content.digest)?;
         let mut found = Descriptor::public(content.digest, content.size, None);
         if let (ResolveTarget::Manifest(_), Some(media_type)) = (target, &content.media_type) {
             let lost = "no node has delivered the manifest of this imported image";
@@ -86,7 +120,7 @@ impl ContentService {
     /// Fails if an import of `images` would take a platform from a tag. Entries of version 0.2.0 name no platforms, so
     /// theirs are read from their content.
     pub(crate) async fn check_platforms(&self, images: &[ImportedImage]) -> Result<(), Invalid> {
-        let lists = self.0.imports.lists();
+        let lists = self.known.lists();
         for (replaced, mut successor) in lists.confirmed().replaced_by(images) {
             let mut replaced = replaced.clone();
             self.add_platforms(&mut replaced).await;
@@ -122,9 +156,8 @@ impl ContentService {
 
     /// Reads a small content from this node or another. That works without room in the store.
     async fn read_from_cluster(&self, content: &Descriptor) -> Option<(Bytes, ServedFrom)> {
-        let parts = self.0.public.parts();
         let digest = &content.digest;
-        if let Some(stored) = parts
+        if let Some(stored) = self
             .store
             .get(digest)
             .filter(|it| it.size() == content.size)
@@ -132,17 +165,17 @@ impl ContentService {
         {
             return Some((bytes, ServedFrom::Store));
         }
-        let mut hosts = parts.swarm.find(digest).await;
+        let mut hosts = self.swarm.find(digest).await;
         if hosts.is_empty() {
             // The schedulers may be down, and copies prefer the seeds.
-            hosts = parts.swarm.owners();
+            hosts = self.swarm.owners();
         }
         for host in hosts {
-            if host.id != parts.swarm.me().id
-                && let Ok(bytes) = parts.peers.imported_manifest(&host, digest).await
+            if host.id != self.swarm.me().id
+                && let Ok(bytes) = self.peers.imported_manifest(&host, digest).await
             {
                 // The answer does not depend on it.
-                let _ = parts.store.put(digest, bytes.clone()).await;
+                let _ = self.store.put(digest, bytes.clone()).await;
                 return Some((bytes, ServedFrom::Peer));
             }
         }

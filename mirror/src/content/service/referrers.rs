@@ -20,7 +20,7 @@ impl ContentService {
         subject: &Digest,
         deadline: Instant,
     ) -> Option<Result<Bytes, ResolveError>> {
-        let digests = self.imported_with_subject(repository, subject)?;
+        let digests = self.0.imports.with_subject(repository, subject)?;
         let mut entries = Vec::new();
         for digest in digests {
             let target = ResolveTarget::Manifest(Reference::Digest(digest));

@@ -18,6 +18,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::time::{Instant, timeout_at};
 
+use super::blocks::refuse_resolved;
 use super::resolution::Resolved;
 use super::resolve_call::{CallOutcome, ResolveCall};
 use super::{ContentService, Descriptor, Freshness, ManifestBytes};
@@ -131,9 +132,9 @@ impl ContentService {
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
         let (name, deadline) = ((repository, target), caller.deadline);
-        if let Some(imported) = self.find_imported(repository, target) {
+        if let Some(imported) = self.0.imports.find(repository, target) {
             let imported = imported?;
-            return match Box::pin(self.describe_imported(name, &imported, deadline)).await {
+            return match Box::pin(self.0.imports.describe(name, &imported, deadline)).await {
                 Err(ResolveError::Unavailable(_)) => {
                     let by_digest = target.by_digest(imported.digest);
                     Box::pin(self.resolve_upstream(repository, &by_digest, caller)).await
@@ -144,9 +145,9 @@ impl ContentService {
         let resolved = self.resolve_upstream(repository, target, caller).await;
         // A node that has just started may have got the list of imports meanwhile.
         if let Err(ResolveError::Unavailable(_)) = resolved
-            && let Some(imported) = self.find_imported(repository, target)
+            && let Some(imported) = self.0.imports.find(repository, target)
         {
-            return Box::pin(self.describe_imported(name, &imported?, deadline)).await;
+            return Box::pin(self.0.imports.describe(name, &imported?, deadline)).await;
         }
         resolved
     }
@@ -241,7 +242,12 @@ impl ContentService {
             },
             Resolved::Failed(error) => return Err(error),
         };
-        self.refuse_resolved(repository, target, &content.registry_digest())?;
+        refuse_resolved(
+            &self.0.blocked,
+            repository,
+            target,
+            &content.registry_digest(),
+        )?;
         // The hub's clients and the operator have no other source.
         let can_fall_back = call.kind != CallerKind::Operator && !call.upstream.is_hub();
         let reads_public_blob =
@@ -264,7 +270,7 @@ impl ContentService {
         digest: &Digest,
     ) -> Result<(), ResolveError> {
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
-        self.refuse_resolved(repository, &target, digest)?;
+        refuse_resolved(&self.0.blocked, repository, &target, digest)?;
         self.0.resolver.expect_tag(repository, tag, digest);
         Ok(())
     }
@@ -320,29 +326,9 @@ impl ContentService {
         match target {
             _ if self.is_repository_blocked(repository) => Err(ResolveError::Blocked),
             ResolveTarget::Blob(digest) | ResolveTarget::Manifest(Reference::Digest(digest)) => {
-                self.refuse_resolved(repository, target, digest)
+                refuse_resolved(&self.0.blocked, repository, target, digest)
             }
             ResolveTarget::Manifest(Reference::Tag(_)) => Ok(()),
-        }
-    }
-
-    /// Refuses what is blocked, now that `target` is known to mean `digest`.
-    pub(super) fn refuse_resolved(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        digest: &Digest,
-    ) -> Result<(), ResolveError> {
-        let is_blocked = match target {
-            ResolveTarget::Manifest(reference) => {
-                self.0.blocked.manifest(repository, reference, digest)
-            }
-            ResolveTarget::Blob(_) => self.is_blocked(digest),
-        };
-        if is_blocked {
-            Err(ResolveError::Blocked)
-        } else {
-            Ok(())
         }
     }
 
@@ -376,7 +362,7 @@ impl ContentService {
     ) -> Result<Descriptor, ResolveError> {
         let private = self.0.private.as_ref().ok_or(ResolveError::NotPublic)?;
         let (repository, digest) = (granted.request.repository.clone(), granted.known.digest);
-        self.refuse_resolved(call.repository, call.target, &digest)?;
+        refuse_resolved(&self.0.blocked, call.repository, call.target, &digest)?;
         // Where accounts are shown different content, one private name says nothing about the others.
         if call.upstream.is_same_for_all() || self.is_known_private(&repository) {
             self.remember_private(&repository, call.kind).await;

@@ -162,8 +162,7 @@ impl Preheater {
     /// Resolves the current version of a file.
     pub(super) async fn file(&self, url: &FileUrl) -> Result<PreheatContent, PreheatError> {
         let (hosts, url) = (self.upstreams.files(), url.url());
-        self.content
-            .check_url(&Method::GET, url, &HeaderMap::new())?;
+        self.files.check_url(&Method::GET, url, &HeaderMap::new())?;
         if !matches!(hosts.route(url), None | Some(RouteTo::Swarm)) {
             let host = url.authority().parse();
             return Err(if host.is_ok_and(|host| self.upstreams.is_named(&host)) {
@@ -172,7 +171,7 @@ impl Preheater {
                 PreheatError::Route
             });
         }
-        self.content.check_redirect(url).await?;
+        self.files.check_redirect(url).await?;
         let head = hosts.head(url, true).await?;
         if head.status != StatusCode::OK {
             return Err(PreheatError::Refused(head.status));
@@ -185,7 +184,7 @@ impl Preheater {
         // An empty file needs no download.
         let is_empty = head.size == Some(0);
         let mut wanted = PreheatContent::default();
-        match self.content.describe_version(head, url, None) {
+        match self.files.describe_version(head, url, None) {
             Some(FileVersion { content, .. }) => wanted.blobs.extend([(content.digest, content)]),
             None if is_empty => {}
             None => return Err(why),

@@ -29,7 +29,7 @@ impl FileFront {
         outlet: &BodyOutlet,
     ) -> Result<Response<Body>, FileRefusal> {
         let digest = request.digest;
-        let file = self.content.resolve_file(digest, request.deadline).await?;
+        let file = self.files.resolve(digest, request.deadline).await?;
         let mut described = HeaderMap::new();
         insert(&mut described, header::ETAG, format!("\"{digest}\""));
         let call = content_call(request.method, request.headers, request.deadline, outlet);
@@ -53,7 +53,7 @@ impl FileFront {
         expects_continue: bool,
     ) -> Result<Response<Body>, FileRefusal> {
         let mut body = body.into_data_stream();
-        let stored = self.content.put(digest, size, options, &mut body).await;
+        let stored = self.files.put(digest, size, options, &mut body).await;
         // A client that is still sending would see a broken connection instead of the response.
         // With `expects_continue`, it has sent nothing yet and waits for permission.
         while !expects_continue

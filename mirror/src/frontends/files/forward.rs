@@ -63,7 +63,7 @@ impl FileFront {
             }
         };
         if request.method.is_safe() {
-            self.content
+            self.files
                 .check_url(request.method, request.url, &answer.headers)?;
         }
         self.metrics.answered(FileOutcome::Straight);

@@ -33,7 +33,7 @@ impl FileFront {
         request: &FileRequest<'_>,
     ) -> Option<FileVersion> {
         let headers = client_headers(request.headers);
-        self.content
+        self.files
             .resolve_private_version(request.url, headers, request.deadline)
             .await
     }

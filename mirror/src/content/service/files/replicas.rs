@@ -11,8 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
-use super::PutOptions;
-use crate::content::downloads::DownloadDependencies;
+use super::{FileServiceInner, PutOptions};
 
 /// The interval at which a node is asked how much it holds.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,16 +45,16 @@ pub(crate) struct TooFewReplicas {
 /// Returns once `options.replicas` other nodes hold the content: the first in its rendezvous order that accept it. These
 /// are the seeds or, without seeds, the mirrors that schedulers name as owners of repositories.
 pub(super) async fn replicate(
-    parts: &DownloadDependencies,
+    files: &FileServiceInner,
     digest: Digest,
     size: u64,
     options: PutOptions,
 ) -> Result<(), TooFewReplicas> {
-    let (me, owners) = (&parts.swarm.me().id, parts.swarm.owners());
+    let (me, owners) = (&files.swarm.me().id, files.swarm.owners());
     let others: Vec<_> = owners.iter().filter(|host| host.id != *me).collect();
     let (candidates, wanted) = (others.len(), options.replicas);
     let hold = |host| async move {
-        let held = replicate_to(&parts.peers, host, &digest, size, options.term).await;
+        let held = replicate_to(&files.peers, host, &digest, size, options.term).await;
         held.map_err(|lost| {
             tracing::warn!(%digest, host = %host.id, %lost, "cannot replicate a file to another node");
             format!("; {}: {lost}", host.id)

@@ -10,7 +10,8 @@ use http::{HeaderMap, StatusCode};
 use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use crate::content::service::{ContentService, Descriptor};
+use super::FileService;
+use crate::content::service::Descriptor;
 
 /// How long a download may use a client's credentials.
 const CREDENTIAL_LIFETIME: Duration = Duration::from_secs(300);
@@ -22,7 +23,7 @@ pub(crate) struct FileVersion {
     pub(crate) headers: HeaderMap,
 }
 
-impl ContentService {
+impl FileService {
     /// The version that `head` describes, stored by `digest` if the client gave one; `None` if it
     /// has no validator or must not be shared.
     pub(crate) fn describe_version(
@@ -35,7 +36,7 @@ impl ContentService {
         if head.status != StatusCode::OK || !head.shared {
             return None;
         }
-        let canonical = self.0.public.parts().upstreams.files().canonical(url);
+        let canonical = self.0.upstreams.files().canonical(url);
         // Any client that knows a digest can read the file stored by it. A file at a URL that may
         // contain a secret is therefore not stored by digest.
         let open = canonical.query().is_none() && canonical.as_str() == without_fragment(url);
@@ -62,12 +63,12 @@ impl ContentService {
         client_headers: HeaderMap,
         deadline: Instant,
     ) -> Option<FileVersion> {
-        let credentials = self.0.private.as_ref()?.checker.access().credentials();
+        let credentials = self.0.checker.as_ref()?.access().credentials();
         // User names in a URL would be stored with the file.
         if !url.username().is_empty() || url.password().is_some() {
             return None;
         }
-        let hosts = self.0.public.parts().upstreams.files();
+        let hosts = self.0.upstreams.files();
         let head = timeout_at(deadline, hosts.head_as(url, &client_headers)).await;
         let head = head.ok()?.ok()?;
         if !matches!(head.validator, Some(Validator::Tag(_))) {

@@ -8,7 +8,7 @@ use darner_mirror_store::{PartialContent, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::piece_map::{self, PieceSigner};
 
-use crate::content::downloads::DownloadDependencies;
+use super::FileServiceInner;
 use crate::content::downloads::buffers::Buffers;
 
 pub(super) struct FileWriter {
@@ -23,15 +23,15 @@ pub(super) struct FileWriter {
 impl FileWriter {
     /// Fails like [`darner_mirror_store::ContentStore::begin`].
     pub(super) async fn begin(
-        parts: &DownloadDependencies,
+        files: &FileServiceInner,
         digest: Digest,
         size: u64,
     ) -> Result<Self, StoreError> {
         Ok(Self {
-            partial: parts.store.begin(&digest, size).await?,
+            partial: files.store.begin(&digest, size).await?,
             digest,
-            signer: parts.signer.clone(),
-            buffers: parts.buffers.clone(),
+            signer: files.signer.clone(),
+            buffers: files.buffers.clone(),
             piece: BytesMut::new(),
             index: 0,
         })

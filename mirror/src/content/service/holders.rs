@@ -1,0 +1,31 @@
+//! Finds the nodes that hold a blob.
+
+use darner_proto::digest::Digest;
+use darner_proto::id::Host;
+use tokio::time::{Instant, timeout_at};
+
+use super::{ContentBlocked, ContentService};
+
+/// The nodes that hold public content.
+#[derive(Debug)]
+pub(crate) struct ContentHolders {
+    pub(crate) is_here: bool,
+    /// A limited number, the nearest first.
+    pub(crate) nodes: Vec<Host>,
+}
+
+impl ContentService {
+    /// The holders that the scheduler names by `deadline`.
+    pub(crate) async fn holders(
+        &self,
+        digest: &Digest,
+        deadline: Instant,
+    ) -> Result<ContentHolders, ContentBlocked> {
+        self.0.blocked.check_digest(digest)?;
+        let parts = self.0.public.parts();
+        let is_here = parts.store.size_of(digest).is_some();
+        let found = timeout_at(deadline, parts.swarm.find(digest)).await;
+        let nodes = found.unwrap_or_default();
+        Ok(ContentHolders { is_here, nodes })
+    }
+}
