@@ -92,15 +92,6 @@ impl RegistryRequester {
 }
 
 impl Upstream {
-    /// Whether the registry is known to give every account what it gives anonymous clients.
-    pub fn is_same_for_all(&self) -> bool {
-        self.is_public() || self.is_hub()
-    }
-
-    pub fn is_hub(&self) -> bool {
-        self.inner.registry.requester.transport.hub.is_some()
-    }
-
     /// Whether the registry has challenged this node for any repository, and has no cache that is asked before it.
     pub fn usually_challenges(&self) -> bool {
         let known = &self.inner.registry.requester.challenges;

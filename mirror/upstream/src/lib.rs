@@ -18,7 +18,7 @@
 //!                    |                                           |-- contact: hosts that are cut off
 //!                    '-- token, challenge: tokens                '-- body: stalls, lengths
 //! ```
-//! The Hugging Face Hub is asked as a registry is; [`hub`] translates.
+//! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
 
 mod account;
 mod auth_steps;
@@ -45,6 +45,7 @@ mod operator;
 mod origin;
 pub mod parts;
 mod peer_limits;
+mod properties;
 mod quota;
 mod referrers;
 mod refusal;
@@ -96,9 +97,11 @@ use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
 use health::EndpointFailover;
+pub use hub::listing::present_name;
 pub use lists::RelayedList;
 use metrics::UpstreamMetrics;
 use operator::OperatorHeaders;
+pub use properties::{RefusalGroup, serves_models};
 pub use referrers::{
     NO_REFERRERS, fallback_tag, lacks_referrers, referrers_subject, referrers_tag,
 };

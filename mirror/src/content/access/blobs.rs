@@ -94,7 +94,7 @@ impl AccessChecker {
             return Ok(held);
         }
         let response = self.successful(request, response, requested_ms).await?;
-        let (size, checked) = if upstream.is_hub() {
+        let (size, checked) = if upstream.head_proves_access() {
             (
                 content_length(&response.headers).ok_or(OwnAnswer::Undescribed)?,
                 None,
@@ -138,8 +138,7 @@ impl AccessChecker {
         request: &AccessRequest,
         range: Option<Range<u64>>,
     ) -> Result<Relayed, UpstreamError> {
-        // The hub checks more for a file's `HEAD` than its storage does for a `GET`.
-        if upstream.is_hub() {
+        if upstream.head_proves_access() {
             return upstream
                 .relay(request.to_relay(Method::HEAD, &request.target))
                 .await;

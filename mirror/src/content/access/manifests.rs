@@ -30,8 +30,7 @@ impl AccessChecker {
         upstream: &Upstream,
         request: AccessRequest,
     ) -> OwnAnswer {
-        // The hub's manifests are made on this node, with the same checks for both methods.
-        let method = if request.is_head || upstream.is_hub() {
+        let method = if request.is_head || upstream.head_proves_access() {
             Method::HEAD
         } else {
             Method::GET
@@ -110,7 +109,7 @@ impl AccessChecker {
             ServedFrom::Upstream
         };
         let bytes = held.or(granted.manifest).unwrap_or_default();
-        if !upstream.is_hub() {
+        if !upstream.head_proves_access() {
             for (digest, link) in links(&bytes) {
                 self.listed
                     .insert((repository.clone(), digest), link.size)
@@ -169,7 +168,7 @@ impl AccessChecker {
         self.record_grant(
             request,
             digest,
-            manifest.is_some() || upstream.is_hub(),
+            manifest.is_some() || upstream.head_proves_access(),
             requested_ms,
         );
         // The digest of a signed manifest of Docker's schema 1 is not that of its bytes.

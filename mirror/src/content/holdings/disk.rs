@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use darner_mirror_store::BlobOnDisk;
+use darner_mirror_upstream::serves_models;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::HeldImage;
-use darner_proto::hub::REGISTRY;
 use darner_proto::name::Repository;
 use darner_proto::pulls::{DiskItem, DiskItemKind, DiskUsage, bounded_text, display_name};
 use darner_service::directory::holdings::HoldingsSnapshot;
@@ -108,9 +108,10 @@ fn image_item(image: &HeldImage) -> DiskItem {
 }
 
 fn model_or(other: DiskItemKind, repository: &Repository) -> DiskItemKind {
-    match repository.registry.as_str() {
-        REGISTRY => DiskItemKind::Model,
-        _ => other,
+    if serves_models(&repository.registry) {
+        DiskItemKind::Model
+    } else {
+        other
     }
 }
 

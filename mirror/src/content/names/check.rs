@@ -141,7 +141,7 @@ impl RegistryCheck {
 pub(super) struct RefusedName {
     /// The node has a record of the name, and no withdrawal that is in force.
     pub(super) was_served: bool,
-    /// The name cannot be withdrawn alone: with `keep_removed` that has no effect, and the hub grants a model as a whole.
+    /// The name cannot be withdrawn alone: with `keep_removed` that has no effect, and some upstreams refuse only whole repositories.
     pub(super) stands_for_repository: bool,
 }
 

@@ -269,7 +269,7 @@ impl RunningCheck {
         };
         // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is the `GET` that decides.
         if records.linked(repository, digest).is_none()
-            && !self.upstream.is_hub()
+            && !self.upstream.head_proves_access()
             && (records.store.size_of(digest).is_some()
                 || !self.shared.nodes.swarm.find(digest).await.is_empty())
             && let Err(error) = self

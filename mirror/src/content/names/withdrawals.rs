@@ -7,8 +7,8 @@
 //! The owners know for the cluster. A node that held the name has them look it up again, and an owner that cannot ask
 //! upstream reports the withdrawal in place of an answer.
 
+use darner_mirror_upstream::RefusalGroup;
 use darner_proto::digest::Digest;
-use darner_proto::hub::Revision;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{ResolveTarget, Withdrawal};
 use darner_service::clock::now_ms;
@@ -27,7 +27,7 @@ impl Records {
         let was_served = self.has_record(repository, target);
         RefusedName {
             was_served,
-            stands_for_repository: Revision::of_repository(repository).is_some()
+            stands_for_repository: RefusalGroup::of(repository).is_some()
                 || self.store.withdrawn_at(repository, None).is_some()
                 || was_served && self.keeps_removed(repository),
         }
@@ -114,12 +114,13 @@ impl Records {
     async fn withdraw_repository(&self, repository: &Repository, at_ms: u64) -> bool {
         let store = &self.store;
         let mut refused = vec![repository.clone()];
-        if let Some(revision) = Revision::of_repository(repository) {
+        if let Some(group) = RefusalGroup::of(repository) {
             let public = store.public_repositories(&repository.registry).into_iter();
-            refused.extend(public.map(|(other, _)| other).filter(|other| {
-                Revision::of_repository(other)
-                    .is_some_and(|other| is_refused_too(&revision, &other))
-            }));
+            refused.extend(
+                public
+                    .map(|(other, _)| other)
+                    .filter(|other| group.contains(other)),
+            );
         }
         let mut outdates = false;
         for repository in &refused {
@@ -199,58 +200,4 @@ impl Records {
 
 fn is_latest(at_ms: u64, confirmed_ms: Option<u64>) -> bool {
     confirmed_ms.is_none_or(|known| freshness::replaces(at_ms, known, now_ms()))
-}
-
-/// The hub grants access to a model with all its revisions, and ignores the case of its name. It describes the branches
-/// of a gated model to any client, so the refusal of a commit says nothing about them.
-fn is_refused_too(refused: &Revision, other: &Revision) -> bool {
-    refused.kind == other.kind
-        && refused.repository.eq_ignore_ascii_case(&other.repository)
-        && (other.is_commit() || !refused.is_commit())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_refused_revision_stands_for_the_others_of_its_model() {
-        let (one, two) = ("1".repeat(40), "2".repeat(40));
-        for (refused, other, expected) in [
-            (
-                format!("team/model@{one}"),
-                format!("Team/Model@{two}"),
-                true,
-            ),
-            (
-                "team/model@main".to_owned(),
-                format!("team/model@{two}"),
-                true,
-            ),
-            (
-                "team/model@main".to_owned(),
-                "team/model@v2".to_owned(),
-                true,
-            ),
-            (
-                format!("team/model@{one}"),
-                "team/model@main".to_owned(),
-                false,
-            ),
-            (
-                format!("team/model@{one}"),
-                format!("team/other@{one}"),
-                false,
-            ),
-            (
-                format!("team/model@{one}"),
-                format!("datasets/team/model@{one}"),
-                false,
-            ),
-        ] {
-            let revision = |name: &str| format!("hf://{name}").parse().unwrap();
-            let found = is_refused_too(&revision(&refused), &revision(&other));
-            assert_eq!(found, expected, "{refused}, {other}");
-        }
-    }
 }

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use darner_mirror_upstream::UpstreamRefusal;
-use darner_mirror_upstream::hub::listing::present_name;
+use darner_mirror_upstream::{UpstreamRefusal, present_name};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
@@ -248,8 +247,8 @@ impl ContentService {
             target,
             &content.registry_digest(),
         )?;
-        // The hub's clients and the operator have no other source.
-        let can_fall_back = call.kind != CallerKind::Operator && !call.upstream.is_hub();
+        // The operator has no other source.
+        let can_fall_back = call.kind != CallerKind::Operator && call.upstream.clients_fall_back();
         let reads_public_blob =
             content.manifest.is_none() && !content.is_private && !call.caller.is_head;
         if can_fall_back

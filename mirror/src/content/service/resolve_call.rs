@@ -195,8 +195,7 @@ impl<'a> ResolveCall<'a> {
     async fn record_name(&self, facts: &ResolutionFacts, resolved: &Resolved) {
         let (service, name) = (&self.service.0, (self.repository, self.target));
         let error = match resolved {
-            // The hub's clients have no second host.
-            _ if self.kind != CallerKind::Anonymous || self.upstream.is_hub() => return,
+            _ if self.kind != CallerKind::Anonymous || !self.upstream.clients_fall_back() => return,
             Resolved::Failed(ResolveError::Refused(refusal))
                 if refusal.status == StatusCode::UNAUTHORIZED =>
             {
@@ -266,7 +265,7 @@ impl<'a> ResolveCall<'a> {
             may_send_passwords: self.caller.may_send_passwords,
             issues_tokens: self.caller.issues_tokens,
             is_same_for_all: self.upstream.is_same_for_all(),
-            confirms_stale: self.upstream.is_hub() && uses_memory,
+            confirms_stale: self.upstream.callers_confirm_stale() && uses_memory,
             expects_challenge: !self.upstream.lacks_token_service()
                 && (self.upstream.usually_challenges()
                     || self.upstream.challenges(&repository.name).await),
@@ -285,8 +284,9 @@ impl<'a> ResolveCall<'a> {
         let (resolver, repository, target) =
             (&self.service.0.resolver, self.repository, self.target);
         let facts = &resolution.facts;
-        // The client's own `GET` has been answered, or the hub answers both methods alike.
-        let is_get = !self.caller.is_head && resolution.own.is_none() && !self.upstream.is_hub();
+        // The client's own `GET` has been answered, or a `HEAD` tells as much.
+        let is_get =
+            !self.caller.is_head && resolution.own.is_none() && !self.upstream.head_proves_access();
         let reads_tag = is_get && facts.resolves_name;
         let asker = if need == Need::Recheck || facts.view == ClientView::Credentials && !reads_tag
         {
