@@ -337,7 +337,7 @@ impl Uploads {
                 return;
             };
             let pieces = choice.pieces;
-            let reaction = spread.started(now, one.child, pieces.clone(), self.pace.relay());
+            let reaction = spread.started(now, one.child, pieces.clone(), self.pace.hop_time());
             if let Some(reaction) = reaction {
                 self.pace.reacted(reaction);
             }

@@ -1,6 +1,6 @@
 //! The registry front end: the OCI distribution API for the container runtimes of this node.
 //!
-//! [`request`] parses the path, and [`serve`] answers with the [content service](crate::content::service). [`relay`]
+//! [`request`] parses the path, and [`serve`] answers with the [content service](crate::content::service). [`forward`]
 //! passes on to the registry what only it can answer.
 //!
 //! The responses are chosen by how clients were observed to react. What cannot be served is refused
@@ -8,6 +8,7 @@
 //! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection.
 
 mod challenge;
+mod forward;
 mod holders;
 mod link;
 mod lists;
@@ -15,7 +16,6 @@ mod logins;
 mod recording;
 mod referrers;
 mod refusal;
-mod relay;
 mod request;
 mod serve;
 mod tags;

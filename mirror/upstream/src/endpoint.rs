@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::error::{UpstreamFault, is_verdict};
+use super::forward::{self, ForwardedParts};
 use super::health::EndpointHealth;
 use super::metrics::UpstreamRequestKind;
-use super::relay::{self, RelayedParts};
 use super::requester::{
     OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
 };
@@ -238,7 +238,7 @@ impl Endpoint {
         &self,
         repository: &RepositoryName,
         reference: &Reference,
-    ) -> Result<Result<FetchedManifest, RelayedParts>, UpstreamFault> {
+    ) -> Result<Result<FetchedManifest, ForwardedParts>, UpstreamFault> {
         let (requester, access) = (&self.requester, Access::Anonymous);
         let name = requester.transport.origin.repository(repository);
         let ask = OutgoingRegistryRequest {
@@ -252,7 +252,7 @@ impl Endpoint {
                     .await
                     .map(Ok)
             }
-            status if is_verdict(status) => relay::passed(requester, answer).map(Err),
+            status if is_verdict(status) => forward::passed(requester, answer).map(Err),
             status => Err(UpstreamFault::Status(status)),
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! [`Upstreams`] holds the configured registries, by name or by pattern, and optionally all [`unnamed`] ones. An
 //! [`Upstream`] is one of them. It fetches manifests and blobs anonymously or with the operator's credentials, and
-//! relays requests with a client's credentials ([`Upstream::relay`]). [`files`] reads from other hosts.
+//! forwards requests with a client's credentials ([`Upstream::forward`]). [`files`] reads from other hosts.
 //!
 //! Invariants: credentials go only to their own host; token services are vetted; redirects are followed manually and
 //! checked; every wait and size is bounded; errors and logs contain no secrets. Responses are validated against the
@@ -33,6 +33,7 @@ mod dial;
 mod endpoint;
 mod error;
 pub mod files;
+mod forward;
 pub mod gzip;
 mod health;
 pub mod hub;
@@ -49,7 +50,6 @@ mod properties;
 mod quota;
 mod referrers;
 mod refusal;
-mod relay;
 mod requester;
 mod routes;
 mod setup;
@@ -96,9 +96,10 @@ pub use endpoint::MANIFEST_TYPES;
 use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
 use files::Files;
+pub use forward::{ForwardedRequest, ForwardedResponse};
 use health::EndpointFailover;
 pub use hub::listing::present_name;
-pub use lists::RelayedList;
+pub use lists::ForwardedList;
 use metrics::UpstreamMetrics;
 use operator::OperatorHeaders;
 pub use properties::{RefusalGroup, serves_models};
@@ -106,7 +107,6 @@ pub use referrers::{
     NO_REFERRERS, fallback_tag, lacks_referrers, referrers_subject, referrers_tag,
 };
 pub use refusal::UpstreamRefusal;
-pub use relay::{Relay, Relayed};
 pub use setup::UpstreamSetup;
 pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
 use table::{RegistryClientFactory, UpstreamTable};
@@ -422,9 +422,11 @@ impl Upstream {
         registry.record_result(&read);
         match read.map_err(|fault| self.inner.to_error(fault))? {
             Ok(manifest) => Ok(Ok(manifest)),
-            Err(refused) => Ok(Err(
-                UpstreamRefusal::read(self.relayed(refused), deadline).await
-            )),
+            Err(refused) => Ok(Err(UpstreamRefusal::read(
+                self.forwarded(refused),
+                deadline,
+            )
+            .await)),
         }
     }
 
@@ -538,19 +540,22 @@ impl Upstream {
         }
     }
 
-    /// Relays a client's request with its own credentials, which are dropped on redirects to other hosts. 429 and 5xx
+    /// Forwards a client's request with its own credentials, which are dropped on redirects to other hosts. 429 and 5xx
     /// become errors, so that clients do not retry against an overloaded registry.
-    pub async fn relay(&self, request: Relay) -> Result<Relayed, UpstreamError> {
+    pub async fn forward(
+        &self,
+        request: ForwardedRequest,
+    ) -> Result<ForwardedResponse, UpstreamError> {
         let RegistryClient { registry, .. } = &*self.inner;
-        let passed = relay::relay(&registry.requester, request).await;
+        let passed = forward::forward(&registry.requester, request).await;
         registry.record_result(&passed);
         let passed = passed.map_err(|fault| self.inner.to_error(fault))?;
-        Ok(self.relayed(passed))
+        Ok(self.forwarded(passed))
     }
 
-    fn relayed(&self, passed: relay::RelayedParts) -> Relayed {
+    fn forwarded(&self, passed: forward::ForwardedParts) -> ForwardedResponse {
         let inner = self.inner.clone();
-        Relayed {
+        ForwardedResponse {
             status: passed.status,
             headers: passed.headers,
             is_from_storage: passed.is_from_storage,

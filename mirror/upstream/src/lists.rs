@@ -9,7 +9,7 @@ use std::time::Duration;
 use darner_proto::name::RepositoryName;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::relay::{self, Relay, Relayed};
+use super::forward::{self, ForwardedRequest, ForwardedResponse};
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Upstream, UpstreamError};
 
@@ -19,49 +19,49 @@ const HEAD_START: Duration = UpstreamRetryPolicy::FIRST.headers;
 const WAIT_WITHOUT_COPY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub enum RelayedList {
+pub enum ForwardedList {
     /// Any response of the registry, or a mirror's list.
-    Response(Relayed),
+    Response(ForwardedResponse),
     /// The registry does not answer, and a mirror does not have the list or its API.
     NotAtMirrors,
 }
 
 impl Upstream {
-    /// Like [`Upstream::relay_opened`], with failover to the registry's mirrors.
-    pub async fn relay_list(
+    /// Like [`Upstream::forward_opened`], with failover to the registry's mirrors.
+    pub async fn forward_list(
         &self,
         repository: &RepositoryName,
-        request: Relay,
+        request: ForwardedRequest,
         deadline: Instant,
-    ) -> Result<RelayedList, UpstreamError> {
+    ) -> Result<ForwardedList, UpstreamError> {
         let (head_start, wait) = if self.is_unreachable() {
             (Duration::ZERO, Duration::ZERO)
         } else {
             (HEAD_START, WAIT_WITHOUT_COPY)
         };
         let started = Instant::now();
-        let mut own = pin!(self.relay_opened(repository, request.clone(), deadline));
+        let mut own = pin!(self.forward_opened(repository, request.clone(), deadline));
         match timeout(head_start, &mut own).await {
-            Ok(Ok(own)) => return Ok(RelayedList::Response(own)),
+            Ok(Ok(own)) => return Ok(ForwardedList::Response(own)),
             Ok(Err(error)) => return self.list_of_mirrors(&request).await.ok_or(error),
             Err(_) => {}
         }
         let Some(copy) = self.list_of_mirrors(&request).await else {
-            return own.await.map(RelayedList::Response);
+            return own.await.map(ForwardedList::Response);
         };
         let latest = match copy {
-            RelayedList::Response(_) => started,
-            RelayedList::NotAtMirrors => started + wait,
+            ForwardedList::Response(_) => started,
+            ForwardedList::NotAtMirrors => started + wait,
         };
         if let Ok(Ok(own)) = timeout_at(latest, own).await {
-            return Ok(RelayedList::Response(own));
+            return Ok(ForwardedList::Response(own));
         }
         self.record_abandoned(started);
         Ok(copy)
     }
 
     /// `None` if no mirror answers.
-    pub async fn list_of_mirrors(&self, request: &Relay) -> Option<RelayedList> {
+    pub async fn list_of_mirrors(&self, request: &ForwardedRequest) -> Option<ForwardedList> {
         let mut mirrors: Vec<_> = self.inner.mirrors.iter().collect();
         mirrors.sort_by_cached_key(|mirror| !mirror.is_up());
         let mut answer = None;
@@ -71,13 +71,13 @@ impl Upstream {
             } else {
                 UpstreamRetryPolicy::FIRST
             };
-            let list = relay::anonymously(&mirror.requester, request.clone(), policy);
+            let list = forward::anonymously(&mirror.requester, request.clone(), policy);
             let list = Box::pin(list).await;
             mirror.record_result(&list);
             match list {
-                Ok(list) => return Some(RelayedList::Response(self.relayed(list))),
+                Ok(list) => return Some(ForwardedList::Response(self.forwarded(list))),
                 Err(fault) if fault.is_refusal() && !fault.is_about_credentials() => {
-                    answer = Some(RelayedList::NotAtMirrors);
+                    answer = Some(ForwardedList::NotAtMirrors);
                 }
                 Err(_) => {}
             }

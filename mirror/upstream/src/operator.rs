@@ -17,7 +17,7 @@ use http::header::AUTHORIZATION;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::UpstreamFault;
-use super::{Access, Relay, Relayed, Upstream, UpstreamError};
+use super::{Access, ForwardedRequest, ForwardedResponse, Upstream, UpstreamError};
 
 /// As long as a grant lasts while the registry is unreachable.
 const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
@@ -61,29 +61,30 @@ impl Upstream {
         }
     }
 
-    /// As [`Upstream::relay`], but for an open repository with the operator's credentials first.
-    pub async fn relay_opened(
+    /// As [`Upstream::forward`], but for an open repository with the operator's credentials first.
+    pub async fn forward_opened(
         &self,
         repository: &RepositoryName,
-        request: Relay,
+        request: ForwardedRequest,
         deadline: Instant,
-    ) -> Result<Relayed, UpstreamError> {
+    ) -> Result<ForwardedResponse, UpstreamError> {
         let send = |header| {
             let mut request = request.clone();
             request.headers.insert(AUTHORIZATION, header);
-            Box::pin(self.relay(request))
+            Box::pin(self.forward(request))
         };
         if self.opens(repository)
-            && let Ok(Some(relayed)) = Box::pin(self.as_operator(repository, deadline, send)).await
+            && let Ok(Some(forwarded)) =
+                Box::pin(self.as_operator(repository, deadline, send)).await
         {
-            let relayed = relayed?;
+            let forwarded = forwarded?;
             // Some registries hide what an account may not read.
-            let is_hidden = relayed.status == 404 && request.headers.contains_key(AUTHORIZATION);
-            if !is_hidden && !matches!(relayed.status, 401 | 403) {
-                return Ok(relayed);
+            let is_hidden = forwarded.status == 404 && request.headers.contains_key(AUTHORIZATION);
+            if !is_hidden && !matches!(forwarded.status, 401 | 403) {
+                return Ok(forwarded);
             }
         }
-        self.relay(request).await
+        self.forward(request).await
     }
 
     /// The operator's header for a repository, unless it has expired or the registry has refused it.

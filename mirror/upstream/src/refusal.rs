@@ -6,7 +6,7 @@ use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, StatusCode};
 use tokio::time::{Instant, timeout_at};
 
-use super::Relayed;
+use super::ForwardedResponse;
 use super::challenge::Challenge;
 use super::error::is_verdict;
 use super::gzip::unpacked;
@@ -34,12 +34,12 @@ impl UpstreamRefusal {
     }
 
     /// Takes the body if it arrives by `deadline`.
-    pub async fn read(relayed: Relayed, deadline: Instant) -> Self {
-        let challenges = relayed.headers.get_all(WWW_AUTHENTICATE).iter();
+    pub async fn read(forwarded: ForwardedResponse, deadline: Instant) -> Self {
+        let challenges = forwarded.headers.get_all(WWW_AUTHENTICATE).iter();
         Self {
-            status: relayed.status(),
+            status: forwarded.status(),
             challenges: challenges.cloned().collect(),
-            body: relayed
+            body: forwarded
                 .document(MAX_BODY, deadline)
                 .await
                 .unwrap_or_default(),
@@ -75,7 +75,7 @@ impl UpstreamRefusal {
     }
 }
 
-impl Relayed {
+impl ForwardedResponse {
     pub fn status(&self) -> StatusCode {
         StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY)
     }

@@ -273,7 +273,7 @@ impl RegistryRequester {
         if let Some(credential) = headers.home.filter(|_| hop.home && is_denied(&hop)) {
             let (tokens, url) = (&self.tokens, &outgoing.url);
             tokens
-                .forget_relayed(&self.transport, url, &credential)
+                .forget_forwarded(&self.transport, url, &credential)
                 .await;
         }
         Ok(hop)

@@ -5,11 +5,11 @@ mod blobs;
 mod certificates;
 mod faults;
 mod files;
+mod forwarding;
 mod hub;
 mod logins;
 mod manifests;
 mod mirrors;
-mod relays;
 mod replaced;
 mod wildcards;
 

@@ -159,8 +159,8 @@ impl Tokens {
         }
     }
 
-    /// Evicts the operator's header if it is `credential`, which the registry has rejected in a relayed request for `url`.
-    pub(super) async fn forget_relayed(
+    /// Evicts the operator's header if it is `credential`, which the registry has rejected in a forwarded request for `url`.
+    pub(super) async fn forget_forwarded(
         &self,
         transport: &RegistryTransport,
         url: &Url,

@@ -26,7 +26,7 @@ const INITIAL_RUN_TIME: Duration = Duration::from_millis(10);
 const MIN_RESERVATION: Duration = Duration::from_millis(50);
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
 /// On a slow link, a piece takes a second to arrive and another to be passed on.
-const MAX_RELAY_TIME: Duration = Duration::from_secs(4);
+const MAX_HOP_TIME: Duration = Duration::from_secs(4);
 /// Bounds on the expected time until a queued request is served.
 const EXPECTED_WAIT_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_millis(250);
@@ -88,11 +88,11 @@ impl UploadPace {
 
     /// How long it takes a child to get a piece and pass it on. Both steps need a request and an
     /// upload, and both nodes may have others to serve.
-    pub(super) fn relay(&self) -> Duration {
+    pub(super) fn hop_time(&self) -> Duration {
         // `reaction` grows with this node's backlog of unsent pieces, which the child does not have. It is capped, because
         // the whole swarm waits for the result if the child fails.
         let request = self.reaction.min(self.average_run_time * 2);
-        ((self.average_run_time + request) * 8).clamp(MIN_RESERVATION, MAX_RELAY_TIME)
+        ((self.average_run_time + request) * 8).clamp(MIN_RESERVATION, MAX_HOP_TIME)
     }
 
     /// Records the time from when a piece was assigned to a child until it was sent.

@@ -308,7 +308,7 @@ impl PieceSpread {
         now: Duration,
         child: UploadChildId,
         run: Range<u32>,
-        relay: Duration,
+        hop_time: Duration,
     ) -> Option<Duration> {
         let is_first = self.sent.get(run.start as usize) == Some(&0);
         let given = self.turn(run.start).filter(|_| is_first);
@@ -323,7 +323,7 @@ impl PieceSpread {
             if self.source {
                 self.reserve(index, |turn| {
                     turn.owner = Some(child);
-                    turn.open_at = now + relay;
+                    turn.open_at = now + hop_time;
                 });
             }
         }

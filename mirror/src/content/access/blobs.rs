@@ -9,7 +9,7 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use darner_mirror_store::LinkRecord;
 use darner_mirror_upstream::{
-    Relayed, Upstream, UpstreamError, content_length, content_range, is_web_page,
+    ForwardedResponse, Upstream, UpstreamError, content_length, content_range, is_web_page,
 };
 use darner_proto::digest::Digest;
 use darner_proto::peer::FailureCause;
@@ -137,18 +137,18 @@ impl AccessChecker {
         upstream: &Upstream,
         request: &AccessRequest,
         range: Option<Range<u64>>,
-    ) -> Result<Relayed, UpstreamError> {
+    ) -> Result<ForwardedResponse, UpstreamError> {
         if upstream.head_proves_access() {
             return upstream
-                .relay(request.to_relay(Method::HEAD, &request.target))
+                .forward(request.to_forwarded(Method::HEAD, &request.target))
                 .await;
         }
-        let mut relay = request.to_relay(Method::GET, &request.target);
+        let mut forwarded = request.to_forwarded(Method::GET, &request.target);
         let first = range.as_ref().map(|range| range.start);
         let range = range.and_then(|range| {
             HeaderValue::try_from(format!("bytes={}-{}", range.start, range.end - 1)).ok()
         });
-        relay
+        forwarded
             .headers
             .extend(range.map(|range| (header::RANGE, range)));
         // A held blob is served at once, as in any outage. Only a client with a grant waits, or the wait would show what is held.
@@ -164,7 +164,7 @@ impl AccessChecker {
             0
         };
         loop {
-            let response = upstream.relay(relay.clone()).await;
+            let response = upstream.forward(forwarded.clone()).await;
             let status = response
                 .as_ref()
                 .map_or_else(UpstreamError::status, |response| Some(response.status));
@@ -179,7 +179,7 @@ impl AccessChecker {
                     .ok()
                     .zip(end)
                     .is_some_and(|(it, end)| ends_at(it, end))
-                || relay.headers.remove(header::RANGE).is_none()
+                || forwarded.headers.remove(header::RANGE).is_none()
             {
                 return response;
             }
@@ -221,7 +221,7 @@ impl AccessChecker {
 
 /// Whether the response to a range that begins at `size` shows that the client may read a blob of that size. A 416 alone does
 /// not: a proxy may refuse all ranges. S3 states no size, but the registry has then sent the client to the blob.
-fn ends_at(response: &Relayed, size: u64) -> bool {
+fn ends_at(response: &ForwardedResponse, size: u64) -> bool {
     let stated = response.headers.get(header::CONTENT_RANGE);
     let stated =
         stated.and_then(|range| range.to_str().ok()?.rsplit_once('/')?.1.parse::<u64>().ok());
@@ -245,7 +245,7 @@ fn checked_range(size: Option<u64>) -> Option<Range<u64>> {
 
 /// The blob's size, and the bytes of the response. Of a whole blob only the start is read.
 async fn read_checked(
-    mut response: Relayed,
+    mut response: ForwardedResponse,
     expected: Option<u64>,
 ) -> Result<(u64, CheckedBytes), OwnAnswer> {
     let invalid = || OwnAnswer::Outage(FailureCause::InvalidResponse);

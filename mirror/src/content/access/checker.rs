@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::LinkRecord;
-use darner_mirror_upstream::{Relay, Relayed, UpstreamError, UpstreamRefusal, Upstreams};
+use darner_mirror_upstream::{
+    ForwardedRequest, ForwardedResponse, UpstreamError, UpstreamRefusal, Upstreams,
+};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{FailureCause, ResolveTarget};
@@ -97,7 +99,7 @@ impl AccessRequest {
     }
 
     /// The same request by `method`. The client's `Range` is left out, since it would change the size in the response.
-    pub(super) fn to_relay(&self, method: Method, target: &ResolveTarget) -> Relay {
+    pub(super) fn to_forwarded(&self, method: Method, target: &ResolveTarget) -> ForwardedRequest {
         let forwarded = [header::ACCEPT, header::AUTHORIZATION].into_iter();
         let headers =
             forwarded.filter_map(|name| Some((name.clone(), self.headers.get(name)?.clone())));
@@ -107,7 +109,7 @@ impl AccessRequest {
             }
             ResolveTarget::Blob(digest) => format!("{}/blobs/{digest}", self.repository.name),
         };
-        Relay {
+        ForwardedRequest {
             method,
             path,
             query: None,
@@ -331,9 +333,9 @@ impl AccessChecker {
     pub(super) async fn successful(
         &self,
         request: &AccessRequest,
-        response: Result<Relayed, UpstreamError>,
+        response: Result<ForwardedResponse, UpstreamError>,
         requested_ms: u64,
-    ) -> Result<Relayed, OwnAnswer> {
+    ) -> Result<ForwardedResponse, OwnAnswer> {
         let (cause, error) = match response {
             Ok(response) if response.status().is_success() => return Ok(response),
             Ok(response) if response.is_refusal() => {

@@ -21,7 +21,7 @@ use crate::content::downloads::ServedFrom;
 use crate::content::names::{digest_of, links};
 use crate::content::service::ManifestBytes;
 
-/// A relayed manifest is in memory already, and only a bandwidth limit delays it.
+/// A forwarded manifest is in memory already, and only a bandwidth limit delays it.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AccessChecker {
@@ -47,7 +47,7 @@ impl AccessChecker {
     ) -> Result<Box<GrantedContent>, OwnAnswer> {
         let (requested_ms, is_get) = (now_ms(), method == Method::GET);
         let response = upstream
-            .relay(request.to_relay(method, &request.target))
+            .forward(request.to_forwarded(method, &request.target))
             .await;
         let response = self.successful(&request, response, requested_ms).await?;
         let known =

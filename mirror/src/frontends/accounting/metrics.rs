@@ -40,7 +40,7 @@ pub(crate) enum RequestFailure {
     /// The response broke off after the first byte.
     Cut,
     /// Upstream could not be reached on the client's behalf.
-    Relay,
+    Forwarding,
     Blocked,
 }
 
@@ -66,7 +66,8 @@ impl RequestFailure {
             Self::Resolve => "resolve",
             Self::Source => "source",
             Self::Cut => "cut",
-            Self::Relay => "relay",
+            // Dashboards use this label value.
+            Self::Forwarding => "relay",
             Self::Blocked => "blocked",
         }
     }

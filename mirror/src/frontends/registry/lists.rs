@@ -7,14 +7,14 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::gzip::unpacked;
-use darner_mirror_upstream::{Relayed, RelayedList, STALE_WARNING, Upstream};
+use darner_mirror_upstream::{ForwardedList, ForwardedResponse, STALE_WARNING, Upstream};
 use darner_proto::name::Repository;
 use futures_util::StreamExt as _;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
+use super::forward::UpstreamRequest;
 use super::refusal::RegistryRefusal;
-use super::relay::UpstreamRequest;
 use super::serve::RegistryCall;
 use super::{RegistryFront, link};
 use crate::frontends::respond::Reply;
@@ -77,7 +77,7 @@ impl RegistryCall<'_> {
     /// The whole body of a list of at most `limit` bytes.
     pub(super) async fn read_list(
         &self,
-        relayed: Relayed,
+        forwarded: ForwardedResponse,
         limit: usize,
     ) -> Result<Bytes, RegistryRefusal> {
         let too_large = || {
@@ -86,7 +86,7 @@ impl RegistryCall<'_> {
                 "the registry's list is larger than {mebibytes} MiB, the most that is passed on"
             ))
         };
-        let (mut body, mut list) = (relayed.body, Vec::new());
+        let (mut body, mut list) = (forwarded.body, Vec::new());
         loop {
             match timeout_at(self.deadline, body.next()).await {
                 Ok(Some(Ok(chunk))) if list.len() + chunk.len() > limit => return Err(too_large()),
@@ -102,9 +102,9 @@ impl RegistryCall<'_> {
     /// The query parameters of upstream's next page; `None` on the last page.
     pub(super) fn next_parameters(
         &self,
-        relayed: &Relayed,
+        forwarded: &ForwardedResponse,
     ) -> Result<Option<Vec<(String, String)>>, RegistryRefusal> {
-        let links = relayed.headers.get_all(header::LINK).iter();
+        let links = forwarded.headers.get_all(header::LINK).iter();
         let mut next =
             links.map(|link| link::next_parameters(&String::from_utf8_lossy(link.as_bytes())));
         let next = next.find_map(Result::transpose).transpose();
@@ -124,10 +124,10 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         request: UpstreamRequest,
-    ) -> Result<RelayedList, RegistryRefusal> {
+    ) -> Result<ForwardedList, RegistryRefusal> {
         let (name, deadline) = (&call.request.repository.name, call.deadline);
         let send = |upstream: Upstream, request| async move {
-            upstream.relay_list(name, request, deadline).await
+            upstream.forward_list(name, request, deadline).await
         };
         let list = self.ask_upstream(call, request.clone(), send).await;
         // Without the registry there is no sign-in, and its caches need none.
@@ -140,7 +140,7 @@ impl RegistryFront {
             && upstream.is_unreachable()
             && let Ok(Some(copy)) = timeout_at(
                 deadline,
-                Box::pin(upstream.list_of_mirrors(&call.to_relay(request))),
+                Box::pin(upstream.list_of_mirrors(&call.to_forwarded(request))),
             )
             .await
         {

@@ -10,14 +10,14 @@ pub(super) mod held;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_mirror_upstream::{
-    MAX_MANIFEST, NO_REFERRERS, RelayedList, STALE_WARNING, fallback_tag, lacks_referrers,
+    ForwardedList, MAX_MANIFEST, NO_REFERRERS, STALE_WARNING, fallback_tag, lacks_referrers,
 };
 use darner_proto::digest::Digest;
 use serde_json::Value;
 
 use super::RegistryFront;
+use super::forward::UpstreamRequest;
 use super::refusal::RegistryRefusal;
-use super::relay::UpstreamRequest;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::frontends::respond::Reply;
 
@@ -41,20 +41,20 @@ impl RegistryFront {
             accept: Some(HeaderValue::from_static(INDEX)),
         };
         match self.ask_for_list(call, request).await? {
-            RelayedList::Response(relayed) if relayed.status().is_success() => {
+            ForwardedList::Response(forwarded) if forwarded.status().is_success() => {
                 let (headers, next) = (
-                    call.passed_headers(&relayed),
-                    call.next_parameters(&relayed),
+                    call.passed_headers(&forwarded),
+                    call.next_parameters(&forwarded),
                 );
-                let list = call.read_list(relayed, MAX_MANIFEST).await?;
+                let list = call.read_list(forwarded, MAX_MANIFEST).await?;
                 if is_index(&headers) || has_entries(&list) {
                     return call.list(list, headers, next?);
                 }
             }
-            RelayedList::Response(relayed) if !lacks_referrers(relayed.status()) => {
-                return self.pass(call, relayed).await;
+            ForwardedList::Response(forwarded) if !lacks_referrers(forwarded.status()) => {
+                return self.pass(call, forwarded).await;
             }
-            RelayedList::Response(_) | RelayedList::NotAtMirrors => {}
+            ForwardedList::Response(_) | ForwardedList::NotAtMirrors => {}
         }
         // The index under the tag has no pages, so it would end the list here.
         if !is_first_page(call) {
@@ -76,14 +76,14 @@ impl RegistryFront {
         };
         let (mut list, mut headers) = (Bytes::from_static(NO_REFERRERS), HeaderMap::new());
         match self.ask_for_list(call, request).await? {
-            RelayedList::Response(relayed) => match relayed.status() {
-                status if status.is_success() && is_index(&relayed.headers) => {
-                    list = without_subject(call.read_list(relayed, MAX_MANIFEST).await?, digest);
+            ForwardedList::Response(forwarded) => match forwarded.status() {
+                status if status.is_success() && is_index(&forwarded.headers) => {
+                    list = without_subject(call.read_list(forwarded, MAX_MANIFEST).await?, digest);
                 }
                 status if status.is_success() || status == StatusCode::NOT_FOUND => {}
-                _ => return self.pass(call, relayed).await,
+                _ => return self.pass(call, forwarded).await,
             },
-            RelayedList::NotAtMirrors => {
+            ForwardedList::NotAtMirrors => {
                 if let Some(cached) = self.held_referrers(call, digest).await {
                     return Ok(cached);
                 }

@@ -323,12 +323,12 @@ impl RegistryFront {
             ResolveError::NotPublic | ResolveError::Undescribed => {
                 match self.known_challenge(call).await {
                     Some(challenge) => Ok(challenge),
-                    None => self.relay(call).await,
+                    None => self.forward(call).await,
                 }
             }
             ResolveError::Refused(refusal) => self.pass_refusal(call, refusal),
             ResolveError::AccessUnknown(cause) => {
-                self.failed(RequestFailure::Relay);
+                self.failed(RequestFailure::Forwarding);
                 let why = cause.map_or_else(String::new, |cause| format!(": {cause}"));
                 let problem = cause.and_then(|cause| self.connect_problem(call, cause));
                 Err(call

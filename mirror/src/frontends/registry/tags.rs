@@ -10,14 +10,14 @@ use std::fmt;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, Response, header};
 use darner_mirror_limits::tags::{MAX_LIST, MAX_TAGS};
-use darner_mirror_upstream::RelayedList;
+use darner_mirror_upstream::ForwardedList;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::RegistryFront;
+use super::forward::UpstreamRequest;
 use super::refusal::RegistryRefusal;
-use super::relay::UpstreamRequest;
 use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
 
@@ -97,17 +97,17 @@ impl RegistryFront {
             query: call.request.query.clone(),
             accept: None,
         };
-        let RelayedList::Response(relayed) = self.ask_for_list(call, request).await? else {
+        let ForwardedList::Response(forwarded) = self.ask_for_list(call, request).await? else {
             return Err(call.unavailable(
                 "the registry does not answer, and its mirrors do not have the list",
             ));
         };
-        if !relayed.status().is_success() {
-            return self.pass(call, relayed).await;
+        if !forwarded.status().is_success() {
+            return self.pass(call, forwarded).await;
         }
-        let link = call.next_parameters(&relayed)?;
+        let link = call.next_parameters(&forwarded)?;
         let link = link.and_then(|parameters| call.link_to(&parameters));
-        let list = call.read_list(relayed, MAX_LIST).await?;
+        let list = call.read_list(forwarded, MAX_LIST).await?;
         let (list, link) = call.page(&list, link).map_err(|error| {
             call.unavailable(&if error.to_string().starts_with(TOO_MANY) {
                 format!(

@@ -222,7 +222,7 @@ fn futures_are_send() {
     sent(upstream.manifest(&repository, &tag, Access::Anonymous));
     sent(upstream.head_blob(&repository, &digest, Access::Anonymous));
     sent(upstream.blob(&repository, &digest, 0..1, 1));
-    sent(upstream.relay(Relay {
+    sent(upstream.forward(ForwardedRequest {
         method: Method::GET,
         path: String::new(),
         query: None,

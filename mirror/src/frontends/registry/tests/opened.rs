@@ -135,7 +135,11 @@ async fn a_revoked_token_is_replaced_and_the_last_one_serves_in_an_outage() {
         valid.store(number, Ordering::SeqCst);
         let manifest = front.get("/v2/team/open/manifests/v1").await;
         assert_eq!(manifest.status(), 200, "token {number}");
-        assert_ne!(text(&manifest, "x-darner-source"), "", "it is not relayed");
+        assert_ne!(
+            text(&manifest, "x-darner-source"),
+            "",
+            "it is not forwarded"
+        );
         assert_eq!(manifest.headers().contains_key("warning"), number == 0);
         assert_eq!(front.get(&layer).await.status(), 200, "token {number}");
     }

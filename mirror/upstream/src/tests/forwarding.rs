@@ -2,7 +2,7 @@ use futures_util::StreamExt as _;
 
 use super::*;
 
-fn request(path: &str) -> Relay {
+fn request(path: &str) -> ForwardedRequest {
     let mut headers = HeaderMap::new();
     for (name, value) in [
         ("accept", "a/b"),
@@ -13,7 +13,7 @@ fn request(path: &str) -> Relay {
     ] {
         headers.insert(name, value.parse().unwrap());
     }
-    Relay {
+    ForwardedRequest {
         method: Method::GET,
         path: path.to_owned(),
         query: Some("n=2&last=a".to_owned()),
@@ -21,8 +21,8 @@ fn request(path: &str) -> Relay {
     }
 }
 
-async fn text(relayed: Relayed) -> String {
-    let mut body = relayed.body;
+async fn text(forwarded: ForwardedResponse) -> String {
+    let mut body = forwarded.body;
     let mut bytes = Vec::new();
     while let Some(chunk) = body.next().await {
         bytes.extend_from_slice(&chunk.unwrap());
@@ -42,12 +42,15 @@ async fn a_client_is_passed_on_as_itself() {
         answer(200, &headers, "{}")
     });
     let upstream = configured(&registry);
-    let relayed = upstream.relay(request("team/app/tags/list")).await.unwrap();
-    assert_eq!(relayed.status, 200);
-    let mut names: Vec<_> = relayed.headers.keys().map(|name| name.as_str()).collect();
+    let forwarded = upstream
+        .forward(request("team/app/tags/list"))
+        .await
+        .unwrap();
+    assert_eq!(forwarded.status, 200);
+    let mut names: Vec<_> = forwarded.headers.keys().map(|name| name.as_str()).collect();
     names.sort_unstable();
     assert_eq!(names, ["content-length", "content-type", "link"]);
-    assert_eq!(text(relayed).await, "{}");
+    assert_eq!(text(forwarded).await, "{}");
     let seen = &registry.seen()[0];
     assert_eq!(
         (seen.path.as_str(), seen.query.as_str()),
@@ -84,18 +87,18 @@ async fn refusals_are_passed_back_with_vetted_challenges_only() {
         });
         // The operator's credentials never stand in for the client's.
         let upstream = configured(&registry);
-        let relayed = upstream
-            .relay(request("team/app/manifests/latest"))
+        let forwarded = upstream
+            .forward(request("team/app/manifests/latest"))
             .await
             .unwrap();
-        assert_eq!(relayed.status, 401);
-        let found = relayed.headers.get("www-authenticate");
+        assert_eq!(forwarded.status, 401);
+        let found = forwarded.headers.get("www-authenticate");
         assert_eq!(
             found.is_some_and(|found| found == challenge),
             passed,
             "{challenge}"
         );
-        assert_eq!(text(relayed).await, "{\"errors\":[]}");
+        assert_eq!(text(forwarded).await, "{\"errors\":[]}");
         assert_eq!(registry.seen().len(), 1);
     }
 }
@@ -106,10 +109,10 @@ async fn redirects_are_followed_without_the_clients_credentials() {
     let location = storage.url_as_localhost();
     let registry = MockServer::start(move |_| answer(307, &[("location", &location)], ""));
     let path = format!("team/app/blobs/{}", Digest::sha256(b"x"));
-    let relayed = plain(&registry).relay(request(&path)).await.unwrap();
-    assert_eq!(relayed.status, 206);
-    assert_eq!(relayed.headers["content-range"], "bytes 0-1/9");
-    assert_eq!(text(relayed).await, "01");
+    let forwarded = plain(&registry).forward(request(&path)).await.unwrap();
+    assert_eq!(forwarded.status, 206);
+    assert_eq!(forwarded.headers["content-range"], "bytes 0-1/9");
+    assert_eq!(text(forwarded).await, "01");
     let seen = &storage.seen()[0];
     assert_eq!(
         (seen.header("authorization"), seen.header("range")),
@@ -138,33 +141,33 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
         });
         let mut request = request("team/app/manifests/latest");
         request.method = Method::HEAD;
-        let relayed = plain(&registry).relay(request).await.unwrap();
-        assert_eq!(relayed.headers["content-length"], "13", "{declared}");
-        assert_eq!(relayed.headers["content-type"], TYPE, "{declared}");
-        assert!(relayed.headers.contains_key("docker-content-digest"));
-        assert_eq!(text(relayed).await, "");
+        let forwarded = plain(&registry).forward(request).await.unwrap();
+        assert_eq!(forwarded.headers["content-length"], "13", "{declared}");
+        assert_eq!(forwarded.headers["content-type"], TYPE, "{declared}");
+        assert!(forwarded.headers.contains_key("docker-content-digest"));
+        assert_eq!(text(forwarded).await, "");
     }
 }
 
 #[tokio::test]
 async fn a_page_is_no_manifest_for_a_client_either() {
     let registry = MockServer::start(|_| answer(200, &[("content-type", "text/html")], "<html>"));
-    let relayed = plain(&registry);
+    let forwarded = plain(&registry);
     for method in [Method::GET, Method::HEAD] {
         let mut request = request("team/app/manifests/latest");
         request.method = method;
-        let error = relayed.relay(request).await.unwrap_err();
+        let error = forwarded.forward(request).await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
     }
 }
 
 #[tokio::test]
-async fn relayed_429_and_5xx_become_errors() {
+async fn forwarded_429_and_5xx_become_errors() {
     for status in [429, 500] {
         let registry = MockServer::start(move |_| answer(status, &[], ""));
-        let relayed = plain(&registry);
-        let error = relayed
-            .relay(request("team/app/manifests/latest"))
+        let forwarded = plain(&registry);
+        let error = forwarded
+            .forward(request("team/app/manifests/latest"))
             .await
             .unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Unavailable);
@@ -178,7 +181,7 @@ async fn other_requests_are_not_passed_on() {
     let upstream = plain(&registry);
     let mut write = request("team/app/manifests/latest");
     write.method = Method::PUT;
-    assert!(upstream.relay(write).await.is_err());
-    assert!(upstream.relay(request("_catalog")).await.is_err());
+    assert!(upstream.forward(write).await.is_err());
+    assert!(upstream.forward(request("_catalog")).await.is_err());
     assert!(registry.seen().is_empty());
 }

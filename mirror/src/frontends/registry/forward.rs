@@ -10,7 +10,7 @@ use std::io;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use darner_mirror_upstream::{
-    LoginFailure, Relay, Relayed, Upstream, UpstreamError, UpstreamRefusal,
+    ForwardedRequest, ForwardedResponse, LoginFailure, Upstream, UpstreamError, UpstreamRefusal,
 };
 use darner_proto::name::Repository;
 use darner_proto::peer::FailureCause;
@@ -56,7 +56,7 @@ pub(super) struct UpstreamRequest {
 }
 
 impl RegistryFront {
-    pub(super) async fn relay(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+    pub(super) async fn forward(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let object = &call.request.object;
         let request = UpstreamRequest {
             method: call.method.clone(),
@@ -66,26 +66,26 @@ impl RegistryFront {
         };
         let (name, deadline) = (&call.request.repository.name, call.deadline);
         let send = |upstream: Upstream, request| async move {
-            upstream.relay_opened(name, request, deadline).await
+            upstream.forward_opened(name, request, deadline).await
         };
-        let relayed = self.ask_upstream(call, request, send).await?;
-        self.pass(call, relayed).await
+        let forwarded = self.ask_upstream(call, request, send).await?;
+        self.pass(call, forwarded).await
     }
 
     /// Converts upstream's response into one for the client.
     pub(super) async fn pass(
         &self,
         call: &RegistryCall<'_>,
-        relayed: Relayed,
+        forwarded: ForwardedResponse,
     ) -> Result<Reply, RegistryRefusal> {
-        let status = relayed.status();
+        let status = forwarded.status();
         if status.is_success() {
             call.record_problem(PullProblem::PassedOn, "");
-            return Ok(call.reply(status, relayed));
+            return Ok(call.reply(status, forwarded));
         }
-        let range = relayed.headers.get(header::CONTENT_RANGE).cloned();
+        let range = forwarded.headers.get(header::CONTENT_RANGE).cloned();
         let mut reply =
-            self.pass_refusal(call, UpstreamRefusal::read(relayed, call.deadline).await)?;
+            self.pass_refusal(call, UpstreamRefusal::read(forwarded, call.deadline).await)?;
         reply
             .response
             .headers_mut()
@@ -100,7 +100,7 @@ impl RegistryFront {
         refusal: UpstreamRefusal,
     ) -> Result<Reply, RegistryRefusal> {
         if !call.passes(refusal.status) {
-            self.failed(RequestFailure::Relay);
+            self.failed(RequestFailure::Forwarding);
             return Err(
                 call.unavailable(&FailureCause::Status(refusal.status.as_u16()).to_string())
             );
@@ -140,7 +140,7 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         upstream: &Upstream,
-        request: &mut Relay,
+        request: &mut ForwardedRequest,
     ) -> Result<(), RegistryRefusal> {
         let (repository, Some(login)) = (&call.request.repository, call.sent.login()) else {
             return Ok(());
@@ -169,11 +169,11 @@ impl RegistryFront {
             Err(LoginFailure::Registry(cause) | LoginFailure::TokenService(cause)) => cause,
             Err(LoginFailure::Slow) => FailureCause::TimedOut,
         };
-        Err(self.not_relayed(call, cause))
+        Err(self.not_forwarded(call, cause))
     }
 
-    fn not_relayed(&self, call: &RegistryCall<'_>, cause: FailureCause) -> RegistryRefusal {
-        self.failed(RequestFailure::Relay);
+    fn not_forwarded(&self, call: &RegistryCall<'_>, cause: FailureCause) -> RegistryRefusal {
+        self.failed(RequestFailure::Forwarding);
         call.not_held(cause, self.connect_problem(call, cause))
     }
 
@@ -181,22 +181,22 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         request: UpstreamRequest,
-        send: impl FnOnce(Upstream, Relay) -> F,
+        send: impl FnOnce(Upstream, ForwardedRequest) -> F,
     ) -> Result<T, RegistryRefusal> {
         let repository = &call.request.repository;
         let upstream = self
             .upstreams
             .get(&repository.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
-        let mut request = call.to_relay(request);
+        let mut request = call.to_forwarded(request);
         self.sign_in(call, &upstream, &mut request).await?;
         match timeout_at(call.deadline, send(upstream, request)).await {
-            Ok(Ok(relayed)) => Ok(relayed),
+            Ok(Ok(forwarded)) => Ok(forwarded),
             Ok(Err(error)) => {
                 tracing::warn!(source = %repository, error = %with_causes(&error), "cannot reach upstream on a client's behalf");
-                Err(self.not_relayed(call, error.failure_cause()))
+                Err(self.not_forwarded(call, error.failure_cause()))
             }
-            Err(_) => Err(self.not_relayed(call, FailureCause::TimedOut)),
+            Err(_) => Err(self.not_forwarded(call, FailureCause::TimedOut)),
         }
     }
 }
@@ -235,7 +235,7 @@ impl RegistryCall<'_> {
         headers
     }
 
-    pub(super) fn to_relay(&self, request: UpstreamRequest) -> Relay {
+    pub(super) fn to_forwarded(&self, request: UpstreamRequest) -> ForwardedRequest {
         let mut headers = self.upstream_headers();
         if !self.is_blob() {
             headers.remove(header::RANGE);
@@ -243,7 +243,7 @@ impl RegistryCall<'_> {
         if let Some(accept) = request.accept {
             headers.insert(header::ACCEPT, accept);
         }
-        Relay {
+        ForwardedRequest {
             method: request.method,
             path: format!("{}/{}", self.request.repository.name, request.path),
             query: request.query,
@@ -300,19 +300,19 @@ impl RegistryCall<'_> {
     }
 
     /// Upstream's headers for the client.
-    pub(super) fn passed_headers(&self, relayed: &Relayed) -> HeaderMap {
+    pub(super) fn passed_headers(&self, forwarded: &ForwardedResponse) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for name in PASSED_ON {
-            for value in relayed.headers.get_all(&name) {
+            for value in forwarded.headers.get_all(&name) {
                 headers.append(name.clone(), value.clone());
             }
         }
         headers
     }
 
-    fn reply(&self, status: StatusCode, relayed: Relayed) -> Reply {
-        let headers = self.passed_headers(&relayed);
-        let chunks = relayed.body.map(|chunk| chunk.map_err(io::Error::other));
+    fn reply(&self, status: StatusCode, forwarded: ForwardedResponse) -> Reply {
+        let headers = self.passed_headers(&forwarded);
+        let chunks = forwarded.body.map(|chunk| chunk.map_err(io::Error::other));
         let mut response = Response::new(Body::empty());
         *response.status_mut() = status;
         *response.headers_mut() = headers;

@@ -1,4 +1,4 @@
-//! Relays a client's request to upstream with the client's own credentials, and filters the response headers.
+//! Forwards a client's request to upstream with the client's own credentials, and filters the response headers.
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -21,7 +21,7 @@ use super::timeouts::UpstreamRetryPolicy;
 use super::validate::{self, CONTENT_DIGEST};
 
 #[derive(Debug, Clone)]
-pub struct Relay {
+pub struct ForwardedRequest {
     /// GET or HEAD.
     pub method: Method,
     /// What follows `/v2/`: `<repository>/manifests/<reference>`, `<repository>/blobs/<digest>`,
@@ -33,7 +33,7 @@ pub struct Relay {
     pub headers: HeaderMap,
 }
 
-pub struct Relayed {
+pub struct ForwardedResponse {
     /// Anything but 429 and 5xx, which are errors.
     pub status: u16,
     /// What a client needs of upstream's headers. A challenge is among them only if its token
@@ -60,9 +60,9 @@ const TO_CLIENT: [HeaderName; 9] = [
     HeaderName::from_static("oci-filters-applied"),
 ];
 
-impl std::fmt::Debug for Relayed {
+impl std::fmt::Debug for ForwardedResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Relayed")
+        f.debug_struct("ForwardedResponse")
             .field("status", &self.status)
             .field("headers", &self.headers)
             .finish_non_exhaustive()
@@ -70,17 +70,17 @@ impl std::fmt::Debug for Relayed {
 }
 
 /// An answer before its body has become a stream.
-pub(super) struct RelayedParts {
+pub(super) struct ForwardedParts {
     pub(super) status: u16,
     pub(super) headers: HeaderMap,
     pub(super) body: UpstreamBody,
     pub(super) is_from_storage: bool,
 }
 
-pub(super) async fn relay(
+pub(super) async fn forward(
     requester: &RegistryRequester,
-    request: Relay,
-) -> Result<RelayedParts, UpstreamFault> {
+    request: ForwardedRequest,
+) -> Result<ForwardedParts, UpstreamFault> {
     let (ask, reference) = ask(requester, request)?;
     match reference {
         Some(reference) => manifest(requester, ask, &reference).await,
@@ -91,9 +91,9 @@ pub(super) async fn relay(
 /// Sends a client's request without the client's credentials.
 pub(super) async fn anonymously(
     requester: &RegistryRequester,
-    request: Relay,
+    request: ForwardedRequest,
     retry_policy: UpstreamRetryPolicy,
-) -> Result<RelayedParts, UpstreamFault> {
+) -> Result<ForwardedParts, UpstreamFault> {
     let (repository, ..) = parsed(&request.path)?;
     let repository = requester.transport.origin.repository(&repository);
     let (mut outgoing, reference) = ask(requester, request)?;
@@ -105,13 +105,13 @@ pub(super) async fn anonymously(
     }
 }
 
-/// Relays a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` fails or lacks headers, but not
+/// Forwards a manifest request and validates it like a public one. Falls back to `GET` if `HEAD` fails or lacks headers, but not
 /// after a refusal.
 async fn manifest(
     requester: &RegistryRequester,
     mut outgoing: OutgoingRegistryRequest,
     reference: &Reference,
-) -> Result<RelayedParts, UpstreamFault> {
+) -> Result<ForwardedParts, UpstreamFault> {
     let is_head = outgoing.method == Method::HEAD;
     if is_head {
         match requester.ask(&outgoing).await {
@@ -157,7 +157,7 @@ async fn manifest(
 pub(super) fn passed(
     requester: &RegistryRequester,
     answer: UpstreamResponse,
-) -> Result<RelayedParts, UpstreamFault> {
+) -> Result<ForwardedParts, UpstreamFault> {
     let mut headers = picked(&answer.headers, &TO_CLIENT);
     for challenge in answer.headers.get_all(WWW_AUTHENTICATE) {
         match requester.vet(challenge) {
@@ -170,7 +170,7 @@ pub(super) fn passed(
             }
         }
     }
-    Ok(RelayedParts {
+    Ok(ForwardedParts {
         status: answer.status.as_u16(),
         headers,
         body: answer.body,
@@ -181,7 +181,7 @@ pub(super) fn passed(
 /// Builds the upstream request. Also returns the reference if it is for a manifest.
 fn ask(
     requester: &RegistryRequester,
-    request: Relay,
+    request: ForwardedRequest,
 ) -> Result<(OutgoingRegistryRequest, Option<Reference>), UpstreamFault> {
     if !matches!(request.method, Method::GET | Method::HEAD) {
         return Err(Invalid::new("method", "is neither GET nor HEAD").into());
