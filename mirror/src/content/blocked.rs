@@ -154,15 +154,15 @@ mod tests {
             let image: ImageName = name.parse().unwrap();
             blocklist.manifest(&image.repository, &image.reference, &digest)
         };
-        let pinned = format!("nginx@{digest}");
+        let by_digest = format!("nginx@{digest}");
         block("nginx:latest");
-        assert!(is_refused("nginx:latest") && is_refused(&pinned));
+        assert!(is_refused("nginx:latest") && is_refused(&by_digest));
         assert!(!is_refused(&format!("redis@{digest}")));
-        assert!(!is_refused("nginx:1.27") && !is_refused(&pinned));
-        assert!(is_refused("nginx:latest") && is_refused(&pinned));
+        assert!(!is_refused("nginx:1.27") && !is_refused(&by_digest));
+        assert!(is_refused("nginx:latest") && is_refused(&by_digest));
         block("redis");
-        assert!(!is_refused(&pinned));
-        block(&pinned);
-        assert!(is_refused("nginx:1.27") && is_refused(&pinned));
+        assert!(!is_refused(&by_digest));
+        block(&by_digest);
+        assert!(is_refused("nginx:1.27") && is_refused(&by_digest));
     }
 }

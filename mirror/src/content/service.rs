@@ -261,12 +261,12 @@ impl ContentService {
         Err(problem.map_or(FetchError::NoRoom(content.digest), FetchError::Store))
     }
 
-    /// See [`ContentStore::evict_last`].
-    pub(crate) fn evict_last(&self, digests: HashSet<Digest>) {
+    /// See [`ContentStore::set_pinned`].
+    pub(crate) fn set_pinned(&self, digests: HashSet<Digest>) {
         if let Some(private) = &self.0.private {
-            private.downloads.parts().store.evict_last(digests.clone());
+            private.downloads.parts().store.set_pinned(digests.clone());
         }
-        self.0.public.parts().store.evict_last(digests);
+        self.0.public.parts().store.set_pinned(digests);
     }
 
     pub(crate) fn is_stored(&self, content: &Descriptor) -> bool {

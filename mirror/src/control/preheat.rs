@@ -196,7 +196,7 @@ impl Preheater {
         // Locked throughout, so that the stores get changes in their order.
         let mut pinned = self.pinned.lock();
         change(&mut pinned);
-        self.content.evict_last(pinned.digests());
+        self.content.set_pinned(pinned.digests());
     }
 
     async fn download_all(

@@ -23,8 +23,8 @@ const MAX_FOUND: u64 = MAX_DEFAULT + (10 << 30);
 const MAX_EXTRA_VICTIMS: usize = 256;
 /// Quarantined files may take at most 1/N of the capacity.
 const QUARANTINE_SHARE: u64 = 20;
-/// At most 1/N of the capacity may be pinned. The rest is for pulls.
-const PINNED_SHARE: u64 = 2;
+/// At most 1/N of the capacity may be protected by TTLs. The rest is for pulls.
+const PROTECTED_SHARE: u64 = 2;
 
 #[derive(Debug)]
 pub(super) struct StoreCapacity {
@@ -88,13 +88,15 @@ impl StoreCapacity {
         self.bytes() / QUARANTINE_SHARE / self.stores.count().max(1)
     }
 
-    /// The bytes that `store` may have pinned. No other store pins content while the guard lives.
-    pub(super) fn pin_limit(&self, store: &StoreInner) -> (u64, MutexGuard<'_, ()>) {
+    /// The bytes that `store` may protect by TTLs. No other store protects content while the guard lives.
+    pub(super) fn protection_limit(&self, store: &StoreInner) -> (u64, MutexGuard<'_, ()>) {
         let admission = self.admission.lock();
         let stores = self.stores.all();
         let others = stores.iter().filter(|one| !std::ptr::eq(&***one, store));
-        let pinned = others.map(|other| other.ledger.lock().pinned_bytes()).sum();
-        let limit = (self.bytes() / PINNED_SHARE).saturating_sub(pinned);
+        let protected = others
+            .map(|other| other.ledger.lock().protected_bytes())
+            .sum();
+        let limit = (self.bytes() / PROTECTED_SHARE).saturating_sub(protected);
         (limit, admission)
     }
 

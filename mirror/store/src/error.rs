@@ -82,9 +82,9 @@ pub enum StoreError {
     #[error("{0} belongs to another user; change its owner to the user that runs this process")]
     Foreign(PathBuf),
     #[error(
-        "{0} cannot be pinned: the limit is half of the store or 4096 contents; enlarge the store, or wait until other pins expire"
+        "{0} cannot be kept for its TTL: the limit is half of the store or 4096 contents; enlarge the store, or wait until other TTLs expire"
     )]
-    Pinned(Digest),
+    TtlLimit(Digest),
     #[error("the process is stopping")]
     Stopping,
 }
@@ -115,7 +115,7 @@ impl StoreError {
     /// The value of the `kind` label in metrics.
     pub(super) fn kind(&self) -> &'static str {
         match self {
-            Self::Full { .. } | Self::Pinned(_) => "full",
+            Self::Full { .. } | Self::TtlLimit(_) => "full",
             Self::Mismatch(_) | Self::Changed(_) => "mismatch",
             Self::Io { .. } => "io",
             Self::Failing | Self::Removed(_) => "failing",

@@ -11,7 +11,7 @@ use darner_proto::imports::holders::{BlobKey, UPLOAD_LEASE, UploadId};
 
 use super::ledger::Ledger;
 use super::reserve::RoomDemand;
-use super::retention::TermClock;
+use super::retention::TtlClock;
 use super::{ContentStore, StoreError, StoreInner, blocking};
 
 const FILES_PER_TURN: u64 = 4096;
@@ -47,14 +47,14 @@ impl OfferedBlob {
 }
 
 impl ContentStore {
-    /// What is no longer imported is removed, unless a repository, a term or an upload needs it. Blocks.
+    /// What is no longer imported is removed, unless a repository, a TTL or an upload needs it. Blocks.
     pub fn set_imported(&self, listed: ListedBlobs) {
         let inner = &self.inner;
         let mut unlisted = inner.ledger.lock().set_listed(listed);
         unlisted.retain(|it| inner.records.lock().links_to(it).is_empty());
         let mut ledger = inner.ledger.lock();
         unlisted.retain(|it| {
-            !ledger.is_irreplaceable(it) && ledger.terms().get(it, TermClock::now()).is_none()
+            !ledger.is_irreplaceable(it) && ledger.ttls().get(it, TtlClock::now()).is_none()
         });
         let mut victims = Vec::new();
         for digest in &unlisted {

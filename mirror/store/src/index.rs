@@ -34,8 +34,8 @@ pub(super) enum IndexTable {
     PieceMaps,
     /// Key of a file to the digest of its content.
     Contents,
-    /// Digest to the time for which it is pinned.
-    Terms,
+    /// Digest to its TTL.
+    Ttls,
     /// Repository to whether it is public, and last use.
     Repositories,
     /// Repository and tag to the digest.
@@ -55,7 +55,7 @@ impl IndexTable {
         Self::Blobs,
         Self::PieceMaps,
         Self::Contents,
-        Self::Terms,
+        Self::Ttls,
         Self::Repositories,
         Self::Tags,
         Self::Links,
@@ -68,7 +68,7 @@ impl IndexTable {
             Self::Blobs => "blobs",
             Self::PieceMaps => "piece_maps",
             Self::Contents => "contents",
-            Self::Terms => "terms",
+            Self::Ttls => "terms",
             Self::Repositories => "repositories",
             Self::Tags => "tags",
             Self::Links => "links",
@@ -113,7 +113,7 @@ pub(super) struct LoadedIndex {
     pub(super) repositories: IndexRows,
     pub(super) tags: IndexRows,
     pub(super) links: IndexRows,
-    pub(super) terms: IndexRows,
+    pub(super) ttls: IndexRows,
     pub(super) withdrawals: IndexRows,
 }
 
@@ -259,7 +259,7 @@ fn load(database: &Database) -> Result<LoadedIndex, redb::Error> {
         repositories: rows(database, IndexTable::Repositories)?,
         tags: rows(database, IndexTable::Tags)?,
         links: rows(database, IndexTable::Links)?,
-        terms: rows(database, IndexTable::Terms)?,
+        ttls: rows(database, IndexTable::Ttls)?,
         withdrawals: rows(database, IndexTable::Withdrawals)?,
     })
 }

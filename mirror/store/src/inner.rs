@@ -444,7 +444,7 @@ impl StoreInner {
             return;
         }
         self.ledger.lock().expire_uploads(Instant::now());
-        let ended = self.take_expired_terms();
+        let ended = self.take_expired_ttls();
         let mut ledger = self.ledger.lock();
         let mut victims = recover::drop_stale(&mut ledger);
         victims.extend(ended.iter().filter_map(|digest| ledger.take(digest)));

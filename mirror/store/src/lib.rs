@@ -6,7 +6,7 @@
 //! announce; for small content, the index is not waited for, see [`publish`]. After a crash, files
 //! that are not in the index are hashed before they are used. To make room, the least recently used
 //! content is evicted: [`ledger`] selects it and accounts for all space, [`capacity`] limits that space, and
-//! [`shared_disk`] keeps space free for other programs. [`retention`] pins content for a time, and
+//! [`shared_disk`] keeps space free for other programs. [`retention`] keeps content for its TTL, and
 //! [`imports`] keeps that of imported images. Open content can be read to
 //! its end even after eviction. [`scrub`] finds corrupt files. A file that cannot be read is withdrawn
 //! and left in place, since the error says nothing about its bytes.
@@ -19,6 +19,7 @@ mod begin;
 mod capacity;
 mod catalog;
 mod check;
+mod claims;
 mod content;
 mod disk;
 mod encoding;
@@ -35,7 +36,6 @@ mod ledger;
 mod maintenance;
 mod metrics;
 mod partial;
-mod pinning;
 mod publish;
 mod records;
 mod recover;
@@ -78,8 +78,8 @@ pub use ledger::footprint;
 pub use partial::{PartialContent, ReadablePiece, WrittenPieces};
 pub use removal::RecordsToRemove;
 pub use reserve::BESIDE_WORKLOADS;
-pub use retention::MAX_TERM_SECONDS;
-pub use retention::RetentionTerm;
+pub use retention::ContentTtl;
+pub use retention::MAX_TTL_SECONDS;
 pub use runtime::RuntimeFileOutcome;
 pub use runtime_evidence::PassedBlob;
 pub use scrub::ScrubSchedule;
@@ -132,7 +132,7 @@ impl StoreOptions {
         self
     }
 
-    /// The percent of the disk to keep free, also at the cost of pins and running downloads. Without it, the store
+    /// The percent of the disk to keep free, also at the cost of irreplaceable blobs and running downloads. Without it, the store
     /// leaves a smaller reserve.
     pub fn keeping_free(mut self, percent: Option<u32>) -> Self {
         self.keep_free = percent;

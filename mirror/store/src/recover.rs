@@ -12,7 +12,7 @@ use super::encoding::BlobRecord;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::layout::{self, StoreLayout};
 use super::ledger::{Ledger, Victim};
-use super::retention::{RetentionTerms, TermClock};
+use super::retention::{TtlClock, TtlTable};
 
 /// Unfinished downloads that are kept to be continued.
 const MAX_IDLE_PARTIALS: usize = 128;
@@ -56,11 +56,7 @@ pub(super) fn recover(
     }
     known.for_each(|(digest, _)| gone(digest));
     ledger.load(held);
-    ledger.load_terms(RetentionTerms::load(
-        loaded,
-        ledger.last_stamp(),
-        TermClock::now(),
-    ));
+    ledger.load_ttls(TtlTable::load(loaded, ledger.last_stamp(), TtlClock::now()));
     let partials = layout.scan_partials().unwrap_or_else(|error| {
         tracing::warn!(%error, "interrupted downloads are not continued");
         Vec::new()

@@ -10,7 +10,7 @@ const MIN_RESERVE: u64 = 2 << 30;
 pub const BESIDE_WORKLOADS: u32 = 20;
 /// Whatever the reserve is, a disk is full with less free space than this and than a hundredth of its size.
 const FULL_BELOW: u64 = 1 << 30;
-/// How long a shortage lasts before running downloads and pins are given up. Most downloads end sooner, and the
+/// How long a shortage lasts before running downloads and irreplaceable blobs are given up. Most downloads end sooner, and the
 /// kubelet measures the disk every ten seconds.
 const GRACE: Duration = Duration::from_secs(5);
 /// How long evicted bytes that have not become free count as free: readers have the files open, or the file system
@@ -33,7 +33,7 @@ pub struct RoomDemand {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiskReserve {
-    /// Bytes, fixed at the start. Running downloads and pins stay.
+    /// Bytes, fixed at the start. Running downloads and irreplaceable blobs stay.
     Default(u64),
     /// Percent of the disk. Everything but imported content is evicted for it.
     KeepFree(u32),

@@ -1,9 +1,9 @@
-//! The terms for which contents are kept on request.
+//! The TTLs of contents that are kept on request.
 //!
-//! Until its term expires, *pinned* content is not evicted. Afterwards it is removed, pinned or
-//! not, unless it also belongs to a repository. A term can be set before its content arrives.
+//! Until its TTL expires, *protected* content is not evicted. Afterwards it is removed, protected or
+//! not, unless it also belongs to a repository. A TTL can be set before its content arrives.
 //!
-//! Pinned content may be the only copy, and the wall clock may jump. So a term expires only when the
+//! Protected content may be the only copy, and the wall clock may jump. So a TTL expires only when the
 //! monotonic clock agrees.
 
 use std::collections::HashMap;
@@ -15,23 +15,23 @@ use super::index::{IndexChange, IndexTable, LoadedIndex};
 use super::now_ms;
 
 /// The longest time for which content can be kept: a hundred years.
-pub const MAX_TERM_SECONDS: u64 = 100 * 365 * 24 * 3600;
+pub const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 3600;
 
-/// Terms are set for files and by jobs, not by pulls.
-pub(super) const MAX_TERMS: usize = 4096;
+/// TTLs are set for files and by jobs, not by pulls.
+pub(super) const MAX_TTLS: usize = 4096;
 
-/// A term that seems to have expired while the process was down lasts this long after the start, in which a wrong
+/// A TTL that seems to have expired while the process was down lasts this long after the start, in which a wrong
 /// clock is usually corrected.
 const CLOCK_SETTLING: Duration = Duration::from_secs(10 * 60);
 
 /// A reading of both clocks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TermClock {
+pub(super) struct TtlClock {
     unix_ms: u64,
     instant: Instant,
 }
 
-impl TermClock {
+impl TtlClock {
     pub(super) fn now() -> Self {
         Self {
             unix_ms: now_ms(),
@@ -42,20 +42,20 @@ impl TermClock {
 
 /// How long a content is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetentionTerm {
+pub struct ContentTtl {
     /// Unix time in ms.
     pub until_ms: u64,
     /// Whether it must not be evicted before.
-    pub pinned: bool,
+    pub protected: bool,
 }
 
-impl RetentionTerm {
-    /// A term that starts now.
-    pub fn lasting(time: Duration, pinned: bool) -> Self {
+impl ContentTtl {
+    /// A TTL that starts now.
+    pub fn lasting(time: Duration, protected: bool) -> Self {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self {
             until_ms: now_ms().saturating_add(ms),
-            pinned,
+            protected,
         }
     }
 
@@ -64,118 +64,113 @@ impl RetentionTerm {
         Duration::from_millis(self.until_ms.saturating_sub(now_ms()))
     }
 
-    /// The later end of the two, pinned if either is.
+    /// The later end of the two, protected if either is.
     fn joined(self, other: Self) -> Self {
         Self {
             until_ms: self.until_ms.max(other.until_ms),
-            pinned: self.pinned || other.pinned,
+            protected: self.protected || other.protected,
         }
     }
 
     fn encode(self) -> Vec<u8> {
         let mut value = self.until_ms.to_be_bytes().to_vec();
-        value.push(u8::from(self.pinned));
+        value.push(u8::from(self.protected));
         value
     }
 
     fn decode(value: &[u8]) -> Option<Self> {
-        let (until, pinned) = value.split_first_chunk()?;
+        let (until, protected) = value.split_first_chunk()?;
         Some(Self {
             until_ms: u64::from_be_bytes(*until),
-            pinned: pinned == [1],
+            protected: protected == [1],
         })
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-struct RunningTerm {
-    term: RetentionTerm,
+struct RunningTtl {
+    ttl: ContentTtl,
     since: Instant,
     /// By the monotonic clock.
     lasts: Duration,
 }
 
-impl RunningTerm {
-    fn left(&self, now: TermClock) -> Duration {
+impl RunningTtl {
+    fn left(&self, now: TtlClock) -> Duration {
         let passed = now.instant.saturating_duration_since(self.since);
         self.lasts.saturating_sub(passed)
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RetentionTerms(HashMap<Digest, RunningTerm>);
+pub(super) struct TtlTable(HashMap<Digest, RunningTtl>);
 
-impl RetentionTerms {
+impl TtlTable {
     /// `last_use_ms` is a time that has passed, whatever the clock says now.
-    pub(super) fn load(loaded: &LoadedIndex, last_use_ms: u64, now: TermClock) -> Self {
-        let terms = loaded.terms.iter().filter_map(|(key, value)| {
-            let term = RetentionTerm::decode(value)?;
-            let lasts = if term.until_ms <= now.unix_ms {
+    pub(super) fn load(loaded: &LoadedIndex, last_use_ms: u64, now: TtlClock) -> Self {
+        let ttls = loaded.ttls.iter().filter_map(|(key, value)| {
+            let ttl = ContentTtl::decode(value)?;
+            let lasts = if ttl.until_ms <= now.unix_ms {
                 CLOCK_SETTLING
             } else {
                 let from_ms = now.unix_ms.max(last_use_ms);
-                Duration::from_millis(term.until_ms.saturating_sub(from_ms))
+                Duration::from_millis(ttl.until_ms.saturating_sub(from_ms))
             };
             let since = now.instant;
             let digest = Digest::from_wire(key).ok()?;
-            Some((digest, RunningTerm { term, since, lasts }))
+            Some((digest, RunningTtl { ttl, since, lasts }))
         });
-        Self(terms.take(MAX_TERMS).collect())
+        Self(ttls.take(MAX_TTLS).collect())
     }
 
-    /// If the wall clock has jumped past its end, the term ends as the monotonic clock says.
-    pub(super) fn get(&self, digest: &Digest, now: TermClock) -> Option<RetentionTerm> {
+    /// If the wall clock has jumped past its end, the TTL ends as the monotonic clock says.
+    pub(super) fn get(&self, digest: &Digest, now: TtlClock) -> Option<ContentTtl> {
         let running = self.0.get(digest)?;
-        let mut term = running.term;
-        if term.until_ms <= now.unix_ms {
+        let mut ttl = running.ttl;
+        if ttl.until_ms <= now.unix_ms {
             let left = u64::try_from(running.left(now).as_millis()).unwrap_or(u64::MAX);
-            term.until_ms = now.unix_ms.saturating_add(left);
+            ttl.until_ms = now.unix_ms.saturating_add(left);
         }
-        Some(term)
+        Some(ttl)
     }
 
-    pub(super) fn is_pinned(&self, digest: &Digest) -> bool {
+    pub(super) fn is_protected(&self, digest: &Digest) -> bool {
         let running = self.0.get(digest);
-        running.is_some_and(|running| running.term.pinned)
+        running.is_some_and(|running| running.ttl.protected)
     }
 
-    pub(super) fn pinned(&self) -> impl Iterator<Item = &Digest> {
-        let pinned = self.0.iter().filter(|(_, running)| running.term.pinned);
-        pinned.map(|(digest, _)| digest)
+    pub(super) fn protected(&self) -> impl Iterator<Item = &Digest> {
+        let protected = self.0.iter().filter(|(_, running)| running.ttl.protected);
+        protected.map(|(digest, _)| digest)
     }
 
-    /// Whether there is room for a term of this content.
+    /// Whether there is room for a TTL of this content.
     pub(super) fn takes(&self, digest: &Digest) -> bool {
-        self.0.len() < MAX_TERMS || self.0.contains_key(digest)
+        self.0.len() < MAX_TTLS || self.0.contains_key(digest)
     }
 
-    /// Sets a term, but never shortens one.
-    pub(super) fn set(
-        &mut self,
-        digest: Digest,
-        term: RetentionTerm,
-        now: TermClock,
-    ) -> IndexChange {
+    /// Sets a TTL, but never shortens one.
+    pub(super) fn set(&mut self, digest: Digest, ttl: ContentTtl, now: TtlClock) -> IndexChange {
         let known = self.get(&digest, now);
-        let term = known.map_or(term, |known| known.joined(term));
-        let running = RunningTerm {
-            term,
+        let ttl = known.map_or(ttl, |known| known.joined(ttl));
+        let running = RunningTtl {
+            ttl,
             since: now.instant,
-            lasts: Duration::from_millis(term.until_ms.saturating_sub(now.unix_ms)),
+            lasts: Duration::from_millis(ttl.until_ms.saturating_sub(now.unix_ms)),
         };
         self.0.insert(digest, running);
-        IndexChange::set(IndexTable::Terms, digest.to_wire(), term.encode())
+        IndexChange::set(IndexTable::Ttls, digest.to_wire(), ttl.encode())
     }
 
     pub(super) fn forget(&mut self, digest: &Digest) -> IndexChange {
         self.0.remove(digest);
-        IndexChange::remove(IndexTable::Terms, digest.to_wire())
+        IndexChange::remove(IndexTable::Ttls, digest.to_wire())
     }
 
-    /// The terms that have expired by both clocks.
-    pub(super) fn ended(&self, now: TermClock) -> Vec<Digest> {
+    /// The TTLs that have expired by both clocks.
+    pub(super) fn ended(&self, now: TtlClock) -> Vec<Digest> {
         let ended = self.0.iter().filter(|(_, running)| {
-            running.term.until_ms <= now.unix_ms && running.left(now).is_zero()
+            running.ttl.until_ms <= now.unix_ms && running.left(now).is_zero()
         });
         ended.map(|(digest, _)| *digest).collect()
     }
@@ -187,58 +182,58 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    fn clock(start: Instant, unix_ms: u64, passed_ms: u64) -> TermClock {
+    fn clock(start: Instant, unix_ms: u64, passed_ms: u64) -> TtlClock {
         let instant = start + Duration::from_millis(passed_ms);
-        TermClock { unix_ms, instant }
+        TtlClock { unix_ms, instant }
     }
 
-    fn term(until_ms: u64, pinned: bool) -> RetentionTerm {
-        RetentionTerm { until_ms, pinned }
+    fn ttl(until_ms: u64, protected: bool) -> ContentTtl {
+        ContentTtl {
+            until_ms,
+            protected,
+        }
     }
 
     fn stored(change: IndexChange) -> LoadedIndex {
         LoadedIndex {
-            terms: vec![(change.key, change.value.unwrap())],
+            ttls: vec![(change.key, change.value.unwrap())],
             ..LoadedIndex::default()
         }
     }
 
     #[test]
-    fn a_term_is_never_shortened_and_survives_a_restart() {
+    fn a_ttl_is_never_shortened_and_survives_a_restart() {
         let (digest, start) = (Digest::sha256(b"a"), Instant::now());
         let at = |ms| clock(start, ms, ms);
-        let mut terms = RetentionTerms::default();
-        terms.set(digest, term(10, true), at(0));
-        let change = terms.set(digest, term(5, false), at(0));
-        for terms in [&terms, &RetentionTerms::load(&stored(change), 0, at(1))] {
-            assert_eq!(terms.get(&digest, at(1)), Some(term(10, true)));
-            assert_eq!(
-                (terms.ended(at(9)).len(), terms.ended(at(10)).len()),
-                (0, 1)
-            );
+        let mut ttls = TtlTable::default();
+        ttls.set(digest, ttl(10, true), at(0));
+        let change = ttls.set(digest, ttl(5, false), at(0));
+        for ttls in [&ttls, &TtlTable::load(&stored(change), 0, at(1))] {
+            assert_eq!(ttls.get(&digest, at(1)), Some(ttl(10, true)));
+            assert_eq!((ttls.ended(at(9)).len(), ttls.ended(at(10)).len()), (0, 1));
         }
-        terms.forget(&digest);
-        assert!(!terms.is_pinned(&digest));
+        ttls.forget(&digest);
+        assert!(!ttls.is_protected(&digest));
     }
 
     #[test]
-    fn a_clock_jump_ends_no_term() {
+    fn a_clock_jump_ends_no_ttl() {
         let (digest, start) = (Digest::sha256(b"a"), Instant::now());
         let at = |unix_ms, passed_ms| clock(start, unix_ms, passed_ms);
-        let mut terms = RetentionTerms::default();
-        let loaded = stored(terms.set(digest, term(11 * HOUR, true), at(10 * HOUR, 0)));
+        let mut ttls = TtlTable::default();
+        let loaded = stored(ttls.set(digest, ttl(11 * HOUR, true), at(10 * HOUR, 0)));
         let jumped = at(100 * HOUR, 1);
-        assert_eq!(terms.ended(jumped), []);
-        assert_eq!(terms.get(&digest, jumped), Some(term(101 * HOUR - 1, true)));
-        assert_eq!(terms.ended(at(101 * HOUR, HOUR)), [digest]);
+        assert_eq!(ttls.ended(jumped), []);
+        assert_eq!(ttls.get(&digest, jumped), Some(ttl(101 * HOUR - 1, true)));
+        assert_eq!(ttls.ended(at(101 * HOUR, HOUR)), [digest]);
 
         // A start with a clock that is ahead, and is corrected or not.
-        let ahead = RetentionTerms::load(&loaded, 10 * HOUR, at(100 * HOUR, 0));
+        let ahead = TtlTable::load(&loaded, 10 * HOUR, at(100 * HOUR, 0));
         assert_eq!(ahead.ended(jumped), []);
         assert_eq!(ahead.ended(at(11 * HOUR - 1, HOUR)), []);
         assert_eq!(ahead.ended(at(101 * HOUR, HOUR)), [digest]);
-        // A start with a clock that is behind does not prolong the term.
-        let behind = RetentionTerms::load(&loaded, 10 * HOUR, at(0, 0));
+        // A start with a clock that is behind does not prolong the TTL.
+        let behind = TtlTable::load(&loaded, 10 * HOUR, at(0, 0));
         assert_eq!(behind.ended(at(11 * HOUR, HOUR)), [digest]);
     }
 }

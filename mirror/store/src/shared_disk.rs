@@ -1,7 +1,7 @@
 //! The file system that the public and the private store share with other programs.
 //!
 //! The stores keep one reserve free together, and evict for it in one order: the quarantine, abandoned downloads,
-//! unverified files, the least recently used blobs, running downloads, pinned blobs. [`super::reserve`] decides how
+//! unverified files, the least recently used blobs, running downloads, irreplaceable blobs. [`super::reserve`] decides how
 //! much and how far. A thread measures the disk every second. It evicts no counted copy of an import: it only states
 //! the [`RoomDemand`], for which the node hands such copies over and releases them.
 
@@ -131,7 +131,8 @@ impl SharedDisk {
                 EvictionScope::Cache => None,
                 EvictionScope::Everything => {
                     let cancelled = stores.iter().find_map(|store| store.cancel_download());
-                    cancelled.or_else(|| stores.iter().find_map(|store| store.evict_pinned()))
+                    cancelled
+                        .or_else(|| stores.iter().find_map(|store| store.evict_irreplaceable()))
                 }
             });
             let Some(size) = next else { break };
@@ -212,11 +213,11 @@ impl StoreInner {
         Some(size)
     }
 
-    fn evict_pinned(&self) -> Option<u64> {
+    fn evict_irreplaceable(&self) -> Option<u64> {
         self.evict_one(|ledger| {
             let victim = ledger.next_victim_for_workloads()?;
             let digest = victim.digest();
-            tracing::warn!(%digest, "evicting pinned content, because other programs need the disk");
+            tracing::warn!(%digest, "evicting irreplaceable content, because other programs need the disk");
             Some(victim)
         })
     }

@@ -192,7 +192,7 @@ async fn content_that_is_evicted_last_goes_only_when_its_room_is_needed() {
     let fixture = fixture(1 << 20);
     let store = &fixture.store;
     let kept = put(store, 500 << 10, 0).await;
-    store.evict_last([kept].into());
+    store.set_pinned([kept].into());
     // Each fills the store to more than nine tenths.
     for seed in 1..4 {
         put(store, 500 << 10, seed).await;

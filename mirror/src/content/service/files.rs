@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darner_mirror_store::{ContentStore, RetentionTerm, StoreError};
+use darner_mirror_store::{ContentStore, ContentTtl, StoreError};
 use darner_mirror_swarm::{Peers, SwarmHandle};
 use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
@@ -57,7 +57,7 @@ struct FileServiceInner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PutOptions {
     /// The file is not evicted for this long, and then removed.
-    pub(crate) term: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
     /// The number of other nodes that must hold it.
     pub(crate) replicas: usize,
 }
@@ -88,9 +88,9 @@ pub(crate) enum PutError {
     WrongDigest(Digest),
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store holds the file, but cannot keep it for the term.
+    /// The store holds the file, but cannot keep it for the TTL.
     #[error(transparent)]
-    Term(StoreError),
+    Ttl(StoreError),
     #[error(transparent)]
     Replicas(#[from] TooFewReplicas),
 }
@@ -147,10 +147,10 @@ impl FileService {
                 error => error,
             })?;
         }
-        if let Some(time) = options.term {
-            let term = RetentionTerm::lasting(time, true);
-            let set = self.0.store.set_term(&digest, size, term);
-            set.map_err(PutError::Term)?;
+        if let Some(time) = options.ttl {
+            let ttl = ContentTtl::lasting(time, true);
+            let set = self.0.store.set_ttl(&digest, size, ttl);
+            set.map_err(PutError::Ttl)?;
         }
         Ok(replicas::replicate(&self.0, digest, size, options).await?)
     }
@@ -197,7 +197,7 @@ impl FileService {
         for host in others.take(MAX_HOLDERS_QUERIED) {
             match self.0.peers.size(host, digest).await {
                 Ok((size, ends_in)) => {
-                    self.adopt_term(digest, size, ends_in);
+                    self.adopt_ttl(digest, size, ends_in);
                     return Some(size);
                 }
                 Err(error) => {
@@ -209,10 +209,10 @@ impl FileService {
     }
 
     /// Removes the content here at the time at which its holder removes it.
-    fn adopt_term(&self, digest: &Digest, size: u64, ends_in: Option<Duration>) {
+    fn adopt_ttl(&self, digest: &Digest, size: u64, ends_in: Option<Duration>) {
         let Some(time) = ends_in else { return };
-        let term = RetentionTerm::lasting(time, false);
-        if let Err(error) = self.0.store.set_term(digest, size, term) {
+        let ttl = ContentTtl::lasting(time, false);
+        if let Err(error) = self.0.store.set_ttl(digest, size, ttl) {
             tracing::debug!(%digest, %error, "cannot limit how long content is kept");
         }
     }

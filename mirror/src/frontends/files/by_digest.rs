@@ -86,7 +86,7 @@ impl From<PutError> for FileRefusal {
             PutError::Incomplete | PutError::WrongSize | PutError::WrongDigest(_) => {
                 StatusCode::BAD_REQUEST
             }
-            PutError::Store(StoreError::Full { .. }) | PutError::Term(_) => {
+            PutError::Store(StoreError::Full { .. }) | PutError::Ttl(_) => {
                 StatusCode::INSUFFICIENT_STORAGE
             }
             PutError::Store(_) => StatusCode::INTERNAL_SERVER_ERROR,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use darner_mirror_http::BodyOutlet;
-use darner_mirror_store::MAX_TERM_SECONDS;
+use darner_mirror_store::MAX_TTL_SECONDS;
 use darner_proto::digest::Digest;
 use darner_service::settings::RouteTo;
 use http::uri::Authority;
@@ -157,7 +157,7 @@ fn options(headers: &HeaderMap) -> Result<PutOptions, FileRefusal> {
     };
     let replicas = number(REPLICAS, MAX_REPLICAS as u64)?.unwrap_or(0);
     Ok(PutOptions {
-        term: number(TTL, MAX_TERM_SECONDS)?.map(Duration::from_secs),
+        ttl: number(TTL, MAX_TTL_SECONDS)?.map(Duration::from_secs),
         replicas: usize::try_from(replicas).unwrap_or(MAX_REPLICAS),
     })
 }

@@ -68,7 +68,7 @@ pub(super) async fn follow(
     let digest = Digest::parse_key(&digest)?;
     let query = query.unwrap_or_default();
     let child = Subscriber::of(&headers);
-    let ends_in = serving.store.term(&digest).map(|term| term.left());
+    let ends_in = serving.store.ttl(&digest).map(|ttl| ttl.left());
     let Some(file) = located(&headers)?.map(Arc::new) else {
         let found = public(&serving, &digest, &query);
         let mut response = follow_or_start(&serving, &digest, child, found).await?;

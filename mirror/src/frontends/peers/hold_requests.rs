@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use darner_mirror_store::{MAX_TERM_SECONDS, OfferedBlob, RetentionTerm, StoreError};
+use darner_mirror_store::{ContentTtl, MAX_TTL_SECONDS, OfferedBlob, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use darner_proto::peer::HELD_BYTES;
@@ -42,8 +42,8 @@ pub(super) async fn hold(
         }
         Some(_) => {
             if let Some(seconds) = seconds {
-                let term = RetentionTerm::lasting(Duration::from_secs(seconds), true);
-                serving.store.set_term(&digest, size, term)?;
+                let ttl = ContentTtl::lasting(Duration::from_secs(seconds), true);
+                serving.store.set_ttl(&digest, size, ttl)?;
             }
             // A node of version 0.2.0 asks for copies of imported content in this way.
             serving
@@ -67,7 +67,7 @@ pub(super) async fn hold(
 
 fn seconds(text: &str) -> Result<u64, Invalid> {
     let seconds = text.parse().ok();
-    let seconds = seconds.filter(|seconds| (1..=MAX_TERM_SECONDS).contains(seconds));
+    let seconds = seconds.filter(|seconds| (1..=MAX_TTL_SECONDS).contains(seconds));
     seconds.ok_or_else(|| Invalid::new("seconds", "is not a number of seconds up to 100 years"))
 }
 
@@ -108,7 +108,7 @@ async fn download_progress(
 impl From<StoreError> for PieceRefusal {
     fn from(error: StoreError) -> Self {
         match error {
-            StoreError::Pinned(_) | StoreError::Full { .. } => Self::NoRoom,
+            StoreError::TtlLimit(_) | StoreError::Full { .. } => Self::NoRoom,
             _ => Self::Unreadable,
         }
     }

@@ -9,7 +9,7 @@ use darner_proto::imports::holders::UploadId;
 
 use super::{Ledger, footprint};
 use crate::imports::{ListedBlob, ListedBlobs};
-use crate::retention::RetentionTerms;
+use crate::retention::TtlTable;
 
 /// Runs of `darner import` whose content a store protects at the same time.
 const MAX_UPLOADS: usize = 64;
@@ -27,7 +27,7 @@ pub(crate) enum BlobRank {
 /// Claims do not depend on whether the content is held.
 #[derive(Debug, Default)]
 pub(super) struct BlobClaims {
-    terms: RetentionTerms,
+    ttls: TtlTable,
     preferred: HashSet<Digest>,
     listed: ListedBlobs,
     /// The listed blobs of which this node has one of the cluster's counted copies.
@@ -44,7 +44,7 @@ struct UploadLease {
 impl BlobClaims {
     pub(super) fn rank(&self, digest: &Digest) -> BlobRank {
         let is_uploaded = || self.uploads.values().any(|it| it.blobs.contains(digest));
-        if self.is_counted(digest) || self.terms.is_pinned(digest) || is_uploaded() {
+        if self.is_counted(digest) || self.ttls.is_protected(digest) || is_uploaded() {
             BlobRank::Irreplaceable
         } else if self.preferred.contains(digest) {
             BlobRank::Preferred
@@ -95,40 +95,40 @@ impl Ledger {
         self.rerank(&changed);
     }
 
-    // Files with a term.
+    // Files with a TTL.
 
-    pub(crate) fn terms(&self) -> &RetentionTerms {
-        &self.claims.terms
+    pub(crate) fn ttls(&self) -> &TtlTable {
+        &self.claims.ttls
     }
 
-    pub(crate) fn load_terms(&mut self, terms: RetentionTerms) {
-        let pinned = Vec::from_iter(terms.pinned().copied());
-        self.claims.terms = terms;
-        self.rerank(&pinned);
+    pub(crate) fn load_ttls(&mut self, ttls: TtlTable) {
+        let protected = Vec::from_iter(ttls.protected().copied());
+        self.claims.ttls = ttls;
+        self.rerank(&protected);
     }
 
-    pub(crate) fn change_term<T>(
+    pub(crate) fn change_ttl<T>(
         &mut self,
         digest: &Digest,
-        change: impl FnOnce(&mut RetentionTerms) -> T,
+        change: impl FnOnce(&mut TtlTable) -> T,
     ) -> T {
-        let changed = change(&mut self.claims.terms);
+        let changed = change(&mut self.claims.ttls);
         self.rerank([digest]);
         changed
     }
 
-    pub(crate) fn pinned_bytes(&self) -> u64 {
-        self.terms().pinned().map(|it| self.room_of(it)).sum()
+    pub(crate) fn protected_bytes(&self) -> u64 {
+        self.ttls().protected().map(|it| self.room_of(it)).sum()
     }
 
-    /// Whether `digest` with `size` bytes can be pinned, if pins may take `limit` bytes.
-    pub(crate) fn may_pin(&self, digest: &Digest, size: u64, limit: u64) -> bool {
-        let more = if self.terms().is_pinned(digest) && self.size_of(digest).is_some() {
+    /// Whether `digest` with `size` bytes can be protected, if protected content may take `limit` bytes.
+    pub(crate) fn may_protect(&self, digest: &Digest, size: u64, limit: u64) -> bool {
+        let more = if self.ttls().is_protected(digest) && self.size_of(digest).is_some() {
             0
         } else {
             footprint(size)
         };
-        self.pinned_bytes() + more <= limit
+        self.protected_bytes() + more <= limit
     }
 
     // Imports.

@@ -90,18 +90,18 @@ async fn many_uses_of_one_store_do_not_make_its_content_look_newer() {
 }
 
 #[tokio::test]
-async fn downloads_and_pins_of_one_store_limit_the_other() {
+async fn downloads_and_ttls_of_one_store_limit_the_other() {
     let directory = tempfile::tempdir().unwrap();
     let stores = two_stores(directory.path(), 10, None);
     let (public, private) = (&stores.public, &stores.private);
-    let term = RetentionTerm::lasting(Duration::from_secs(600), true);
+    let ttl = ContentTtl::lasting(Duration::from_secs(600), true);
     let held = [
         put(public, 4 * PIECE, 1).await,
         put(private, 2 * PIECE, 2).await,
     ];
-    public.set_term(&held[0], 4 * PIECE, term).unwrap();
-    let beyond_half = private.set_term(&held[1], 2 * PIECE, term);
-    assert!(matches!(beyond_half, Err(StoreError::Pinned(_))));
+    public.set_ttl(&held[0], 4 * PIECE, ttl).unwrap();
+    let beyond_half = private.set_ttl(&held[1], 2 * PIECE, ttl);
+    assert!(matches!(beyond_half, Err(StoreError::TtlLimit(_))));
     let _running = public
         .begin(&Digest::sha256(b"a"), 3 * PIECE)
         .await

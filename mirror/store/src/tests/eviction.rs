@@ -169,8 +169,8 @@ async fn stores_on_one_disk_are_evicted_in_one_order() {
     for (seed, store) in (0..).zip([public, private, public, private]) {
         held.push((store, put(store, PIECE, seed).await));
     }
-    let term = RetentionTerm::lasting(std::time::Duration::from_secs(600), true);
-    public.set_term(&held[0].1, PIECE, term).unwrap();
+    let ttl = ContentTtl::lasting(std::time::Duration::from_secs(600), true);
+    public.set_ttl(&held[0].1, PIECE, ttl).unwrap();
     let sample = Sample::new(2 * PIECE, 9);
     let running = private.begin(&sample.digest, sample.size()).await.unwrap();
     let corrupt = path.join("quarantine/corrupt");

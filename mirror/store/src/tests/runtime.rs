@@ -29,14 +29,14 @@ async fn runtime_file_takes_no_space_and_is_not_evicted() {
 }
 
 #[tokio::test]
-async fn pinned_or_differently_sized_content_keeps_its_copy() {
+async fn protected_or_differently_sized_content_keeps_its_copy() {
     let fixture = fixture(4 * MIB);
     let store = &fixture.store;
     let digest = put(store, MIB, 1).await;
     let other = outside(&fixture, b"short");
     assert_eq!(store.take_from_runtime(&digest, &other).unwrap(), Corrupt);
-    let term = RetentionTerm::lasting(std::time::Duration::from_secs(60), true);
-    store.set_term(&digest, MIB, term).unwrap();
+    let ttl = ContentTtl::lasting(std::time::Duration::from_secs(60), true);
+    store.set_ttl(&digest, MIB, ttl).unwrap();
     let file = outside(&fixture, &bytes(MIB, 1));
     assert_eq!(store.take_from_runtime(&digest, &file).unwrap(), Busy);
     assert!(fixture.blob(&digest).exists());

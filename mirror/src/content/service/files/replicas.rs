@@ -54,7 +54,7 @@ pub(super) async fn replicate(
     let others: Vec<_> = owners.iter().filter(|host| host.id != *me).collect();
     let (candidates, wanted) = (others.len(), options.replicas);
     let hold = |host| async move {
-        let held = replicate_to(&files.peers, host, &digest, size, options.term).await;
+        let held = replicate_to(&files.peers, host, &digest, size, options.ttl).await;
         held.map_err(|lost| {
             tracing::warn!(%digest, host = %host.id, %lost, "cannot replicate a file to another node");
             format!("; {}: {lost}", host.id)
@@ -106,11 +106,11 @@ pub(in crate::content) async fn replicate_to(
     host: &Host,
     digest: &Digest,
     size: u64,
-    term: Option<Duration>,
+    ttl: Option<Duration>,
 ) -> Result<(), ReplicaError> {
     let (mut held_so_far, mut progressed_at) = (0, Instant::now());
     loop {
-        match peers.hold(host, digest, size, term).await {
+        match peers.hold(host, digest, size, ttl).await {
             Ok(held) if held >= size => return Ok(()),
             Ok(held) if held > held_so_far => (held_so_far, progressed_at) = (held, Instant::now()),
             // It may be busy, or have restarted the download.
