@@ -19,7 +19,7 @@ use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
 use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
-use super::parent::{FetchError, MinThroughputGuard, ParentClient, failure_of};
+use super::parent::{MinThroughputGuard, ParentClient, PieceFetchError, failure_of};
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, source_of};
 
@@ -133,8 +133,8 @@ pub(super) async fn fetch(
 ) {
     let end = match run_of_pieces(&context, request, &parent, &want, priority).await {
         Ok(()) => RequestEnd::Done,
-        Err(FetchError::Peer(PeerError::Busy { again })) => RequestEnd::Busy { again },
-        Err(FetchError::Store) => return context.stop(DownloadFailure::Store).await,
+        Err(PieceFetchError::Peer(PeerError::Busy { again })) => RequestEnd::Busy { again },
+        Err(PieceFetchError::Store) => return context.stop(DownloadFailure::Store).await,
         Err(error) => {
             let kind = error.kind();
             context.metrics.piece_failed(kind);
@@ -154,7 +154,7 @@ async fn run_of_pieces(
     parent: &Host,
     want: &[(u32, Arc<PieceRun>)],
     priority: Priority,
-) -> Result<(), FetchError> {
+) -> Result<(), PieceFetchError> {
     let body = client(context, parent)
         .pieces(&ranges_of(want), priority)
         .await?;
@@ -176,13 +176,13 @@ async fn receive_pieces(
     pieces: Range<u32>,
     want: &[(u32, Arc<PieceRun>)],
     from: ByteSource,
-) -> Result<(), FetchError> {
+) -> Result<(), PieceFetchError> {
     let expected_runs: BTreeMap<_, _> = want.iter().cloned().collect();
     if !pieces
         .clone()
         .all(|index| expected_runs.contains_key(&index))
     {
-        return Err(FetchError::WrongLength);
+        return Err(PieceFetchError::WrongLength);
     }
     let write_queue = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
         let run = expected_runs
@@ -212,12 +212,12 @@ impl IncomingPieces<'_> {
         &mut self,
         pieces: Range<u32>,
         write_queue: &PieceWriteQueue,
-    ) -> Result<(), FetchError> {
+    ) -> Result<(), PieceFetchError> {
         for index in pieces {
             let bytes = self.context.shared.geometry.bytes_of(index);
             let length = usize::try_from(bytes.end - bytes.start);
             let piece = self
-                .take(length.map_err(|_| FetchError::WrongLength)?)
+                .take(length.map_err(|_| PieceFetchError::WrongLength)?)
                 .await?;
             TraceParent::current().count("darner.bytes", piece.len() as u64);
             if !write_queue.take(index, piece).await {
@@ -228,7 +228,7 @@ impl IncomingPieces<'_> {
     }
 
     /// The next `length` bytes. Fails if the parent is too slow.
-    async fn take(&mut self, length: usize) -> Result<Bytes, FetchError> {
+    async fn take(&mut self, length: usize) -> Result<Bytes, PieceFetchError> {
         let context = self.context;
         let mut piece = context.buffer(length).await;
         let (mut reported, mut reported_at) = (0, Instant::now());

@@ -60,7 +60,7 @@ impl ParentClient<'_> {
         self,
         wanted: &[Range<u32>],
         priority: Priority,
-    ) -> Result<PieceBody, FetchError> {
+    ) -> Result<PieceBody, PieceFetchError> {
         let body = self
             .peers
             .pieces(self.parent, self.task, wanted, priority)
@@ -70,13 +70,13 @@ impl ParentClient<'_> {
         if (body.size, body.left()) == (self.geometry.size(), bytes.end - bytes.start) {
             Ok(body)
         } else {
-            Err(FetchError::WrongLength)
+            Err(PieceFetchError::WrongLength)
         }
     }
 }
 
 #[derive(Debug)]
-pub(super) enum FetchError {
+pub(super) enum PieceFetchError {
     Peer(PeerError),
     WrongBytes,
     WrongLength,
@@ -84,7 +84,7 @@ pub(super) enum FetchError {
     Store,
 }
 
-impl FetchError {
+impl PieceFetchError {
     pub(super) fn kind(&self) -> FailureKind {
         match self {
             Self::Peer(error) => failure_of(error),
@@ -96,7 +96,7 @@ impl FetchError {
     }
 }
 
-impl From<PieceWriteError> for FetchError {
+impl From<PieceWriteError> for PieceFetchError {
     fn from(write_error: PieceWriteError) -> Self {
         match write_error {
             PieceWriteError::WrongBytes => Self::WrongBytes,
@@ -105,7 +105,7 @@ impl From<PieceWriteError> for FetchError {
     }
 }
 
-impl From<PeerError> for FetchError {
+impl From<PeerError> for PieceFetchError {
     fn from(error: PeerError) -> Self {
         Self::Peer(error)
     }
@@ -145,11 +145,11 @@ impl MinThroughputGuard {
         body: &mut PieceBody,
         room: impl BufMut,
         limits: impl FnOnce(u64) -> Limits,
-    ) -> Result<(), FetchError> {
+    ) -> Result<(), PieceFetchError> {
         let read = timeout_at(self.deadline, body.read(room)).await;
-        let read = read.map_err(|_| FetchError::Slow)??;
+        let read = read.map_err(|_| PieceFetchError::Slow)??;
         if read == 0 {
-            return Err(FetchError::WrongLength);
+            return Err(PieceFetchError::WrongLength);
         }
         self.in_window += read;
         if self.in_window >= MIN_BYTES {

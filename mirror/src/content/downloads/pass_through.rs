@@ -31,10 +31,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::parent::{AvailabilityStream, FetchError, MinThroughputGuard, ParentClient};
+use super::parent::{AvailabilityStream, MinThroughputGuard, ParentClient, PieceFetchError};
 use super::{DownloadScope, Downloads, ServedFrom, source_of};
 use crate::content::pulls::{Bottleneck, MeteredDownload};
-pub(crate) use watch::ClusterWatch;
+pub(crate) use watch::PassThroughWatch;
 
 /// Concurrent pass-through transfers; more are queued. Each holds a few pieces in memory while its client reads
 /// them.
@@ -70,7 +70,7 @@ pub(crate) enum PassThroughSources {
 pub(crate) struct PeerPassThrough {
     downloads: Downloads,
     meter: MeteredDownload,
-    watch: ClusterWatch,
+    watch: PassThroughWatch,
     scope: DownloadScope,
     peers: Peers,
     task: TaskId,
@@ -87,7 +87,7 @@ pub(crate) struct PeerPassThrough {
     hosts: VecDeque<Arc<Host>>,
     offer: Option<PassThroughOffer>,
     /// The requests to the first host, by the index of the piece.
-    requested: VecDeque<(u32, AbortOnDropHandle<Result<Bytes, FetchError>>)>,
+    requested: VecDeque<(u32, AbortOnDropHandle<Result<Bytes, PieceFetchError>>)>,
     /// The signed runs that `trusted_hashes` are from.
     pub(crate) runs: Vec<PieceRun>,
     _permit: Option<OwnedSemaphorePermit>,
@@ -108,7 +108,7 @@ impl Downloads {
         (digest, size): (&Digest, u64),
         (origin, sources): (&ContentOrigin, PassThroughSources),
         bytes: Range<u64>,
-        watch: ClusterWatch,
+        watch: PassThroughWatch,
     ) -> PeerPassThrough {
         let swarm = &self.parts().swarm;
         let task = scope.task(digest);
@@ -265,7 +265,11 @@ impl PeerPassThrough {
     }
 
     /// The first of `pieces`. Later ones are requested too, as far as the host has them.
-    async fn piece(&mut self, host: &Arc<Host>, pieces: Range<u32>) -> Result<Bytes, FetchError> {
+    async fn piece(
+        &mut self,
+        host: &Arc<Host>,
+        pieces: Range<u32>,
+    ) -> Result<Bytes, PieceFetchError> {
         if self
             .requested
             .front()
@@ -289,8 +293,8 @@ impl PeerPassThrough {
             }
         }
         self.meter.set_activity(DownloadActivity::Fetching);
-        let (_, first) = self.requested.pop_front().ok_or(FetchError::Slow)?;
-        first.await.unwrap_or(Err(FetchError::Slow))
+        let (_, first) = self.requested.pop_front().ok_or(PieceFetchError::Slow)?;
+        first.await.unwrap_or(Err(PieceFetchError::Slow))
     }
 
     /// A task of its own reads the piece, so that the host's upload slot is not held up by this node's client.
@@ -311,7 +315,7 @@ impl PeerPassThrough {
             };
             let mut body = request_piece(client, index, &watch).await?;
             meter.set_parent_throttled(body.is_throttled);
-            let length = usize::try_from(body.left()).map_err(|_| FetchError::WrongLength)?;
+            let length = usize::try_from(body.left()).map_err(|_| PieceFetchError::WrongLength)?;
             let bandwidth = &downloads.parts().bandwidth;
             // Not a pooled buffer: a slow client would withhold it from downloads.
             let mut piece = BytesMut::with_capacity(length);
@@ -331,7 +335,7 @@ impl PeerPassThrough {
             if piece_map::hash(&piece) == hash {
                 Ok(piece.freeze())
             } else {
-                Err(FetchError::WrongBytes)
+                Err(PieceFetchError::WrongBytes)
             }
         });
         self.requested
@@ -339,7 +343,7 @@ impl PeerPassThrough {
     }
 
     /// Waits until the host has the piece, and returns its trusted hash.
-    async fn offered(&mut self, host: &Host, index: u32) -> Result<PieceHash, FetchError> {
+    async fn offered(&mut self, host: &Host, index: u32) -> Result<PieceHash, PieceFetchError> {
         let mut offer = match self.offer.take() {
             Some(offer) => offer,
             None => PassThroughOffer {
@@ -374,7 +378,7 @@ impl PeerPassThrough {
             let is_idle =
                 self.hosts.len() > 1 && progressed_at.elapsed() > timeouts::OWNER_PROGRESS;
             if is_idle || (frame.reader.found_unavailable && frame.received_bytes == 0) {
-                return Err(FetchError::Slow);
+                return Err(PieceFetchError::Slow);
             }
             offer.received_bytes = frame.received_bytes;
             for range in frame.available {
@@ -417,12 +421,14 @@ impl PeerPassThrough {
 async fn request_piece(
     client: ParentClient<'_>,
     index: u32,
-    watch: &ClusterWatch,
-) -> Result<PieceBody, FetchError> {
+    watch: &PassThroughWatch,
+) -> Result<PieceBody, PieceFetchError> {
     let started_at = Instant::now();
     loop {
         match client.pieces(&[index..index + 1], Priority::Awaited).await {
-            Err(FetchError::Peer(PeerError::Busy { again })) if started_at.elapsed() < MAX_BUSY => {
+            Err(PieceFetchError::Peer(PeerError::Busy { again }))
+                if started_at.elapsed() < MAX_BUSY =>
+            {
                 watch.note(ClusterWait::parent_is_busy);
                 sleep(again.unwrap_or_default().max(BUSY_PAUSE)).await;
             }

@@ -19,7 +19,9 @@ use darner_proto::pulls::ByteSource;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 
 use crate::content::downloads::follower::HELD_BACK;
-use crate::content::downloads::pass_through::{ClusterWatch, PassThroughSources, PeerPassThrough};
+use crate::content::downloads::pass_through::{
+    PassThroughSources, PassThroughWatch, PeerPassThrough,
+};
 use crate::content::downloads::{DownloadScope, Downloads, ServedFrom, read};
 use crate::content::pulls::MeteredDownload;
 
@@ -34,7 +36,7 @@ pub(super) struct PassThroughStream {
     ranges: std::vec::IntoIter<Range<u64>>,
     /// The rest of the current range.
     left: Range<u64>,
-    watch: ClusterWatch,
+    watch: PassThroughWatch,
     peers: Option<PeerPassThrough>,
     /// Upstream's response for the current range.
     body: Option<BoxStream<'static, io::Result<Bytes>>>,
@@ -65,7 +67,7 @@ impl PassThroughStream {
             size,
             ranges: ranges.into_iter(),
             left: 0..0,
-            watch: ClusterWatch::new(downloads, origin, digest, size),
+            watch: PassThroughWatch::new(downloads, origin, digest, size),
             peers: None,
             body: None,
         }

@@ -24,7 +24,7 @@ const NODE: WaitingNode = WaitingNode {
 
 /// Clones share the evidence.
 #[derive(Debug, Clone)]
-pub(crate) struct ClusterWatch(Arc<WatchedTransfer>);
+pub(crate) struct PassThroughWatch(Arc<WatchedTransfer>);
 
 #[derive(Debug)]
 struct WatchedTransfer {
@@ -36,7 +36,7 @@ struct WatchedTransfer {
     wait: Mutex<ClusterWait>,
 }
 
-impl ClusterWatch {
+impl PassThroughWatch {
     pub(crate) fn new(
         downloads: &Downloads,
         origin: &ContentOrigin,
