@@ -102,7 +102,7 @@ impl UploadQueue {
         upload_queue
     }
 
-    /// Waits for a slot and one of the pieces in `want`, in the way that `wait` says.
+    /// Waits for a slot and one of the pieces in `want`.
     pub(super) async fn ask(
         &self,
         child: UploadChildId,

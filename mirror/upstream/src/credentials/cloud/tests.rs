@@ -402,7 +402,7 @@ async fn a_failure_names_its_step_without_a_secret_and_is_not_repeated_at_once()
     }
 }
 
-/// A server that answers `failure` to its request of number `at`, and else follows `script`.
+/// A server that answers `status` and `body` to its request of number `at`, and else follows `script`.
 fn failing_once(
     script: fn(&MockRequest) -> MockResponse,
     at: usize,
