@@ -21,7 +21,7 @@ use crate::content::downloads::ServedFrom;
 use crate::content::names::{digest_of, links};
 use crate::content::service::ManifestBytes;
 
-/// A relayed manifest is in memory already, and only a bandwidth limit delays it.
+/// A forwarded manifest is in memory already, and only a bandwidth limit delays it.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl AccessChecker {
@@ -30,8 +30,7 @@ impl AccessChecker {
         upstream: &Upstream,
         request: AccessRequest,
     ) -> OwnAnswer {
-        // The hub's manifests are made on this node, with the same checks for both methods.
-        let method = if request.is_head || upstream.is_hub() {
+        let method = if request.is_head || upstream.head_proves_access() {
             Method::HEAD
         } else {
             Method::GET
@@ -48,7 +47,7 @@ impl AccessChecker {
     ) -> Result<Box<GrantedContent>, OwnAnswer> {
         let (requested_ms, is_get) = (now_ms(), method == Method::GET);
         let response = upstream
-            .relay(request.to_relay(method, &request.target))
+            .forward(request.to_forwarded(method, &request.target))
             .await;
         let response = self.successful(&request, response, requested_ms).await?;
         let known =
@@ -110,7 +109,7 @@ impl AccessChecker {
             ServedFrom::Upstream
         };
         let bytes = held.or(granted.manifest).unwrap_or_default();
-        if !upstream.is_hub() {
+        if !upstream.head_proves_access() {
             for (digest, link) in links(&bytes) {
                 self.listed
                     .insert((repository.clone(), digest), link.size)
@@ -169,7 +168,7 @@ impl AccessChecker {
         self.record_grant(
             request,
             digest,
-            manifest.is_some() || upstream.is_hub(),
+            manifest.is_some() || upstream.head_proves_access(),
             requested_ms,
         );
         // The digest of a signed manifest of Docker's schema 1 is not that of its bytes.
