@@ -6,7 +6,17 @@ use super::Reading;
 
 const LEVELS: &str = "the levels are off, error, warn, info, debug and trace";
 /// The crates that log, without `darner_`.
-const CRATES: [&str; 4] = ["mirror", "scheduler", "manager", "service"];
+const CRATES: [&str; 9] = [
+    "mirror",
+    "mirror_exchange",
+    "mirror_http",
+    "mirror_store",
+    "mirror_swarm",
+    "mirror_upstream",
+    "scheduler",
+    "manager",
+    "service",
+];
 
 /// Parses a filter such as `info,darner_mirror=debug` into the library's syntax.
 ///

@@ -110,6 +110,7 @@ fn no_mistake_in_a_filter_turns_the_log_off() {
             "info,darner_mirror::content=debug",
             "",
         ),
+        ("mirror_store=debug", "darner_mirror_store=debug", ""),
         ("verbose", "info,verbose", "the levels are"),
         ("level=debug", "info,level=debug", "write a level"),
         (
