@@ -328,7 +328,7 @@ fn cold(servers: &Servers, report: &mut Report) -> Result<()> {
         cpu.push((servers.mirror.processor_time()? - before).as_secs_f64() / size);
         let registry = Target::file(servers.registry.address, &blob.path());
         servers.warm_memory(blob.size)?;
-        let used = floor::relay(&registry, blob, &servers.directory.join("floor"))?;
+        let used = floor::forward(&registry, blob, &servers.directory.join("floor"))?;
         floor.push(used.as_secs_f64() / size);
     }
     pulls.report(report, "cold pull through one mirror");
@@ -435,7 +435,7 @@ fn from_parents(
         busy.push(pulled.busy);
         let seed = Target::pieces(servers.seed_pieces, blob).secured(&servers.member()?);
         servers.warm_memory(blob.size)?;
-        let used = floor::relay(&seed, blob, &servers.directory.join("floor"))?;
+        let used = floor::forward(&seed, blob, &servers.directory.join("floor"))?;
         floor.push(used.as_secs_f64() / size);
     }
     let name = format!("receive from {from} under TLS, verify, store, serve once");

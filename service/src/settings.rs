@@ -497,9 +497,9 @@ pub struct StoreSettings {
     /// Separate disk space for private content, which leaves all of `capacity` to public content; `0` stores no private
     /// content. Default: none.
     pub private_capacity: Option<u64>,
-    /// Percent of the disk to keep free for other programs. The stores evict everything for it, pinned content last.
+    /// Percent of the disk to keep free for other programs. The stores evict everything for it, imports and files with a TTL last.
     /// Default: 20 on a disk of the kubelet or of `runtime_content`, and for a mirror in a pod; elsewhere about 5, and
-    /// pinned content stays. Imported images may take 4.5 points of it.
+    /// imports and files with a TTL stay. Imported images may take 4.5 points of it.
     pub keep_free: Option<u32>,
     /// How often all content is read again and compared with its digest. Corrupt content is quarantined and
     /// fetched again. `"0s"` turns this off. Default: `"7days"`.

@@ -23,7 +23,7 @@ const PIECE: usize = Geometry::of(COLD_SIZE).piece_length() as usize;
 const REQUEST: usize = 4 << 20;
 
 /// Downloads, verifies, stores and sends a blob. Returns the CPU time that this thread used.
-pub(crate) fn relay(from: &Target, blob: &Blob, path: &Path) -> Result<Duration> {
+pub(crate) fn forward(from: &Target, blob: &Blob, path: &Path) -> Result<Duration> {
     let mut stream = from.connect()?;
     let file = File::create(path)?;
     rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, blob.size)?;

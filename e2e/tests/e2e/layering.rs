@@ -266,11 +266,11 @@ fn the_scanner_finds_crate_paths_and_library_names() {
     assert!(names("let x: axum::Body;", "axum"));
     assert!(!names("// axum::Body\nuse axum_extra::X;", "axum"));
     assert!(is_in(
-        Path::new("mirror/store/src/index.rs"),
+        Path::new("mirror/src/content/names/check.rs"),
         "content::names"
     ));
     assert!(is_in(
-        Path::new("mirror/store/src/lib.rs"),
+        Path::new("mirror/src/content/names.rs"),
         "content::names"
     ));
     assert!(!is_in(

@@ -10,16 +10,8 @@ use std::path::Path;
 use super::{files_below, pages, workspace};
 
 const FOREIGN: &str = "cli/tests/cli/docs/foreign.txt";
-const CRATES: [&str; 8] = [
-    "cli",
-    "cli/setup",
-    "cli/simulator",
-    "manager",
-    "mirror",
-    "proto",
-    "scheduler",
-    "service",
-];
+/// The folders with the crates of the product.
+const PRODUCT: [&str; 6] = ["cli", "manager", "mirror", "proto", "scheduler", "service"];
 
 /// Code without comments and tests, which may repeat an outdated message, and with continued strings joined.
 fn shipped_code(file: &str) -> String {
@@ -32,9 +24,9 @@ fn shipped_code(file: &str) -> String {
 fn source() -> String {
     let is_shipped = |path: &Path| {
         let path = path.strip_prefix(workspace()).unwrap().to_str().unwrap();
-        path.ends_with(".rs") && !path.contains("/tests")
+        path.ends_with(".rs") && path.contains("/src/") && !path.contains("/tests")
     };
-    let directories = CRATES.iter().map(|name| workspace().join(name).join("src"));
+    let directories = PRODUCT.iter().map(|name| workspace().join(name));
     directories
         .flat_map(files_below)
         .filter(|path| is_shipped(path))
