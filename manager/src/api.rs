@@ -14,6 +14,7 @@ use axum::http::{HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{Router, middleware};
+use darner_api::users::UserRole;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 
@@ -34,7 +35,6 @@ use crate::oidc::OidcLogin;
 use crate::pulls::PullHistory;
 use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
-use crate::users::UserRole;
 use crate::users::password::PasswordHasher;
 use crate::users::throttle::Throttle;
 

@@ -11,9 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_api::clusters::{ClusterSettings, NodeRules, StoredCluster};
+use darner_api::name::Name;
 use darner_proto::invalid::Invalid;
 use darner_service::shutdown::ProcessShutdown;
-use serde::Serialize;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
@@ -23,7 +24,7 @@ use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::members::Members;
 use crate::users::accounts::decode;
-use crate::users::{Name, audit};
+use crate::users::audit;
 
 pub mod assignment;
 mod destinations;
@@ -35,7 +36,6 @@ mod tests;
 
 use assignment::{ClusterSet, CompiledCluster, DEFAULT};
 use passwords::RegistryPasswords;
-use settings::{ClusterSettings, NodeRules};
 
 /// Interval between reads for other managers' changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -54,25 +54,6 @@ pub struct Clusters {
     database: ManagerDatabase,
     members: Members,
     seal: Option<Arc<Seal>>,
-}
-
-/// A cluster as stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Kept))]
-pub struct StoredCluster {
-    /// Its name.
-    pub name: String,
-    /// Its settings.
-    #[serde(flatten)]
-    pub settings: ClusterSettings,
-    /// The actor that created it.
-    pub by: String,
-    /// Counts changes; it is the `ETag`.
-    #[serde(skip)]
-    pub version: i64,
-    /// Its passwords, encrypted.
-    #[serde(skip)]
-    passwords: String,
 }
 
 #[derive(Debug, thiserror::Error)]

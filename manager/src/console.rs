@@ -14,10 +14,10 @@ use axum::http::{Method, header};
 use axum::response::IntoResponse;
 use axum::routing::{self, MethodRouter};
 use axum::{Router, middleware};
+use darner_api::users::UserRole;
 
 use crate::api::Api;
 use crate::api::access::AccessRequirement;
-use crate::users::UserRole;
 
 mod account;
 mod audit;

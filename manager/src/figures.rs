@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_api::pulls::totals::TrafficSums;
 use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
 use darner_proto::id::{HostId, Role};
 use darner_proto::pattern::RegistryPattern;
@@ -21,7 +22,6 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::members::Members;
 use crate::membership::{MAX_MIRRORS, MemberKey};
-use crate::pulls::totals::TrafficSums;
 use crate::users::now;
 
 pub mod history;

@@ -9,11 +9,13 @@
 
 use std::sync::Arc;
 
+use darner_api::name::Name;
+use darner_api::triggers::{Hook, WebhookSettings};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{RegistryName, RepositoryName};
 use darner_proto::pattern::is_like;
 use http::HeaderMap;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
@@ -21,11 +23,8 @@ use sqlx::any::AnyRow;
 use crate::authority::seal::{Seal, SealError};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
-use crate::jobs::plan::JobPlan;
-use crate::jobs::unpack::{PullPodSettings, audit_detail};
-use crate::jobs::{IdempotencyKey, JobError, Jobs, MAX_IMAGES, Requester};
+use crate::jobs::{IdempotencyKey, JobError, JobRequest, Jobs, MAX_IMAGES, Requester};
 use crate::random;
-use crate::users::Name;
 use crate::users::accounts::decode;
 
 pub mod push;
@@ -33,7 +32,7 @@ mod secret;
 #[cfg(test)]
 mod tests;
 
-use push::{Push, RegistryKind};
+use push::Push;
 use secret::StoredSecret;
 
 const TABLE: NamedTable = NamedTable {
@@ -54,56 +53,6 @@ pub struct Hooks {
     database: ManagerDatabase,
     jobs: Jobs,
     seal: Option<Arc<Seal>>,
-}
-
-/// The settings of a webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Wiring))]
-pub struct WebhookSettings {
-    /// The kind of registry that sends notifications.
-    pub kind: RegistryKind,
-    /// The registry's name as nodes use it; its name in notifications is ignored.
-    pub registry: String,
-    /// Repositories: a name, `team/*` for all below, or `*` for all.
-    #[cfg_attr(test, schema(min_items = 1, max_items = 256))]
-    pub repositories: Vec<String>,
-    /// The platform to pick from an index; without it each node's own.
-    #[serde(default)]
-    pub platform: Option<String>,
-    /// The target nodes, as for a job.
-    pub to: String,
-    /// Mirrors that load at the same time; by default 64.
-    #[cfg_attr(test, schema(minimum = 1, maximum = 1000))]
-    #[serde(default)]
-    pub at_once: Option<u32>,
-    /// Bytes per second that each node downloads for it; by default unlimited.
-    #[cfg_attr(test, schema(minimum = 1048576))]
-    #[serde(default)]
-    #[serde(deserialize_with = "darner_service::values::json::rate")]
-    pub bytes_per_second: Option<u64>,
-    /// After the download, each node's container runtime pulls the images, so that containers start at once.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unpack: bool,
-    /// With `unpack` on Kubernetes: the pods that make kubelets pull.
-    #[serde(default, skip_serializing_if = "PullPodSettings::is_default")]
-    pub pod: PullPodSettings,
-}
-
-/// A webhook.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct Hook {
-    /// Its name, the last part of the path that the registry calls.
-    pub name: String,
-    /// Its settings.
-    #[serde(flatten)]
-    pub settings: WebhookSettings,
-    /// The actor that created it.
-    pub by: String,
-    /// Counts changes; it is the `ETag`.
-    #[serde(skip)]
-    pub version: i64,
 }
 
 /// The result of a notification.
@@ -134,51 +83,39 @@ pub enum HookError {
     Seal(#[source] SealError),
 }
 
-impl WebhookSettings {
-    /// Validates the settings.
-    ///
-    /// # Errors
-    /// A setting is invalid.
-    pub fn check(&self) -> Result<(), Invalid> {
-        self.registry.parse::<RegistryName>()?;
-        if self.repositories.is_empty() || self.repositories.len() > MAX_REPOSITORIES {
-            let why = format!("are not 1 to {MAX_REPOSITORIES}");
+/// Validates the settings.
+///
+/// # Errors
+/// A setting is invalid.
+pub fn check_webhook(settings: &WebhookSettings) -> Result<(), Invalid> {
+    settings.registry.parse::<RegistryName>()?;
+    if settings.repositories.is_empty() || settings.repositories.len() > MAX_REPOSITORIES {
+        let why = format!("are not 1 to {MAX_REPOSITORIES}");
+        return Err(Invalid::new("repositories", why));
+    }
+    for pattern in &settings.repositories {
+        let name = pattern.strip_suffix("/*").unwrap_or(pattern);
+        if pattern != "*" && name.parse::<RepositoryName>().is_err() {
+            let why = format!("{pattern:?} is no repository, and neither team/* nor *");
             return Err(Invalid::new("repositories", why));
         }
-        for pattern in &self.repositories {
-            let name = pattern.strip_suffix("/*").unwrap_or(pattern);
-            if pattern != "*" && name.parse::<RepositoryName>().is_err() {
-                let why = format!("{pattern:?} is no repository, and neither team/* nor *");
-                return Err(Invalid::new("repositories", why));
-            }
-        }
-        let any = format!("{}/a:b", self.registry);
-        self.plan(vec![any]).request().map(drop)
     }
+    let any = format!("{}/a:b", settings.registry);
+    JobRequest::of(&settings.plan(vec![any])).map(drop)
+}
 
-    /// A pattern may begin with the registry, as the names of images do.
-    fn is_for(&self, repository: &str) -> bool {
-        let full = format!("{}/{repository}", self.registry.to_ascii_lowercase());
-        let mut patterns = self.repositories.iter();
-        patterns.any(|pattern| is_like(pattern, repository) || is_like(pattern, &full))
-    }
+/// A pattern may begin with the registry, as the names of images do.
+fn is_for(settings: &WebhookSettings, repository: &str) -> bool {
+    let full = format!("{}/{repository}", settings.registry.to_ascii_lowercase());
+    let mut patterns = settings.repositories.iter();
+    patterns.any(|pattern| is_like(pattern, repository) || is_like(pattern, &full))
+}
 
-    fn plan(&self, images: Vec<String>) -> JobPlan {
-        JobPlan {
-            images,
-            files: Vec::new(),
-            platform: self.platform.clone(),
-            to: self.to.clone(),
-            at_once: self.at_once,
-            bytes_per_second: self.bytes_per_second,
-            unpack: self.unpack,
-            pod: self.pod.clone(),
-        }
-    }
-
-    fn image(&self, push: &Push) -> String {
-        format!("{}/{}{}", self.registry, push.repository, push.reference)
-    }
+fn pushed_image(settings: &WebhookSettings, push: &Push) -> String {
+    format!(
+        "{}/{}{}",
+        settings.registry, push.repository, push.reference
+    )
 }
 
 impl Hooks {
@@ -295,16 +232,16 @@ impl Hooks {
         if !stored_secret.authenticates(settings.kind, headers, body) {
             return Err(HookError::Unauthenticated);
         }
-        let pushes = settings.kind.pushes(body)?;
+        let pushes = push::parse_pushes(settings.kind, body)?;
         let all = pushes.len();
         let wanted = pushes
             .iter()
-            .filter(|push| settings.is_for(&push.repository));
-        let images: Vec<_> = wanted.map(|push| settings.image(push)).collect();
+            .filter(|push| is_for(settings, &push.repository));
+        let images: Vec<_> = wanted.map(|push| pushed_image(settings, push)).collect();
         let received = random::hex(&Sha256::digest(body));
         let mut jobs = Vec::new();
         for (part, images) in (0..).zip(images.chunks(MAX_IMAGES)) {
-            let wanted = settings.plan(images.to_vec()).request()?;
+            let wanted = JobRequest::of(&settings.plan(images.to_vec()))?;
             let request = IdempotencyKey::of("webhook", &format!("{name} {received}"), part);
             let by = Requester {
                 actor: &format!("webhook/{name}"),
@@ -346,19 +283,6 @@ impl Hooks {
 /// The associated data that an encrypted secret is bound to.
 fn associated_data(name: &Name) -> String {
     format!("webhook {name}")
-}
-
-impl std::fmt::Display for WebhookSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let repositories = self.repositories.join(" ");
-        let (kind, registry) = (self.kind.as_str(), &self.registry);
-        let unpacked = audit_detail(self.unpack, &self.pod);
-        write!(
-            f,
-            "{kind}, {registry}: {repositories} to {}{unpacked}",
-            self.to
-        )
-    }
 }
 
 fn hook(row: &AnyRow) -> Result<Hook, sqlx::Error> {

@@ -1,6 +1,6 @@
 //! Jobs: load images and files onto nodes ahead of time.
 //!
-//! [`job`] is the stored document, [`board`] the pure state machine, [`rows`] the database, and
+//! [`Job`] is the stored document, [`board`] the pure state machine, [`rows`] the database, and
 //! [`sync`] keeps the two in step. This module gives the board the clock and the members, and sends
 //! its orders to nodes in the responses to keep-alives ([`crate::rpc`]). Running jobs live in
 //! memory; changes are written within a second, and the end of a job before a client can read it. A
@@ -10,6 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use darner_api::jobs::{Job, JobPhase, JobSummary};
+use darner_api::members::NodePresence;
 use darner_proto::id::{Host, Role};
 use darner_proto::invalid::Invalid;
 use darner_proto::preheat::{MAX_ORDERS, Order, OrderReport};
@@ -18,13 +20,11 @@ use parking_lot::Mutex;
 
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::members::Members;
-use crate::membership::roster::NodePresence;
 use crate::membership::{MemberKey, MembershipState};
 use crate::random;
 
 pub mod board;
 pub mod cron;
-pub mod job;
 pub mod kubelet;
 pub mod name_list;
 pub mod pins;
@@ -40,7 +40,6 @@ mod tests;
 pub mod unpack;
 
 use board::{BoardAction, BoardEvent, JobBoard};
-use job::{Job, JobPhase, JobSummary};
 use pins::board::PinBoard;
 pub use request::{CreatedJob, IdempotencyKey, JobRequest, Requester};
 use rows::JobAuditEntry;

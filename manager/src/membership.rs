@@ -19,6 +19,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_api::members::NodePresence;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::manager::{Configuration, MAX_SCHEDULERS, MAX_SEEDS};
 use darner_proto::trust::Trust;
@@ -33,7 +34,7 @@ mod timing;
 pub mod unheard;
 
 pub use events::{MembershipAction, MembershipEvent, MembershipRefusal};
-use roster::{Departure, DepartureCause, NodePresence, Roster};
+use roster::{Departure, DepartureCause, Roster};
 pub use timing::{KEEP_ALIVE, MISSED_KEEP_ALIVES, REPORT_TIME, Timing};
 
 /// More mirrors are refused: four times the largest cluster that the design is measured for.

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use darner_api::name::Name;
+use darner_api::users::UserRole;
 use darner_service::settings;
 use sha2::{Digest as _, Sha256};
 
@@ -18,7 +20,7 @@ use crate::database::{DatabaseError, ManagerDatabase};
 use crate::random;
 use crate::users::credentials::NewSession;
 use crate::users::external::{self, ExternalUser, LoginOutcome, PendingLogin};
-use crate::users::{Name, UserRole, now};
+use crate::users::now;
 
 mod provider;
 #[cfg(test)]

@@ -5,9 +5,11 @@
 //! repeated report changes nothing.
 //!
 //! Memory holds only a bounded queue of reports. `writer` stores them in batches; `record_rows`, `total_rows` and
-//! `disk_rows` each bound their table. [`query`], [`totals`] and [`views`] are pure, and also give `darner pulls` its
-//! answers on a node without a manager.
+//! `disk_rows` each bound their table. [`darner_api::pulls`] turns their rows into responses.
 
+use darner_api::pulls::query::{PullFilter, TotalsPeriod};
+use darner_api::pulls::totals::{BypassList, Savings, TotalKind};
+use darner_api::pulls::views::{DiskView, PullView};
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::Repository;
 use darner_proto::pulls::{PullId, PullOutcome, SettingsPlace};
@@ -19,18 +21,11 @@ use crate::membership::MemberKey;
 
 mod disk_rows;
 pub(crate) mod metrics;
-pub mod query;
 mod record_rows;
 #[cfg(test)]
 pub(crate) mod tests;
 mod total_rows;
-pub mod totals;
-pub mod views;
 pub(crate) mod writer;
-
-use query::{PullFilter, TotalsPeriod};
-use totals::{BypassList, Savings, TotalKind};
-use views::{DiskView, PullView};
 
 pub use record_rows::MAX_RECORD_BYTES;
 pub use total_rows::MAX_REPOSITORIES;

@@ -6,13 +6,9 @@
 //! written in one transaction with its line in the [`audit`] log. Permissions are checked in
 //! [`crate::api::access`].
 
-use std::fmt;
-use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
-use darner_proto::invalid::Invalid;
 use darner_service::clock::unix_time;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 pub mod accounts;
@@ -30,83 +26,6 @@ pub const INVITATION: Duration = Duration::from_secs(24 * 3600);
 pub const MAX_TOKEN_LIFE: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Prefix of tokens, so that scanners for leaked secrets recognise them.
 pub const TOKEN_PREFIX: &str = "darner_pat_";
-/// Maximum length of a name, which appears in URLs and audit lines.
-const MAX_NAME: usize = 64;
-
-/// The role of a user; each role includes those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Role))]
-pub enum UserRole {
-    /// Read-only access.
-    Viewer,
-    /// Also starts and cancels jobs and removals.
-    Operator,
-    /// Also manages accounts, clusters and certificates.
-    Admin,
-}
-
-/// The name of an account: letters, digits and `._@-`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String")]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[A-Za-z0-9._@-]{1,64}$"))]
-pub struct Name(String);
-
-impl UserRole {
-    /// All roles, the least powerful first.
-    pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
-
-    /// The name in the API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-impl FromStr for UserRole {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
-        found.ok_or_else(|| Invalid::new("role", format!("{text:?} is not known")))
-    }
-}
-
-impl Name {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl FromStr for Name {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-".contains(&byte);
-        if text.is_empty() || text.len() > MAX_NAME || !text.bytes().all(fits) {
-            let why = format!("is not 1 to {MAX_NAME} letters, digits and ._@-");
-            return Err(Invalid::new("name", why));
-        }
-        Ok(Self(text.to_owned()))
-    }
-}
-
-impl TryFrom<String> for Name {
-    type Error = Invalid;
-
-    fn try_from(text: String) -> Result<Self, Invalid> {
-        text.parse()
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// The stored hash of a random secret. It needs no salt or slow hash, as a random secret cannot be
 /// guessed.

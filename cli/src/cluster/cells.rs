@@ -1,85 +1,70 @@
 //! Formats the API's values for people. A missing value is an empty text.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytesize::ByteSize;
+use darner_api::ApiJson;
+use darner_api::images::ImageSummary;
+use darner_api::plan::JobPlan;
 use darner_proto::hub::Revision;
 use darner_proto::oci::ImageName;
-use serde_json::Value;
 
 pub(super) use darner_service::printable::printable;
 
 /// Digits of a short digest, as in Docker.
 const SHORT_DIGEST: usize = 12;
 
-/// The elements of an array; none for any other value.
-pub(super) fn elements(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
+pub(super) fn with_spaces(list: &ApiJson<Vec<String>>) -> String {
+    list.texts().join(" ")
 }
 
-pub(super) fn text(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
+pub(super) fn with_commas(list: &ApiJson<Vec<String>>) -> String {
+    list.texts().join(",")
 }
 
-pub(super) fn with_spaces(list: &Value) -> String {
-    joined(list, " ")
-}
-
-pub(super) fn with_commas(list: &Value) -> String {
-    joined(list, ",")
-}
-
-fn joined(list: &Value, separator: &str) -> String {
-    let texts: Vec<_> = elements(list).iter().map(text).collect();
-    texts.join(separator)
+/// `text` if the condition holds, else nothing.
+pub(super) fn text_if(condition: bool, text: &str) -> String {
+    if condition { text } else { "" }.to_owned()
 }
 
 /// `KEY=VALUE` for each entry of an object.
-pub(super) fn label_pairs(labels: &Value) -> Vec<String> {
-    let labels = labels.as_object().into_iter().flatten();
-    let pairs = labels.map(|(key, value)| format!("{key}={}", text(value)));
+pub(super) fn label_pairs(labels: &ApiJson<BTreeMap<String, String>>) -> Vec<String> {
+    let labels = labels.get().into_iter().flatten();
+    let pairs = labels.map(|(key, value)| format!("{key}={value}"));
     pairs.collect()
 }
 
-pub(super) fn labels(labels: &Value) -> String {
+pub(super) fn labels(labels: &ApiJson<BTreeMap<String, String>>) -> String {
     label_pairs(labels).join(",")
 }
 
 /// `registry/repository:tag` for each tag of an image; without tags, `registry/repository@digest`.
-pub(super) fn tagged_names(image: &Value) -> Vec<String> {
-    let repository = text(&image["repository"]);
-    let with_tag = |tag| format!("{repository}:{}", text(tag));
-    match elements(&image["tags"]) {
-        [] => vec![format!("{repository}@{}", text(&image["digest"]))],
+pub(super) fn tagged_names(image: &ApiJson<ImageSummary>) -> Vec<String> {
+    let repository = image.repository().text();
+    let with_tag = |tag| format!("{repository}:{tag}");
+    match image.tags().texts().as_slice() {
+        [] => vec![format!("{repository}@{}", image.digest().text())],
         tags => tags.iter().map(with_tag).collect(),
     }
 }
 
 /// The job's images and files, in the order in which its items index them.
-pub(super) fn content_names(job: &Value) -> Vec<String> {
-    let names = elements(&job["images"])
-        .iter()
-        .chain(elements(&job["files"]));
-    let names = names.filter_map(Value::as_str);
-    names.map(familiar).collect()
+pub(super) fn content_names(
+    images: &ApiJson<Vec<String>>,
+    files: &ApiJson<Vec<String>>,
+) -> Vec<String> {
+    let names = images.texts().into_iter().chain(files.texts());
+    names.map(|name| familiar(&name)).collect()
 }
 
-pub(super) fn content_cell(job: &Value) -> String {
-    content_names(job).join(" ")
+pub(super) fn content_cell(plan: &ApiJson<JobPlan>) -> String {
+    content_names(&plan.images(), &plan.files()).join(" ")
 }
 
-/// The target nodes of a plan, and whether they unpack.
-pub(super) fn target(plan: &Value) -> String {
-    let unpacks = if plan["unpack"] == true {
-        "+unpack"
-    } else {
-        ""
-    };
-    format!("{}{unpacks}", text(&plan["to"]))
+/// The target nodes, and whether they unpack.
+pub(super) fn target(to: &ApiJson<String>, unpack: &ApiJson<bool>) -> String {
+    to.text() + &text_if(unpack.is(true), "+unpack")
 }
 
 /// A model's name as `hf://…`. Other names are unchanged.
@@ -90,29 +75,28 @@ fn familiar(name: &str) -> String {
 }
 
 /// `part/whole`, from two fields of an item.
-pub(super) fn fraction(item: &Value, part: &str, whole: &str) -> String {
-    format!("{}/{}", item[part], item[whole])
+pub(super) fn fraction<N>(part: &ApiJson<N>, whole: &ApiJson<N>) -> String {
+    format!("{}/{}", part.raw(), whole.raw())
 }
 
-pub(super) fn bytes(count: &Value) -> String {
+pub(super) fn bytes(count: Option<u64>) -> String {
     number(count, |count| ByteSize::b(count).to_string())
 }
 
-pub(super) fn speed(rate: &Value) -> String {
+pub(super) fn speed(rate: Option<u64>) -> String {
     number(rate, |rate| format!("{}/s", ByteSize::b(rate)))
 }
 
-pub(super) fn seconds(seconds: &Value) -> String {
-    number(seconds, |seconds| format!("{seconds}s"))
+pub(super) fn seconds(seconds: Option<u32>) -> String {
+    number(seconds.map(u64::from), |seconds| format!("{seconds}s"))
 }
 
-pub(super) fn percent(ratio: &Value) -> String {
-    let ratio = ratio.as_f64();
+pub(super) fn percent(ratio: Option<f64>) -> String {
     ratio.map_or_else(String::new, |ratio| format!("{:.0} %", ratio * 100.0))
 }
 
 /// A Unix time in milliseconds, in RFC 3339.
-pub(super) fn time(ms: &Value) -> String {
+pub(super) fn time(ms: Option<u64>) -> String {
     // Later times have no four-digit year, and `humantime` cannot format them.
     const MAX_MS: u64 = 253_402_300_799_000;
     number(ms, |ms| {
@@ -122,8 +106,8 @@ pub(super) fn time(ms: &Value) -> String {
 }
 
 /// The age of a Unix time in milliseconds; 0 means never.
-pub(super) fn ago(ms: &Value) -> String {
-    let Some(ms) = ms.as_u64().filter(|ms| *ms > 0) else {
+pub(super) fn ago(ms: Option<u64>) -> String {
+    let Some(ms) = ms.filter(|ms| *ms > 0) else {
         return String::new();
     };
     let at = UNIX_EPOCH + Duration::from_millis(ms);
@@ -140,8 +124,8 @@ fn age_in_words(seconds: u64) -> String {
     }
 }
 
-fn number(value: &Value, format: impl FnOnce(u64) -> String) -> String {
-    value.as_u64().map_or_else(String::new, format)
+fn number(value: Option<u64>, format: impl FnOnce(u64) -> String) -> String {
+    value.map_or_else(String::new, format)
 }
 
 /// The first digits of a digest, which commands accept in its place. Any other text is unchanged.

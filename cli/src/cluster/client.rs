@@ -7,6 +7,10 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use darner_api::ApiJson;
+use darner_api::name::Name;
+use darner_api::page::List;
+use darner_api::problem::ProblemDocument;
 use darner_service::telemetry::certificate_error;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -20,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_PAGES: usize = 10_000;
 
 /// The filter of a list that has all items.
-pub(super) const NO_FILTER: &Value = &Value::Null;
+pub(super) const NO_FILTER: &[(&str, &str); 0] = &[];
 
 /// What `darner login` stores.
 #[derive(Serialize, Deserialize)]
@@ -86,7 +90,7 @@ pub(crate) enum ClientError {
     )]
     NoSchedulerAnswers {
         /// The schedulers in the cluster.
-        schedulers: u64,
+        schedulers: usize,
     },
     #[error("{0}")]
     Usage(String),
@@ -100,6 +104,18 @@ pub(super) fn typed<T: serde::de::DeserializeOwned>(response: Value) -> Result<T
             "the manager's response cannot be read: {error}; use the same version of darner"
         ))
     })
+}
+
+/// Refuses an invalid name as the manager would.
+pub(super) fn parse_name(name: &str) -> Result<Name, ClientError> {
+    name.parse().map_err(bad_request)
+}
+
+pub(super) fn bad_request(why: impl ToString) -> ClientError {
+    ClientError::Refused {
+        status: StatusCode::BAD_REQUEST,
+        detail: why.to_string(),
+    }
 }
 
 fn why_unreachable(error: &reqwest::Error) -> String {
@@ -182,20 +198,25 @@ impl ManagerApiClient {
         if status.is_success() {
             return Ok(response);
         }
-        let problem = response.json::<Value>().await.unwrap_or_default();
-        let detail = problem["detail"].as_str().unwrap_or("the manager refuses");
-        let detail = detail.to_owned();
+        let problem: ApiJson<ProblemDocument> = self.read(response).await.unwrap_or_default();
+        let detail = problem.detail();
+        let detail = detail
+            .raw()
+            .as_str()
+            .unwrap_or("the manager refuses")
+            .to_owned();
         Err(ClientError::Refused { status, detail })
     }
 
-    pub(super) async fn json(&self, request: RequestBuilder) -> Result<Value, ClientError> {
+    pub(super) async fn json<T>(&self, request: RequestBuilder) -> Result<ApiJson<T>, ClientError> {
         let response = self.send(request).await?;
         self.read(response).await
     }
 
-    pub(super) async fn read(&self, response: Response) -> Result<Value, ClientError> {
+    pub(super) async fn read<T>(&self, response: Response) -> Result<ApiJson<T>, ClientError> {
         let json = response.json().await;
-        json.map_err(|error| self.unreachable(error))
+        json.map(ApiJson::new)
+            .map_err(|error| self.unreachable(error))
     }
 
     fn unreachable(&self, error: reqwest::Error) -> ClientError {
@@ -205,27 +226,23 @@ impl ManagerApiClient {
         }
     }
 
-    pub(super) async fn get(&self, path: &str) -> Result<Value, ClientError> {
+    pub(super) async fn get<T>(&self, path: &str) -> Result<ApiJson<T>, ClientError> {
         self.json(self.request(Method::GET, path)).await
     }
 
-    /// Every item of a list, page by page. The fields of `filter` that are not null are query parameters.
-    pub(super) async fn list(&self, path: &str, filter: &Value) -> Result<Vec<Value>, ClientError> {
-        let filter = filter.as_object().into_iter().flatten();
-        let filter: Vec<_> = filter
-            .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)))
-            .collect();
+    /// Every item of a list, page by page. `filter` is the query.
+    pub(super) async fn list<T>(
+        &self,
+        path: &str,
+        filter: &impl Serialize,
+    ) -> Result<Vec<ApiJson<T>>, ClientError> {
         let mut items = Vec::new();
         let mut after: Option<String> = None;
         for _ in 0..MAX_PAGES {
-            let mut query = filter.clone();
-            query.extend(after.iter().map(|after| ("after", after.as_str())));
-            let request = self.request(Method::GET, path).query(&query);
-            let mut page = self.json(request).await?;
-            if let Some(Value::Array(found)) = page.get_mut("items").map(Value::take) {
-                items.extend(found);
-            }
-            after = page["next"].as_str().map(str::to_owned);
+            let request = self.request(Method::GET, path).query(filter);
+            let page: ApiJson<List<T>> = self.json(request.query(&[("after", &after)])).await?;
+            items.extend(page.items().elements());
+            after = page.next().get();
             if after.is_none() {
                 break;
             }

@@ -1,25 +1,32 @@
 //! The API's document of a cluster, of which each command changes a part.
 
 use clap_complete::ArgValueCompleter;
+use darner_api::ApiJson;
+use darner_api::clusters::{ChangedCluster, StoredCluster};
 use reqwest::{Method, StatusCode};
-use serde_json::Value;
 
 use super::client::ClientError;
 use super::collection::{ApiCollection, ApiSession};
-use super::table::ColumnFit::Shorten;
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Keep, Shorten};
+use super::table::{CliTable, column};
 use super::{cells, live_names};
 
-pub(super) const CLUSTERS: ApiCollection = ApiCollection {
+pub(super) const CLUSTERS: ApiCollection<StoredCluster> = ApiCollection {
     path: "/api/v1/clusters",
     table: CliTable {
-        id: "name",
+        id: |it| it.name().text(),
         columns: &[
-            column("NAME", "/name"),
-            column("POSITION", "/position"),
-            formatted("NETWORKS", "/members/networks", cells::with_spaces).or(Shorten),
-            formatted("HOSTS", "/members/hosts", cells::with_spaces).or(Shorten),
-            formatted("LABELS", "/members/labels", cells::labels).or(Shorten),
+            column("NAME", Keep, |it| it.name().text()),
+            column("POSITION", Keep, |it| it.position().text()),
+            column("NETWORKS", Shorten, |it| {
+                cells::with_spaces(&it.members().networks())
+            }),
+            column("HOSTS", Shorten, |it| {
+                cells::with_spaces(&it.members().hosts())
+            }),
+            column("LABELS", Shorten, |it| {
+                cells::labels(&it.members().labels())
+            }),
         ],
     },
 };
@@ -28,11 +35,13 @@ pub(super) const CLUSTERS: ApiCollection = ApiCollection {
 pub(super) async fn edit(
     api: &ApiSession,
     name: &str,
-    change: impl FnOnce(&mut Value),
-) -> Result<Value, ClientError> {
-    let body = |mut stored: Value| {
-        let parts = ["position", "members", "rules"].into_iter();
-        let mut cluster = parts.map(|part| (part, stored[part].take())).collect();
+    change: impl FnOnce(&mut ApiJson<ChangedCluster>),
+) -> Result<ApiJson<StoredCluster>, ClientError> {
+    let body = |stored: ApiJson<StoredCluster>| {
+        let mut cluster = ApiJson::<ChangedCluster>::default();
+        cluster.set(|it| it.position(), stored.position());
+        cluster.set(|it| it.members(), stored.members());
+        cluster.set(|it| it.rules(), stored.rules());
         change(&mut cluster);
         cluster
     };
@@ -46,5 +55,5 @@ pub(super) async fn edit(
 }
 
 pub(super) fn cluster_names() -> ArgValueCompleter {
-    live_names::ids(&CLUSTERS, "/members/networks/0")
+    live_names::ids(&CLUSTERS, |it| it.members().networks().at(0).text())
 }

@@ -1,13 +1,13 @@
 //! `darner cluster`: groups hosts with their schedulers and seeds. The settings for their nodes are in
 //! [`super::rules`].
 
-use std::collections::BTreeMap;
-
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use darner_api::ApiJson;
+use darner_api::clusters::{ChangedCluster, GivenPasswords, MemberRule, NewCluster, NodeRules};
+use darner_api::overview::Overview;
 
-use super::cells::{elements, printable, text};
-use super::client::{ClientError, NO_FILTER};
+use super::cells::printable;
+use super::client::{ClientError, NO_FILTER, parse_name};
 use super::cluster_document::{CLUSTERS, cluster_names, edit};
 use super::collection::ApiSession;
 use super::paths::OVERVIEW;
@@ -83,11 +83,11 @@ impl ClusterSubcommand {
 
 async fn list(api: &ApiSession) -> Result<(), ClientError> {
     api.print_list(&CLUSTERS, NO_FILTER).await?;
-    let overview = api.client.get(OVERVIEW).await?;
-    for name in elements(&overview["unscheduled"]) {
+    let overview: ApiJson<Overview> = api.client.get(OVERVIEW).await?;
+    for name in overview.unscheduled().texts() {
         say(format_args!(
             "{} has nodes and no scheduler of its own: they keep using the schedulers that they last had",
-            printable(&text(name))
+            printable(&name)
         ));
     }
     Ok(())
@@ -95,16 +95,24 @@ async fn list(api: &ApiSession) -> Result<(), ClientError> {
 
 impl ClusterSetArgs {
     async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
-        let labels: BTreeMap<_, _> = self.labels.into_iter().collect();
-        let members = json!({ "networks": self.networks, "hosts": self.hosts, "labels": labels });
-        let change = |cluster: &mut Value| {
-            cluster["position"] = json!(self.position);
-            cluster["members"] = members.clone();
+        let members = MemberRule {
+            networks: self.networks,
+            hosts: self.hosts,
+            labels: self.labels.into_iter().collect(),
+        };
+        let change = |cluster: &mut ApiJson<ChangedCluster>| {
+            cluster.set(|it| it.position(), ApiJson::of(&self.position));
+            cluster.set(|it| it.members(), ApiJson::of(&members));
         };
         let cluster = match edit(api, &self.name, change).await {
             Err(error) if error.is_not_found() => {
-                let mut cluster = json!({ "name": self.name });
-                change(&mut cluster);
+                let cluster = NewCluster {
+                    name: parse_name(&self.name)?,
+                    position: self.position,
+                    members,
+                    rules: NodeRules::default(),
+                    passwords: GivenPasswords::default(),
+                };
                 api.create(&CLUSTERS, &cluster).await?
             }
             edited => edited?,

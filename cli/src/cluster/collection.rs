@@ -1,19 +1,20 @@
 //! The operations that all collections of the manager's API have in common.
 
+use darner_api::ApiJson;
 use reqwest::{Method, header};
-use serde_json::Value;
+use serde::Serialize;
 
 use super::client::{ClientError, ManagerApiClient};
 use super::output::OutputFlags;
-use super::table::CliTable;
+use super::table::ApiTable;
 
 /// A kind of item in the API, such as schedules.
-pub(super) struct ApiCollection {
+pub(super) struct ApiCollection<T: 'static> {
     pub(super) path: &'static str,
-    pub(super) table: CliTable,
+    pub(super) table: ApiTable<T>,
 }
 
-impl ApiCollection {
+impl<T> ApiCollection<T> {
     /// The path of one item. Names and ids have no characters that need escaping.
     pub(super) fn item(&self, id: &str) -> Result<String, ClientError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._@-:".contains(&byte);
@@ -35,41 +36,41 @@ pub(super) struct ApiSession {
 
 impl ApiSession {
     /// Prints the items that match `filter`, whose fields are query parameters.
-    pub(super) async fn print_list(
+    pub(super) async fn print_list<T>(
         &self,
-        collection: &ApiCollection,
-        filter: &Value,
+        collection: &ApiCollection<T>,
+        filter: &impl Serialize,
     ) -> Result<(), ClientError> {
         let items = self.client.list(collection.path, filter).await?;
         self.output.list(&collection.table, items);
         Ok(())
     }
 
-    pub(super) async fn get(
+    pub(super) async fn get<T>(
         &self,
-        collection: &ApiCollection,
+        collection: &ApiCollection<T>,
         id: &str,
-    ) -> Result<Value, ClientError> {
+    ) -> Result<ApiJson<T>, ClientError> {
         self.client.get(&collection.item(id)?).await
     }
 
-    pub(super) async fn create(
+    pub(super) async fn create<T, Made>(
         &self,
-        collection: &ApiCollection,
-        body: &Value,
-    ) -> Result<Value, ClientError> {
+        collection: &ApiCollection<T>,
+        body: &impl Serialize,
+    ) -> Result<ApiJson<Made>, ClientError> {
         let request = self.client.request(Method::POST, collection.path);
         self.client.json(request.json(body)).await
     }
 
     /// Reads an item, and sends the body that `change` makes of it. Fails if the item was modified in between.
-    pub(super) async fn update(
+    pub(super) async fn update<T, Body: Serialize>(
         &self,
-        collection: &ApiCollection,
+        collection: &ApiCollection<T>,
         id: &str,
         method: Method,
-        change: impl FnOnce(Value) -> Value,
-    ) -> Result<Value, ClientError> {
+        change: impl FnOnce(ApiJson<T>) -> Body,
+    ) -> Result<ApiJson<T>, ClientError> {
         let (client, path) = (&self.client, collection.item(id)?);
         let response = client.send(client.request(Method::GET, &path)).await?;
         let mut request = client.request(method, &path);
@@ -80,9 +81,9 @@ impl ApiSession {
         client.json(request.json(&body)).await
     }
 
-    pub(super) async fn remove(
+    pub(super) async fn remove<T>(
         &self,
-        collection: &ApiCollection,
+        collection: &ApiCollection<T>,
         id: &str,
     ) -> Result<(), ClientError> {
         let request = self.client.request(Method::DELETE, &collection.item(id)?);

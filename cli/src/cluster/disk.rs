@@ -1,28 +1,33 @@
 //! `darner disk`: the images, models and files that fill a node's disk.
 
 use clap::{Args, ValueEnum};
-use darner_manager::pulls::views::{count_text, item_name};
+use darner_api::ApiJson;
+use darner_api::pulls::views::{count_text, item_name};
 use darner_proto::id::HostId;
-use serde_json::json;
+use darner_proto::pulls::DiskItem;
 
 use super::client::ClientError;
 use super::mirror_client::MirrorFlags;
 use super::output::print_line;
 use super::savings::print_answer;
-use super::table::ColumnFit::{Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 use super::{ClusterFlags, cells, live_names};
 
-const ITEMS: CliTable = CliTable {
-    id: "name",
+const ITEMS: ApiTable<DiskItem> = CliTable {
+    id: name_cell,
     columns: &[
-        column("NAME", "/name").or(Shorten),
-        column("KIND", "/kind").or(Omit),
-        formatted("SIZE", "/size_bytes", cells::bytes),
-        formatted("UNIQUE", "/unique_bytes", cells::bytes).or(Omit),
-        formatted("LAST USED", "/last_used_ms", cells::ago),
+        column("NAME", Shorten, name_cell),
+        column("KIND", Omit, |it| it.kind().text()),
+        column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
+        column("UNIQUE", Omit, |it| cells::bytes(it.unique_bytes().get())),
+        column("LAST USED", Keep, |it| cells::ago(it.last_used_ms().get())),
     ],
 };
+
+fn name_cell(item: &ApiJson<DiskItem>) -> String {
+    item_name(&item.name().text(), item.digest().get())
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum DiskOrder {
@@ -53,24 +58,17 @@ impl DiskArgs {
             }
             None => self.source.client()?.disk().await?,
         };
+        let mut items = disk.items().elements();
         if self.sort == DiskOrder::LastUsed {
-            disk.usage.items.sort_by_key(|item| item.last_used_ms);
+            items.sort_by_cached_key(|item| item.last_used_ms().get());
+            disk.set(|it| it.items(), items.clone().into());
         }
-        let rows = disk.usage.items.iter().map(|item| {
-            let mut row = json!(item);
-            row["name"] = item_name(item).into();
-            row
-        });
-        print_answer(
-            &flags.output,
-            &ITEMS,
-            &json!(disk),
-            &rows.collect::<Vec<_>>(),
-        );
-        if flags.output.is_text() && disk.usage.left_off > 0 {
+        print_answer(&flags.output, &ITEMS, &disk, &disk.summary(), &items);
+        let left_off = disk.left_off().get().unwrap_or(0);
+        if flags.output.is_text() && left_off > 0 {
             print_line(&format!(
                 "and {}",
-                count_text(disk.usage.left_off, "smaller or private item")
+                count_text(left_off, "smaller or private item")
             ));
         }
         Ok(())

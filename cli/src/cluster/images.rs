@@ -4,99 +4,112 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use darner_api::ApiJson;
+use darner_api::images::{
+    ImageBlob, ImageHolder, ImageQuery, ImageSummary, ShownImage, ShownRemoval,
+};
 use darner_proto::hub::Revision;
 use darner_proto::oci::ImageName;
 use reqwest::{Method, StatusCode};
-use serde_json::{Value, json};
 
-use super::cells::{self, elements, printable, short_digest, tagged_names, text};
+use super::cells::{self, printable, short_digest, tagged_names};
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
 use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::MirrorFlags;
-use super::table::ColumnFit::{Below, Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 use super::{ClusterFlags, live_names, paths};
 
 /// Minimum number of digits of a full digest.
 const FULL_DIGEST: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-const IMAGES: ApiCollection = ApiCollection {
+const IMAGES: ApiCollection<ImageSummary> = ApiCollection {
     path: paths::IMAGES,
     table: CliTable {
-        id: "digest",
+        id: |it| it.digest().text(),
         columns: &[
-            formatted("IMAGE", "", name_cell).or(Shorten),
-            column("PLATFORM", "/platform").or(Omit),
-            formatted("SIZE", "/size_bytes", cells::bytes),
-            formatted("COMPLETE", "", complete_cell),
-            column("DIGEST", "/digest"),
+            column("IMAGE", Shorten, name_cell),
+            column("PLATFORM", Omit, platform),
+            column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
+            column("COMPLETE", Keep, complete_cell),
+            column("DIGEST", Keep, |it| it.digest().text()),
         ],
     },
 };
 
-const REMOVALS: ApiCollection = ApiCollection {
+const REMOVALS: ApiCollection<ShownRemoval> = ApiCollection {
     path: "/api/v1/removals",
     table: CliTable {
-        id: "number",
+        id: |it| it.number().text(),
         columns: &[
-            column("REMOVAL", "/number"),
-            formatted("DONE", "", |it| of_all_nodes(it, "done")),
-            column("BY", "/by").or(Shorten),
-            column("IMAGE", "/name").or(Shorten),
-            column("DIGEST", "/digest"),
-            formatted("NOT YET", "/waiting", cells::with_commas).or(Below),
-            column("UNCONFIRMED", "/unconfirmed").or(Below),
+            column("REMOVAL", Keep, |it| it.number().text()),
+            column("DONE", Keep, |it| {
+                of_all_nodes(&it.done(), &it.cluster_nodes(), &it.nodes())
+            }),
+            column("BY", Shorten, |it| it.by().text()),
+            column("IMAGE", Shorten, |it| it.name().text()),
+            column("DIGEST", Keep, |it| it.digest().text()),
+            column("NOT YET", Below, |it| cells::with_commas(&it.waiting())),
+            column("UNCONFIRMED", Below, |it| it.unconfirmed().text()),
         ],
     },
 };
 
-const HOLDERS: CliTable = CliTable {
-    id: "node",
+const HOLDERS: ApiTable<ImageHolder> = CliTable {
+    id: |it| it.node().text(),
     columns: &[
-        column("NODE", "/node"),
-        column("SEED", "/seed").or(Omit),
-        column("COMPLETE", "/complete"),
-        formatted("HELD", "/held_bytes", cells::bytes),
-        formatted("BLOBS", "/blobs", |blobs| {
-            let held = elements(blobs).iter().filter(|held| **held == true);
-            format!("{}/{}", held.count(), elements(blobs).len())
+        column("NODE", Keep, |it| it.node().text()),
+        column("SEED", Omit, |it| it.seed().text()),
+        column("COMPLETE", Keep, |it| it.complete().text()),
+        column("HELD", Keep, |it| cells::bytes(it.held_bytes().get())),
+        column("BLOBS", Keep, |it| {
+            let blobs = it.blobs().elements();
+            let held = blobs.iter().filter(|held| held.is(true));
+            format!("{}/{}", held.count(), blobs.len())
         }),
     ],
 };
 
-const BLOBS: CliTable = CliTable {
-    id: "digest",
+const BLOBS: ApiTable<ImageBlob> = CliTable {
+    id: |it| it.digest().text(),
     columns: &[
-        column("DIGEST", "/digest"),
-        formatted("SIZE", "/size_bytes", cells::bytes),
-        column("NODES", "/nodes"),
-        column("CONFIG", "/config"),
+        column("DIGEST", Keep, |it| it.digest().text()),
+        column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
+        column("NODES", Keep, |it| it.nodes().text()),
+        column("CONFIG", Keep, |it| it.config().text()),
     ],
 };
 
-fn of_all_nodes(item: &Value, part: &str) -> String {
+fn of_all_nodes(part: &ApiJson<usize>, all: &ApiJson<usize>, reporting: &ApiJson<usize>) -> String {
     // Managers of earlier versions do not count all nodes.
-    let nodes = item.get("cluster_nodes").unwrap_or(&item["nodes"]);
-    format!("{}/{nodes}", item[part])
+    cells::fraction(part, if all.is_null() { reporting } else { all })
 }
 
-fn complete_cell(image: &Value) -> String {
-    let complete = of_all_nodes(image, "complete_nodes");
-    match image["nodes_elsewhere"].as_u64() {
+fn platform(image: &ApiJson<ImageSummary>) -> String {
+    image.platform().text()
+}
+
+fn complete_cell(image: &ApiJson<ImageSummary>) -> String {
+    let complete = of_all_nodes(
+        &image.complete_nodes(),
+        &image.cluster_nodes(),
+        &image.nodes(),
+    );
+    match image.nodes_elsewhere().get() {
         Some(elsewhere @ 1..) => format!("{complete} ({elsewhere} at another manager)"),
         _ => complete,
     }
 }
 
-fn name_cell(image: &Value) -> String {
-    let repository = text(&image["repository"]);
-    let name = match cells::with_commas(&image["tags"]) {
+fn name_cell(image: &ApiJson<ImageSummary>) -> String {
+    let repository = image.repository().text();
+    let name = match cells::with_commas(&image.tags()) {
         tags if tags.is_empty() => repository,
         tags => format!("{repository}:{tags}"),
     };
-    if image["private"] == true {
+    if image.private().is(true) {
         format!("{name} (private)")
     } else {
         name
@@ -169,10 +182,12 @@ impl ImagesCommand {
         match &self.command {
             None if self.imported || !has_manager => {
                 let mut rows = register.list().await?;
-                rows.retain(|row| self.name.iter().all(|part| row.name.contains(part)));
-                flags
-                    .output
-                    .list(&IMPORTS, rows.iter().map(|row| json!(row)).collect());
+                rows.retain(|row| {
+                    self.name
+                        .iter()
+                        .all(|part| row.name().text().contains(part))
+                });
+                flags.output.list(&IMPORTS, rows);
                 return Ok(());
             }
             Some(ImagesSubcommand::Rm { image, .. })
@@ -194,12 +209,17 @@ impl ImagesCommand {
     async fn run_at_manager(self, api: &ApiSession) -> Result<(), ClientError> {
         match self.command {
             None => {
-                let filter = json!({ "name": self.name, "digest": self.digest, "node": self.node });
+                let filter = ImageQuery {
+                    name: self.name,
+                    digest: self.digest,
+                    node: self.node,
+                    ..ImageQuery::default()
+                };
                 api.print_list(&IMAGES, &filter).await?;
             }
             Some(ImagesSubcommand::Show(image)) => {
-                let image = api.client.get(&image.path(api).await?).await?;
-                api.output.rows(&BLOBS, &image, elements(&image["blobs"]));
+                let image: ApiJson<ShownImage> = api.client.get(&image.path(api).await?).await?;
+                api.output.rows(&BLOBS, &image, &image.blobs().elements());
             }
             Some(ImagesSubcommand::Rm { image, wait }) => {
                 remove_everywhere(api, &image.path(api).await?, wait).await?;
@@ -228,7 +248,7 @@ impl ImageDigestArg {
             .as_ref()
             .is_ok_and(|name| Revision::of_repository(&name.repository).is_some());
         if is_digest_prefix(digest) && (!is_model || digest.contains(':')) {
-            match path_by_digest(api, &IMAGES, digest).await {
+            match path_by_digest(api, &IMAGES, digest, platform).await {
                 // A word such as `cafe` may be a name too.
                 Err(error) if error.is_not_found() && name.is_ok() && digest == given => {}
                 found => return found,
@@ -237,16 +257,20 @@ impl ImageDigestArg {
         let invalid =
             |why| ClientError::Usage(format!("{given:?} is neither a digest nor an image: {why}"));
         let name = name.map_err(invalid)?;
+        let by_name = |name| ImageQuery {
+            name: Some(name),
+            ..ImageQuery::default()
+        };
         if is_model {
             // Nodes hold commits, and the filter takes a model without a revision for all of them.
-            let filter = json!({ "name": given });
+            let filter = by_name(given.clone());
             let commits = api.client.list(IMAGES.path, &filter).await?;
-            return only_match(&IMAGES, given, &commits);
+            return only_match(&IMAGES, given, platform, &commits);
         }
-        let filter = json!({ "name": name.to_string() });
+        let filter = by_name(name.to_string());
         let mut images = api.client.list(IMAGES.path, &filter).await?;
         images.retain(|image| tagged_names(image).contains(&name.to_string()));
-        only_match(&IMAGES, &name.to_string(), &images)
+        only_match(&IMAGES, &name.to_string(), platform, &images)
     }
 }
 
@@ -263,9 +287,9 @@ pub(super) async fn remove_everywhere(
     wait: bool,
 ) -> Result<(), ClientError> {
     let request = api.client.request(Method::DELETE, path);
-    let mut removal = api.client.json(request).await?;
-    let number = text(&removal["number"]);
-    while wait && removal["done"] != removal["nodes"] {
+    let mut removal: ApiJson<ShownRemoval> = api.client.json(request).await?;
+    let number = removal.number().text();
+    while wait && removal.done().get() != removal.nodes().get() {
         tokio::time::sleep(POLL_INTERVAL).await;
         removal = api.get(&REMOVALS, &number).await?;
     }
@@ -274,10 +298,12 @@ pub(super) async fn remove_everywhere(
 }
 
 /// The path of the item whose id is the digest `given`, or begins with it, with or without the algorithm.
-pub(super) async fn path_by_digest(
+/// `describe` tells several matches apart in the error.
+pub(super) async fn path_by_digest<T>(
     api: &ApiSession,
-    collection: &ApiCollection,
+    collection: &ApiCollection<T>,
     given: &str,
+    describe: fn(&ApiJson<T>) -> String,
 ) -> Result<String, ClientError> {
     let path = collection.item(given)?;
     let is_digest = |byte: u8| byte.is_ascii_alphanumeric() || byte == b':';
@@ -289,10 +315,10 @@ pub(super) async fn path_by_digest(
     }
     let mut items = api.client.list(collection.path, NO_FILTER).await?;
     items.retain(|item| {
-        let digest = text(&item[collection.table.id]);
+        let digest = (collection.table.id)(item);
         digest.starts_with(given) || hex_digits(&digest).starts_with(given)
     });
-    only_match(collection, given, &items)
+    only_match(collection, given, describe, &items)
 }
 
 fn hex_digits(digest: &str) -> &str {
@@ -300,14 +326,15 @@ fn hex_digits(digest: &str) -> &str {
 }
 
 /// The path of the one digest that all `matches` have. An image is listed once for each repository.
-fn only_match(
-    collection: &ApiCollection,
+fn only_match<T>(
+    collection: &ApiCollection<T>,
     given: &str,
-    matches: &[Value],
+    describe: fn(&ApiJson<T>) -> String,
+    matches: &[ApiJson<T>],
 ) -> Result<String, ClientError> {
     /// Matches that the error lists.
     const MAX_LISTED: usize = 10;
-    let described = |item: &Value| (text(&item[collection.table.id]), text(&item["platform"]));
+    let described = |item| ((collection.table.id)(item), describe(item));
     let digests: BTreeMap<_, _> = matches.iter().map(described).collect();
     match (digests.first_key_value(), digests.len()) {
         (Some((digest, _)), 1) => collection.item(digest),
@@ -316,9 +343,12 @@ fn only_match(
             detail: format!("there is no {given} on any node that is up"),
         }),
         (_, count) => {
-            let choices = digests.iter().take(MAX_LISTED).map(|(digest, platform)| {
-                printable(format!("{} {platform}", short_digest(digest)).trim_end())
-            });
+            let choices = digests
+                .iter()
+                .take(MAX_LISTED)
+                .map(|(digest, description)| {
+                    printable(format!("{} {description}", short_digest(digest)).trim_end())
+                });
             let choices = choices.collect::<Vec<_>>().join(", ");
             Err(ClientError::Usage(format!(
                 "{given} matches {count} digests; give one of them: {choices}"

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use darner_api::ApiJson;
 use darner_proto::imports::{
     COPIES_PATH, CountedImports, IMPORTS_PATH, ImportCopies, ImportRow, NodeImports, some_names,
 };
@@ -103,7 +104,7 @@ impl ImportArgs {
                 "a node with parts of {lost} has left before they were copied; run the import again"
             )));
         }
-        imports::print(&flags.output, &IMPORTS, &imported);
+        imports::print(&flags.output, &IMPORTS, &ApiJson::of(&imported));
         let rare = with_fewer(needed);
         if rare.is_empty() {
             return Ok(ExitCode::SUCCESS);

@@ -3,58 +3,63 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use darner_api::ApiJson;
+use darner_api::imports::{AdditionQuery, ImportQuery, RecoveryQuery};
 use darner_proto::imports::{
     COPIES_PATH, ChangedImports, CountedImports, IMPORTS_PATH, ImportRow, ImportSelector,
-    ImportedImage, NewImports, NodeImports, RecoveredImports, some_names,
+    ImportedImage, NewImports, NodeImports, RecoveredImports, UnconfirmedImport, some_names,
 };
 use reqwest::{Method, RequestBuilder};
-use serde_json::json;
 
 use super::cells;
 use super::client::{ClientError, ManagerApiClient, NO_FILTER, typed};
 use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::output::OutputFlags;
 use super::pull_source::PullSource;
-use super::table::ColumnFit::{Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 use crate::run::say;
 
 const API_PATH: &str = "/api/v1/imports";
 /// The digits that tables show. Fewer could be a slip of the hand, and a removal cannot be undone.
 const MIN_DIGITS: usize = 12;
 
-pub(super) const IMPORTS: CliTable = CliTable {
-    id: "name",
+pub(super) const IMPORTS: ApiTable<ImportRow> = CliTable {
+    id: |it| it.name().text(),
     columns: &[
-        column("IMPORTED IMAGE", "/name").or(Shorten),
-        column("STATE", "/state"),
-        formatted("PLATFORMS", "/platforms", cells::with_commas).or(Shorten),
-        formatted("COPIES", "/copies", |it| match it.as_u64() {
+        column("IMPORTED IMAGE", Shorten, |it| it.name().text()),
+        column("STATE", Keep, |it| it.state().text()),
+        column("PLATFORMS", Shorten, |it| {
+            cells::with_commas(&it.platforms())
+        }),
+        column("COPIES", Keep, |it| match it.copies().get() {
             Some(0) => "lost".to_owned(),
             Some(copies) => copies.to_string(),
             None => "-".to_owned(),
         }),
-        formatted("SIZE", "/size_bytes", cells::bytes).or(Omit),
-        formatted("IMPORTED", "/imported_ms", cells::ago).or(Omit),
-        column("DIGEST", "/digest"),
+        column("SIZE", Omit, |it| cells::bytes(it.size_bytes().get())),
+        column("IMPORTED", Omit, |it| cells::ago(it.imported_ms().get())),
+        column("DIGEST", Keep, |it| it.digest().text()),
     ],
 };
 
-const REMOVED: CliTable = CliTable {
-    id: "name",
+const REMOVED: ApiTable<ImportRow> = CliTable {
+    id: |it| it.name().text(),
     columns: &[
-        column("REMOVED IMPORT", "/name").or(Shorten),
-        column("DIGEST", "/digest"),
+        column("REMOVED IMPORT", Shorten, |it| it.name().text()),
+        column("DIGEST", Keep, |it| it.digest().text()),
     ],
 };
 
-const RECOVERED: CliTable = CliTable {
-    id: "name",
+const RECOVERED: ApiTable<UnconfirmedImport> = CliTable {
+    id: |it| it.image().name().text(),
     columns: &[
-        column("IMPORTED IMAGE", "/name").or(Shorten),
-        column("STATE", "/state"),
-        formatted("KNOWN TO", "/witnesses", cells::with_commas).or(Shorten),
-        column("DIGEST", "/digest"),
+        column("IMPORTED IMAGE", Shorten, |it| it.image().name().text()),
+        column("STATE", Keep, |it| it.image().state().text()),
+        column("KNOWN TO", Shorten, |it| {
+            cells::with_commas(&it.witnesses())
+        }),
+        column("DIGEST", Keep, |it| it.image().digest().text()),
     ],
 };
 
@@ -90,19 +95,20 @@ impl ImportRegister {
         Ok(Self::Mirror(mirror.clone()))
     }
 
-    pub(super) async fn list(&self) -> Result<Vec<ImportRow>, ClientError> {
+    pub(super) async fn list(&self) -> Result<Vec<ApiJson<ImportRow>>, ClientError> {
         match self {
             Self::Manager(client) => match client.list(API_PATH, NO_FILTER).await {
                 // A manager of an earlier version.
                 Err(error) if error.is_not_found() => Ok(Vec::new()),
-                items => typed(json!(items?)),
+                items => Ok(items?.iter().map(ApiJson::with_defaults).collect()),
             },
             Self::Mirror(mirror) => match mirror.get::<CountedImports>(COPIES_PATH).await {
                 // Version 0.2.0 counts no copies.
                 Err(ClientError::Refused { .. }) => {
-                    Ok(mirror.get::<NodeImports>(IMPORTS_PATH).await?.items)
+                    let NodeImports { items, .. } = mirror.get(IMPORTS_PATH).await?;
+                    Ok(ApiJson::of(&items).elements())
                 }
-                counted => Ok(counted?.items),
+                counted => Ok(ApiJson::of(&counted?.items).elements()),
             },
         }
     }
@@ -112,11 +118,13 @@ impl ImportRegister {
         images: Vec<ImportedImage>,
         replace: bool,
     ) -> Result<ChangedImports, ClientError> {
-        self.change(Method::POST, |it| {
-            it.query(&json!({ "replace": replace }))
-                .json(&NewImports { images })
-        })
-        .await
+        let query = AdditionQuery {
+            replace: Some(replace),
+        };
+        let added = self.change(Method::POST, |it| {
+            it.query(&query).json(&NewImports { images })
+        });
+        typed(added.await?.raw().clone())
     }
 
     /// Removes the imports that `given` names. Returns whether there were any.
@@ -133,14 +141,14 @@ impl ImportRegister {
             return Ok(false);
         }
         let removed = match self
-            .change(Method::DELETE, |it| it.query(&json!({ "image": image })))
+            .change(Method::DELETE, |it| it.query(&ImportQuery { image }))
             .await
         {
             // A manager of version 0.1.0.
             Err(error) if error.is_not_found() => return Ok(false),
             removed => removed?,
         };
-        if removed.items.is_empty() {
+        if removed.items().elements().is_empty() {
             return Ok(false);
         }
         print(output, &REMOVED, &removed);
@@ -148,62 +156,69 @@ impl ImportRegister {
     }
 
     /// The imports that only nodes know; `None` unless a manager shows them to this user.
-    async fn unconfirmed(&self) -> Option<Vec<ImportRow>> {
+    async fn unconfirmed(&self) -> Option<Vec<ApiJson<ImportRow>>> {
         let Self::Manager(client) = self else {
             return None;
         };
-        let request = client.request(Method::POST, &format!("{API_PATH}/recover"));
-        let listed = client
-            .json(request.query(&json!({ "unverified": true, "dry_run": true })))
-            .await;
-        let RecoveredImports { items, .. } = typed(listed.ok()?).ok()?;
-        Some(items.into_iter().map(|it| it.image).collect())
+        let listed = request_recovery(client, true, true).await.ok()?;
+        Some(
+            listed
+                .items()
+                .elements()
+                .iter()
+                .map(|it| it.image())
+                .collect(),
+        )
     }
 
     async fn change(
         &self,
         method: Method,
         complete: impl FnOnce(RequestBuilder) -> RequestBuilder,
-    ) -> Result<ChangedImports, ClientError> {
-        match self {
-            Self::Manager(client) => typed(
+    ) -> Result<ApiJson<ChangedImports>, ClientError> {
+        let changed = match self {
+            Self::Manager(client) => {
                 client
                     .json(complete(client.request(method, API_PATH)))
-                    .await?,
-            ),
-            Self::Mirror(mirror) => {
+                    .await?
+            }
+            Self::Mirror(mirror) => ApiJson::new(
                 mirror
                     .json(complete(mirror.request(method, IMPORTS_PATH)))
-                    .await
-            }
-        }
+                    .await?,
+            ),
+        };
+        Ok(changed.with_defaults())
     }
 }
 
 /// `NAME@DIGEST` if `given` is, or ends with, the first digits of an import's digest; otherwise `given`.
-fn with_whole_digest(given: &str, rows: &[ImportRow]) -> Result<String, ClientError> {
+fn with_whole_digest(given: &str, rows: &[ApiJson<ImportRow>]) -> Result<String, ClientError> {
     let (name, digest) = given.rsplit_once('@').unwrap_or(("", given));
     let digits = digest
         .trim_start_matches("sha256:")
         .trim_start_matches("sha512:");
-    let has_digits = |row: &&ImportRow| {
+    let has_digits = |row: &&ApiJson<ImportRow>| {
         !digits.is_empty()
             && row
-                .digest
+                .digest()
+                .text()
                 .split_once(':')
                 .is_some_and(|(_, hex)| hex.starts_with(digits))
     };
-    let whole = |row: &ImportRow| {
+    let whole = |row: &ApiJson<ImportRow>| {
+        let imported = row.name().text();
         let name = if name.is_empty() {
-            row.name.split('@').next().unwrap_or_default()
+            imported.split('@').next().unwrap_or_default()
         } else {
             name
         };
-        format!("{name}@{}", row.digest)
+        format!("{name}@{}", row.digest().text())
     };
     let mut matches: BTreeSet<_> = rows.iter().filter(has_digits).map(whole).collect();
     if matches.len() > 1 || !matches.is_empty() && digits.len() < MIN_DIGITS {
-        let names = some_names(rows.iter().filter(has_digits).map(|row| &row.name));
+        let names = Vec::from_iter(rows.iter().filter(has_digits).map(|row| row.name().text()));
+        let names = some_names(names.iter());
         return Err(ClientError::Usage(format!(
             "{given} matches the imported {names}, which may have no other copy. Give the name to remove, or NAME@DIGEST with at least {MIN_DIGITS} digits"
         )));
@@ -218,31 +233,39 @@ pub(super) async fn recover(
     unverified: bool,
     dry_run: bool,
 ) -> Result<(), ClientError> {
-    let request = client.request(Method::POST, &format!("{API_PATH}/recover"));
-    let whole = client
-        .json(request.query(&json!({ "unverified": unverified, "dry_run": dry_run })))
-        .await?;
-    let RecoveredImports { items, skipped } = typed(whole.clone())?;
-    let rows = items.iter().map(|item| {
-        let mut row = json!(item.image);
-        row["witnesses"] = json!(item.witnesses);
-        row
-    });
-    output.rows(&RECOVERED, &whole, &Vec::from_iter(rows));
+    let recovered = request_recovery(client, unverified, dry_run).await?;
+    output.rows(&RECOVERED, &recovered, &recovered.items().elements());
+    let skipped = recovered.skipped().elements();
+    let skipped = Vec::from_iter(skipped.iter().map(|it| it.image().name().text()));
     if skipped.is_empty() {
         return Ok(());
     }
-    let names = some_names(skipped.iter().map(|it| &it.image.name));
+    let names = some_names(skipped.iter());
     Err(ClientError::Failed(format!(
         "neither a seed nor two mirrors vouch for {names}. Check the digests with --unverified --dry-run. Then take them back with --unverified, or remove them with darner images rm"
     )))
 }
 
-pub(super) fn print(output: &OutputFlags, table: &CliTable, changed: &ChangedImports) {
-    let whole = json!(changed);
-    output.rows(table, &whole, cells::elements(&whole["items"]));
-    if changed.nodes_behind > 0 {
-        let count = changed.nodes_behind;
+async fn request_recovery(
+    client: &ManagerApiClient,
+    unverified: bool,
+    dry_run: bool,
+) -> Result<ApiJson<RecoveredImports>, ClientError> {
+    let query = RecoveryQuery {
+        unverified: Some(unverified),
+        dry_run: Some(dry_run),
+    };
+    let request = client.request(Method::POST, &format!("{API_PATH}/recover"));
+    client.json(request.query(&query)).await
+}
+
+pub(super) fn print(
+    output: &OutputFlags,
+    table: &ApiTable<ImportRow>,
+    changed: &ApiJson<ChangedImports>,
+) {
+    output.rows(table, changed, &changed.items().elements());
+    if let Some(count @ 1..) = changed.nodes_behind().get() {
         say(format_args!(
             "note: not all nodes have confirmed this yet ({count} behind); they get it when they can"
         ));
@@ -251,18 +274,20 @@ pub(super) fn print(output: &OutputFlags, table: &CliTable, changed: &ChangedImp
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn digits_remove_an_import_only_if_they_are_many_and_mean_one_name() {
         let digest = |digit: &str| format!("sha256:{}", digit.repeat(64));
         let row = |name, digit| json!({"name": name, "digest": digest(digit), "size_bytes": 1, "imported_ms": 1});
-        let rows: Vec<ImportRow> = typed(json!([
+        let rows = ApiJson::<Vec<ImportRow>>::new(json!([
             row("r/one:1", "a"),
             row("r/two:1", "a"),
             row("r/one:2", "b")
         ]))
-        .unwrap();
+        .elements();
         for (given, expected) in [
             ("bb", None),
             ("r/one@sha256:bb", None),

@@ -1,85 +1,104 @@
 //! How jobs are shown.
 
-use serde_json::{Value, json};
+use darner_api::ApiJson;
+use darner_api::jobs::{ItemState, JobItem, JobSummary, LayerProgress, ShownJob, UnpackStage};
 
-use super::cells::{content_cell, content_names, elements, fraction, short_digest, text};
+use super::cells::{self, content_names, short_digest};
 use super::collection::{ApiCollection, ApiSession};
 use super::paths;
-use super::table::ColumnFit::{Below, Omit, Shorten};
-use super::table::{CliTable, column, formatted};
-use crate::run::say;
+use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
+use super::table::{CliTable, column};
 
-pub(super) const JOBS: ApiCollection = ApiCollection {
+pub(super) const JOBS: ApiCollection<JobSummary> = ApiCollection {
     path: paths::JOBS,
     table: CliTable {
-        id: "id",
+        id: |it| it.id().text(),
         columns: &[
-            column("JOB", "/id"),
-            column("STATE", "/phase"),
-            column("TO", "/to").or(Omit),
-            formatted("DONE", "", |job| fraction(job, "done", "items")),
-            formatted("IMAGES AND FILES", "", content_cell).or(Shorten),
+            column("JOB", Keep, |it| it.id().text()),
+            column("STATE", Keep, |it| it.phase().text()),
+            column("TO", Omit, |it| it.to().text()),
+            column("DONE", Keep, |it| cells::fraction(&it.done(), &it.items())),
+            column("IMAGES AND FILES", Shorten, |it| {
+                content_names(&it.images(), &it.files()).join(" ")
+            }),
         ],
     },
 };
 
+struct JobItemRow {
+    item: ApiJson<JobItem>,
+    name: String,
+    digest: String,
+}
+
 /// One row for each image or file on each node.
-const JOB_ITEMS: CliTable = CliTable {
-    id: "node",
+const JOB_ITEMS: CliTable<JobItemRow> = CliTable {
+    id: |it| it.item.node().text(),
     columns: &[
-        column("NODE", "/node").or(Shorten),
-        formatted("STATE", "", item_state),
-        formatted("BYTES", "", |it| fraction(it, "bytes", "total_bytes")),
-        formatted("BLOBS", "", |it| fraction(it, "blobs", "total_blobs")).or(Omit),
-        formatted("ON THEIR WAY", "/coming", running_layers).or(Below),
-        column("IMAGE OR FILE", "/name").or(Shorten),
-        column("DIGEST", "/digest").or(Omit),
-        column("WHY", "/why").or(Below),
+        column("NODE", Shorten, |it| it.item.node().text()),
+        column("STATE", Keep, |it| item_state(&it.item)),
+        column("BYTES", Keep, |it| {
+            cells::fraction(&it.item.bytes(), &it.item.total_bytes())
+        }),
+        column("BLOBS", Omit, |it| {
+            cells::fraction(&it.item.blobs(), &it.item.total_blobs())
+        }),
+        column("ON THEIR WAY", Below, |it| {
+            running_layers(&it.item.coming())
+        }),
+        column("IMAGE OR FILE", Shorten, |it| it.name.clone()),
+        column("DIGEST", Omit, |it| it.digest.clone()),
+        column("WHY", Below, |it| it.item.state().why().text()),
     ],
 };
 
-pub(super) fn print_job(api: &ApiSession, job: &Value) {
-    print_items(api, job, "id", &content_names(job));
-}
-
-/// Prints the items of a job or pin, which index `names`. `-q` prints its field `id`.
-pub(super) fn print_items(api: &ApiSession, job: &Value, id: &str, names: &[String]) {
-    let with_name = |mut item: Value| {
-        let index = item["image"].as_u64();
-        let index = index.and_then(|index| usize::try_from(index).ok());
-        item["name"] = json!(index.and_then(|index| names.get(index)));
-        item["digest"] = index.map_or(Value::Null, |index| job["digests"][index].clone());
-        item
-    };
-    let items = elements(&job["items"]);
-    api.output.custom(job, id, || {
-        JOB_ITEMS.print(&items.iter().cloned().map(with_name).collect::<Vec<_>>());
-        // A job can fail before it has any item.
-        let is_repeated = items.iter().any(|item| item["why"].is_string());
-        if let Some(why) = job["why"].as_str().filter(|_| !is_repeated) {
-            say(format_args!("{}: {why}", text(&job["phase"])));
-        }
+pub(super) fn print_job(api: &ApiSession, job: &ApiJson<ShownJob>) {
+    let names = content_names(&job.images(), &job.files());
+    api.output.custom(job, &job.id().text(), || {
+        print_items(&job.items(), &names, &job.digests().texts())
     });
 }
 
+/// Prints the items of a job or pin, which index `names` and `digests`.
+pub(super) fn print_items(items: &ApiJson<Vec<JobItem>>, names: &[String], digests: &[String]) {
+    let rows = items.elements().into_iter().map(|item| {
+        let index = item
+            .image()
+            .get()
+            .and_then(|index| usize::try_from(index).ok());
+        let entry = |list: &[String]| list.get(index?).cloned();
+        JobItemRow {
+            item,
+            name: entry(names).unwrap_or_default(),
+            digest: entry(digests).unwrap_or_default(),
+        }
+    });
+    JOB_ITEMS.print(&rows.collect::<Vec<_>>());
+}
+
 /// The state of an item, which tells downloading from unpacking.
-pub(super) fn item_state(item: &Value) -> String {
-    match (item["state"].as_str(), item["unpack"].as_str()) {
-        (Some("running"), Some("unpacker" | "kubelet")) => "unpacking".to_owned(),
-        (Some("done"), Some("unpacked")) => "unpacked".to_owned(),
-        (Some("done"), Some("skipped")) if item["blobs"] == 0 => "skipped".to_owned(),
-        (Some("done"), Some("skipped")) => "downloaded".to_owned(),
-        _ if item["left"] == true => "left".to_owned(),
-        _ => text(&item["state"]),
+pub(super) fn item_state(item: &ApiJson<JobItem>) -> String {
+    match (item.state().get(), item.unpack().get()) {
+        (Some(ItemState::Running), Some(UnpackStage::Unpacker | UnpackStage::Kubelet)) => {
+            "unpacking".to_owned()
+        }
+        (Some(ItemState::Done), Some(UnpackStage::Unpacked)) => "unpacked".to_owned(),
+        (Some(ItemState::Done), Some(UnpackStage::Skipped)) if item.blobs().is(0) => {
+            "skipped".to_owned()
+        }
+        (Some(ItemState::Done), Some(UnpackStage::Skipped)) => "downloaded".to_owned(),
+        _ if item.left().is(true) => "left".to_owned(),
+        _ => item.state().name().text(),
     }
 }
 
 /// The layers being downloaded, with the progress of each.
-fn running_layers(layers: &Value) -> String {
-    let layers = elements(layers).iter().map(|layer| {
-        let number = |key: &str| layer[key].as_u64().unwrap_or(0);
-        let percent = number("bytes").saturating_mul(100) / number("total_bytes").max(1);
-        format!("{} {percent}%", short_digest(&text(&layer["digest"])))
+fn running_layers(layers: &ApiJson<Vec<LayerProgress>>) -> String {
+    let layers = layers.elements().into_iter().map(|layer| {
+        let bytes = layer.bytes().get().unwrap_or(0);
+        let total = layer.total_bytes().get().unwrap_or(0);
+        let percent = bytes.saturating_mul(100) / total.max(1);
+        format!("{} {percent}%", short_digest(&layer.digest().text()))
     });
     layers.collect::<Vec<_>>().join(", ")
 }

@@ -1,8 +1,9 @@
 //! The options that preheat jobs, schedules, webhooks and pins have in common.
 
 use clap::Args;
+use darner_api::plan::{JobPlan, PullPodSettings};
+use darner_api::triggers::{RegistryKind, WebhookSettings};
 use darner_proto::oci::{ImageName, is_file_url};
-use serde_json::{Value, json};
 
 // The target nodes and the limits of a job.
 #[derive(Debug, Args)]
@@ -35,35 +36,49 @@ pub(crate) struct JobTargetArgs {
 
 impl JobTargetArgs {
     /// The request body for a job that preheats these images and files.
-    pub(super) fn job_body(&self, names: &[String]) -> Value {
+    pub(super) fn job_body(&self, names: &[String]) -> JobPlan {
         let (files, images): (Vec<_>, Vec<_>) = names.iter().partition(|name| is_file_url(name));
         let images: Vec<_> = images
             .into_iter()
             .map(|name| without_scheme(name))
             .collect();
-        self.added_to(json!({ "images": images, "files": files }))
+        JobPlan {
+            images,
+            files: files.into_iter().cloned().collect(),
+            platform: self.platform.clone(),
+            to: self.to.clone(),
+            at_once: self.at_once,
+            bytes_per_second: self.rate,
+            unpack: self.unpack,
+            pod: self.pod(),
+        }
     }
 
-    pub(super) fn added_to(&self, mut body: Value) -> Value {
-        body["to"] = json!(self.to);
-        if let Some(platform) = &self.platform {
-            body["platform"] = json!(platform);
+    pub(super) fn webhook_body(
+        &self,
+        kind: RegistryKind,
+        registry: String,
+        repositories: Vec<String>,
+    ) -> WebhookSettings {
+        WebhookSettings {
+            kind,
+            registry,
+            repositories,
+            platform: self.platform.clone(),
+            to: self.to.clone(),
+            at_once: self.at_once,
+            bytes_per_second: self.rate,
+            unpack: self.unpack,
+            pod: self.pod(),
         }
-        if let Some(at_once) = self.at_once {
-            body["at_once"] = json!(at_once);
+    }
+
+    fn pod(&self) -> PullPodSettings {
+        PullPodSettings {
+            namespace: self.namespace.clone(),
+            pull_secrets: self.pull_secret.clone(),
+            service_account: self.service_account.clone(),
         }
-        if let Some(rate) = self.rate {
-            body["bytes_per_second"] = json!(rate);
-        }
-        if self.unpack {
-            body["unpack"] = json!(true);
-            body["pod"] = json!({
-                "namespace": self.namespace,
-                "pull_secrets": self.pull_secret,
-                "service_account": self.service_account,
-            });
-        }
-        body
     }
 }
 

@@ -3,11 +3,10 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
+use darner_api::ApiJson;
+use darner_api::jobs::{JobPhase, JobQuery, ShownJob};
 use reqwest::Method;
-use serde::Serialize;
-use serde_json::json;
 
-use super::cells::text;
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::job_tables::{JOBS, print_job};
@@ -38,8 +37,7 @@ pub(crate) struct PreheatArgs {
     name: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum JobPhaseArg {
     Running,
     Done,
@@ -63,7 +61,7 @@ pub(crate) enum JobSubcommand {
         #[arg(long)]
         phase: Option<JobPhaseArg>,
         /// Only jobs of this account, also those created with its tokens
-        #[arg(long, value_name = "NAME", add = live_names::ids(&USERS, "/role"))]
+        #[arg(long, value_name = "NAME", add = live_names::ids(&USERS, |it| it.role().text()))]
         by: Option<String>,
     },
     /// Show the progress of a job on each node
@@ -87,11 +85,11 @@ impl PreheatArgs {
         if let Some(key) = &self.key {
             request = request.header("idempotency-key", key);
         }
-        let job = api.client.json(request).await?;
+        let job: ApiJson<ShownJob> = api.client.json(request).await?;
         if self.wait {
-            return wait(api, &text(&job["id"])).await;
+            return wait(api, &job.id().text()).await;
         }
-        api.output.bare(&job, "id");
+        api.output.bare(&job, &job.id().text());
         Ok(ExitCode::SUCCESS)
     }
 }
@@ -100,10 +98,14 @@ impl JobSubcommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<ExitCode, ClientError> {
         match self {
             Self::List { phase, by } => {
-                let filter = json!({ "phase": phase, "by": by });
+                let filter = JobQuery {
+                    phase: phase.map(Into::into),
+                    by,
+                    ..JobQuery::default()
+                };
                 api.print_list(&JOBS, &filter).await?;
             }
-            Self::Show(job) => print_job(api, &api.get(&JOBS, &job.id).await?),
+            Self::Show(job) => print_job(api, &api.client.get(&JOBS.item(&job.id)?).await?),
             Self::Wait(job) => return wait(api, &job.id).await,
             Self::Cancel(job) => act_on(api, &job.id, "cancel").await?,
             Self::Retry(job) => act_on(api, &job.id, "retry").await?,
@@ -115,7 +117,18 @@ impl JobSubcommand {
 async fn act_on(api: &ApiSession, id: &str, action: &str) -> Result<(), ClientError> {
     let path = format!("{}/{action}", JOBS.item(id)?);
     let request = api.client.request(Method::POST, &path);
-    let job = api.client.json(request).await?;
-    api.output.custom(&job, "id", || {});
+    let job: ApiJson<ShownJob> = api.client.json(request).await?;
+    api.output.custom(&job, &job.id().text(), || {});
     Ok(())
+}
+
+impl From<JobPhaseArg> for JobPhase {
+    fn from(given: JobPhaseArg) -> Self {
+        match given {
+            JobPhaseArg::Running => Self::Running,
+            JobPhaseArg::Done => Self::Done,
+            JobPhaseArg::Failed => Self::Failed,
+            JobPhaseArg::Cancelled => Self::Cancelled,
+        }
+    }
 }

@@ -7,13 +7,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
+use darner_api::ApiJson;
+use darner_api::jobs::JobSummary;
+use darner_api::members::MemberInfo;
+use darner_api::page::List;
+use darner_api::tasks::TaskSummary;
 use futures_util::future::join_all;
 use reqwest::Method;
-use serde_json::Value;
 
-use super::cells::{
-    content_names, elements, label_pairs, printable, short_digest, tagged_names, text,
-};
+use super::cells::{content_names, label_pairs, printable, short_digest, tagged_names};
 use super::client::{ManagerApiClient, env_directory};
 use super::collection::ApiCollection;
 use super::paths::{IMAGES, JOBS, NODES, SCHEDULERS, TASKS};
@@ -24,11 +26,13 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// A completion and its description.
 type DescribedName = (String, String);
 
-/// The ids of a collection, described by their `field`, a JSON pointer.
-pub(super) fn ids(collection: &'static ApiCollection, field: &'static str) -> ArgValueCompleter {
+/// The ids of a collection, each with its description.
+pub(super) fn ids<T>(
+    collection: &'static ApiCollection<T>,
+    describe: fn(&ApiJson<T>) -> String,
+) -> ArgValueCompleter {
     completer(vec![collection.path], None, move |item| {
-        let description = item.pointer(field).map(text).unwrap_or_default();
-        vec![(text(&item[collection.table.id]), description)]
+        vec![((collection.table.id)(item), describe(item))]
     })
 }
 
@@ -42,13 +46,13 @@ pub(super) fn nodes() -> ArgValueCompleter {
     completer(vec![NODES], Some("id"), member)
 }
 
-fn member(item: &Value) -> Vec<DescribedName> {
-    vec![(text(&item["id"]), text(&item["role"]))]
+fn member(item: &ApiJson<MemberInfo>) -> Vec<DescribedName> {
+    vec![(item.id().text(), item.role().text())]
 }
 
 pub(super) fn labels() -> ArgValueCompleter {
-    completer(vec![NODES], None, |node| {
-        undescribed(label_pairs(&node["labels"]))
+    completer(vec![NODES], None, |node: &ApiJson<MemberInfo>| {
+        undescribed(label_pairs(&node.labels()))
     })
 }
 
@@ -59,16 +63,17 @@ pub(crate) fn images() -> ArgValueCompleter {
 }
 
 pub(super) fn jobs() -> ArgValueCompleter {
-    completer(vec![JOBS], None, |job| {
-        let description = format!("{}: {}", text(&job["phase"]), content_names(job).join(" "));
-        vec![(text(&job["id"]), description)]
+    completer(vec![JOBS], None, |job: &ApiJson<JobSummary>| {
+        let names = content_names(&job.images(), &job.files());
+        let description = format!("{}: {}", job.phase().text(), names.join(" "));
+        vec![(job.id().text(), description)]
     })
 }
 
 pub(super) fn tasks() -> ArgValueCompleter {
-    completer(vec![TASKS], None, |task| {
-        let id = short_digest(&text(&task["id"])).to_owned();
-        vec![(id, text(&task["sources"][0]))]
+    completer(vec![TASKS], None, |task: &ApiJson<TaskSummary>| {
+        let id = short_digest(&task.id().text()).to_owned();
+        vec![(id, task.sources().at(0).text())]
     })
 }
 
@@ -79,21 +84,21 @@ fn undescribed(names: Vec<String>) -> Vec<DescribedName> {
 
 /// Reads the first page of each list at `paths`. `filter` is the query parameter that narrows a list to what was
 /// typed, so that large clusters need no more pages.
-fn completer(
+fn completer<T>(
     paths: Vec<&'static str>,
     filter: Option<&'static str>,
-    names: impl Fn(&Value) -> Vec<DescribedName> + Send + Sync + 'static,
+    names: impl Fn(&ApiJson<T>) -> Vec<DescribedName> + Send + Sync + 'static,
 ) -> ArgValueCompleter {
     ArgValueCompleter::new(move |typed: &OsStr| {
         let typed = typed.to_string_lossy();
         let query = filter.filter(|_| !typed.is_empty());
         let query = query.map(|parameter| (parameter, &*typed));
-        let pages = tokio::time::timeout(TIMEOUT, first_pages(&paths, query.as_slice()));
+        let pages = tokio::time::timeout(TIMEOUT, first_pages::<T>(&paths, query.as_slice()));
         // clap's completers cannot be async.
         let runtime = tokio::runtime::Handle::current();
         let pages = tokio::task::block_in_place(|| runtime.block_on(pages)).unwrap_or_default();
-        let items = pages.iter().flat_map(|page| elements(&page["items"]));
-        let matches = items.flat_map(&names);
+        let items = pages.iter().flat_map(|page| page.items().elements());
+        let matches = items.flat_map(|item| names(&item));
         let matches = matches.filter(|(name, _)| !name.is_empty() && name.starts_with(&*typed));
         let unique: BTreeMap<_, _> = matches.rev().collect();
         let candidate = |(name, description): DescribedName| {
@@ -103,7 +108,7 @@ fn completer(
     })
 }
 
-async fn first_pages(paths: &[&str], query: &[(&str, &str)]) -> Vec<Value> {
+async fn first_pages<T>(paths: &[&str], query: &[(&str, &str)]) -> Vec<ApiJson<List<T>>> {
     let file = login_file_in(std::env::args_os());
     let Ok(client) = ManagerApiClient::logged_in(file.as_deref()) else {
         return Vec::new();

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use darner_api::ApiJson;
+use darner_api::users::{LogIn, MadeToken, NewToken, SetupRequest, StartedSession, UserRole};
 use darner_service::config::Machine;
 use darner_service::secret::Secret;
 use reqwest::{Method, Url, header};
-use serde_json::{Value, json};
 
-use super::client::{ClientError, LoginFile, ManagerApiClient, login_file};
+use super::client::{ClientError, LoginFile, ManagerApiClient, login_file, parse_name};
 use super::terminal::TerminalMode;
 
 /// The API of a manager on this machine.
@@ -56,19 +57,18 @@ impl LoginArgs {
             Some(_) => "New password, of at least 12 characters",
             None => "Password",
         })?;
-        let (at, body) = match link {
-            Some((_, token)) => (
-                "/api/v1/setup",
-                json!({ "token": token, "name": self.user, "password": password.reveal() }),
-            ),
-            None => (
-                "/api/v1/session",
-                json!({ "name": self.user, "password": password.reveal() }),
-            ),
+        let name = parse_name(&self.user)?;
+        let password = password.reveal().to_owned();
+        let post = |path| client.request(Method::POST, path);
+        let request = match link {
+            Some((_, token)) => post("/api/v1/setup").json(&SetupRequest {
+                token: token.to_owned(),
+                name,
+                password,
+            }),
+            None => post("/api/v1/session").json(&LogIn { name, password }),
         };
-        let response = client
-            .send(client.request(Method::POST, at).json(&body))
-            .await?;
+        let response = client.send(request).await?;
         let session = CliLoginSession::of(response).await?;
         let login = session.token(&client, manager, &self.user).await?;
         login.write(&path)?;
@@ -85,7 +85,7 @@ impl LoginArgs {
 struct CliLoginSession {
     cookie: String,
     csrf: String,
-    role: String,
+    role: ApiJson<UserRole>,
 }
 
 impl CliLoginSession {
@@ -93,12 +93,12 @@ impl CliLoginSession {
         let cookie = response.headers().get(header::SET_COOKIE);
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
         let cookie = cookie.unwrap_or_default().to_owned();
-        let session: Value = response.json().await.map_err(ClientError::Http)?;
-        let text = |key: &str| session[key].as_str().unwrap_or_default().to_owned();
+        let session = response.json().await.map_err(ClientError::Http)?;
+        let session = ApiJson::<StartedSession>::new(session);
         Ok(Self {
             cookie,
-            csrf: text("csrf"),
-            role: text("role"),
+            csrf: session.csrf().text(),
+            role: session.role(),
         })
     }
 
@@ -109,26 +109,27 @@ impl CliLoginSession {
         user: &str,
     ) -> Result<LoginFile, ClientError> {
         let host = Machine::here().host_name.unwrap_or_default();
-        let body = json!({
-            "label": format!("darner login on {host}"),
-            "role": self.role,
-            "expires_in_seconds": TOKEN_LIFETIME_SECONDS,
+        let mut body = ApiJson::of(&NewToken {
+            label: format!("darner login on {host}"),
+            role: UserRole::Viewer,
+            expires_in_seconds: TOKEN_LIFETIME_SECONDS,
         });
+        // The account may have a role that only a later manager knows.
+        body.set(|it| it.role(), self.role);
         let with = |method: Method, path: &str| {
             let request = client.request(method, path);
             let request = request.header(header::COOKIE, &self.cookie);
             request.header("x-csrf-token", &self.csrf)
         };
         let request = with(Method::POST, "/api/v1/tokens").json(&body);
-        let token = client.json(request).await?;
+        let token: ApiJson<MadeToken> = client.json(request).await?;
         // The token replaces the session.
         let _ = client.send(with(Method::DELETE, "/api/v1/session")).await;
-        let text = |key: &str| token[key].as_str().unwrap_or_default().to_owned();
         Ok(LoginFile {
             manager: manager.to_owned(),
             user: user.to_owned(),
-            id: text("id"),
-            token: text("token"),
+            id: token.id().text(),
+            token: token.token().text(),
         })
     }
 }

@@ -1,38 +1,37 @@
 //! `darner nodes`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde::Serialize;
-use serde_json::json;
+use darner_api::ApiJson;
+use darner_api::members::{JoiningRole, MemberInfo, MemberQuery, NodeQuery, NodeRole};
 
 use super::cells;
 use super::client::ClientError;
 use super::cluster_document::cluster_names;
 use super::clusters::parse_label;
 use super::collection::{ApiCollection, ApiSession};
-use super::table::ColumnFit::{Below, Omit};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Below, Keep, Omit};
+use super::table::{CliTable, column};
 use super::{live_names, paths};
 
 /// Mirrors and seeds.
-const NODES: ApiCollection = ApiCollection {
+const NODES: ApiCollection<MemberInfo> = ApiCollection {
     path: paths::NODES,
     table: CliTable {
-        id: "id",
+        id: |it| it.id().text(),
         columns: &[
-            column("ID", "/id"),
-            column("ROLE", "/role"),
-            column("STATE", "/state"),
-            column("CLUSTER", "/cluster").or(Omit),
-            column("ADDRESS", "/address").or(Omit),
-            column("VERSION", "/version").or(Omit),
-            formatted("LAST HEARD", "/last_seen_ms", cells::ago),
-            formatted("LABELS", "/labels", cells::labels).or(Below),
+            column("ID", Keep, |it| it.id().text()),
+            column("ROLE", Keep, |it| it.role().text()),
+            column("STATE", Keep, |it| it.state().text()),
+            column("CLUSTER", Omit, |it| it.cluster().text()),
+            column("ADDRESS", Omit, |it| it.address().text()),
+            column("VERSION", Omit, |it| it.version().text()),
+            column("LAST HEARD", Keep, |it| cells::ago(it.last_seen_ms().get())),
+            column("LABELS", Below, |it| cells::labels(&it.labels())),
         ],
     },
 };
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum MemberRoleArg {
     Mirror,
     Seed,
@@ -97,20 +96,44 @@ impl NodesArgs {
             }
             return Ok(());
         }
-        let filter = json!({ "cluster": self.selection.cluster, "label": self.selection.label(), "id": self.id });
-        let mut members = Vec::new();
+        let filter = MemberQuery {
+            label: self.selection.label(),
+            cluster: self.selection.cluster,
+            id: self.id,
+            ..MemberQuery::default()
+        };
+        let mut members: Vec<ApiJson<MemberInfo>> = Vec::new();
         if self.role != Some(MemberRoleArg::Scheduler) {
-            let mut filter = filter.clone();
-            filter["role"] = json!(self.role);
+            let role = self.role.map(|role| match role {
+                MemberRoleArg::Seed => NodeRole::Seed,
+                _ => NodeRole::Mirror,
+            });
+            let filter = NodeQuery {
+                role,
+                cluster: filter.cluster.clone(),
+                label: filter.label.clone(),
+                id: filter.id.clone(),
+                ..NodeQuery::default()
+            };
             members.extend(api.client.list(NODES.path, &filter).await?);
         }
         if matches!(self.role, None | Some(MemberRoleArg::Scheduler)) {
             members.extend(api.client.list(paths::SCHEDULERS, &filter).await?);
         }
         if let Some(state) = &self.state {
-            members.retain(|member| member["state"].as_str().unwrap_or("up") == state);
+            members.retain(|member| member.state().raw().as_str().unwrap_or("up") == state);
         }
         api.output.list(&NODES.table, members);
         Ok(())
+    }
+}
+
+impl From<MemberRoleArg> for JoiningRole {
+    fn from(given: MemberRoleArg) -> Self {
+        match given {
+            MemberRoleArg::Mirror => Self::Mirror,
+            MemberRoleArg::Seed => Self::Seed,
+            MemberRoleArg::Scheduler => Self::Scheduler,
+        }
     }
 }

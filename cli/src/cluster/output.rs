@@ -5,9 +5,10 @@ use std::io::{self, Write as _};
 
 use clap::{Args, ValueEnum};
 use darner_service::printable::printable_lines;
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::json;
 
-use super::cells::{elements, printable, text};
+use super::cells::printable;
 use super::table::CliTable;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -40,46 +41,45 @@ impl OutputFlags {
     }
 
     /// Prints a list, with one row for each item.
-    pub(crate) fn list(&self, table: &CliTable, items: Vec<Value>) {
-        let items = Value::Array(items);
-        self.rows(table, &items, elements(&items));
+    pub(crate) fn list<R: Serialize>(&self, table: &CliTable<R>, items: Vec<R>) {
+        self.rows(table, &items, &items);
     }
 
     /// Prints one item, as one row.
-    pub(super) fn item(&self, table: &CliTable, item: &Value) {
+    pub(super) fn item<R: Serialize>(&self, table: &CliTable<R>, item: &R) {
         self.rows(table, item, std::slice::from_ref(item));
     }
 
     /// Prints `whole` as JSON, or else `rows`, which are parts of it.
-    pub(super) fn rows(&self, table: &CliTable, whole: &Value, rows: &[Value]) {
-        let ids = rows.iter().map(|row| &row[table.id]);
+    pub(super) fn rows<R>(&self, table: &CliTable<R>, whole: &impl Serialize, rows: &[R]) {
+        let ids = rows.iter().map(table.id);
         self.print(whole, ids, || table.print(rows));
     }
 
-    /// Prints an item whose text is not one row. `-q` prints its field `id`.
-    pub(super) fn custom(&self, item: &Value, id: &str, print_text: impl FnOnce()) {
-        self.print(item, [&item[id]], print_text);
+    /// Prints an item whose text is not one row. `-q` prints `id`.
+    pub(super) fn custom(&self, item: &impl Serialize, id: &str, print_text: impl FnOnce()) {
+        self.print(item, [id.to_owned()], print_text);
     }
 
-    /// Prints the field `id` of an item and nothing else, so that scripts need no `-q`.
-    pub(crate) fn bare(&self, item: &Value, id: &str) {
-        self.custom(item, id, || print_line(&printable(&text(&item[id]))));
+    /// Prints the `id` of an item and nothing else, so that scripts need no `-q`.
+    pub(crate) fn bare(&self, item: &impl Serialize, id: &str) {
+        self.custom(item, id, || print_line(&printable(id)));
     }
 
-    fn print<'a>(
+    fn print(
         &self,
-        json: &Value,
-        ids: impl IntoIterator<Item = &'a Value>,
+        whole: &impl Serialize,
+        ids: impl IntoIterator<Item = String>,
         print_text: impl FnOnce(),
     ) {
         if self.is_text() {
             print_text();
         } else if self.is_json() {
-            print_line(&format!("{json:#}"));
+            print_line(&format!("{:#}", json!(whole)));
         } else {
             // A host with several roles has a row for each, and so has an image with several names.
             let mut printed = HashSet::new();
-            for id in ids.into_iter().map(text) {
+            for id in ids {
                 if printed.insert(id.clone()) {
                     print_line(&printable(&id));
                 }

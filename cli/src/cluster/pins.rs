@@ -3,31 +3,36 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use darner_api::ApiJson;
+use darner_api::pins::{ImagePin, NewPin, PinPlan};
 use reqwest::Method;
-use serde_json::{Value, json};
 
-use super::client::{ClientError, NO_FILTER};
+use super::client::{ClientError, NO_FILTER, parse_name};
 use super::collection::{ApiCollection, ApiSession};
 use super::job_tables::print_items;
 use super::job_target::JobTargetArgs;
 use super::name_list::NameListArgs;
-use super::table::ColumnFit::{Below, Omit};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Below, Keep, Omit};
+use super::table::{CliTable, column};
 use super::{cells, live_names};
 use crate::run::say;
 
-const PINS: ApiCollection = ApiCollection {
+const PINS: ApiCollection<ImagePin> = ApiCollection {
     path: "/api/v1/pins",
     table: CliTable {
-        id: "name",
+        id: |it| it.name().text(),
         columns: &[
-            column("NAME", "/name"),
-            formatted("TO", "/job", cells::target).or(Omit),
-            formatted("DONE", "", |pin| cells::fraction(pin, "done", "total")),
-            column("UNPACKED", "/unpacked").or(Omit),
-            formatted("IMAGES AND MODELS", "/job", cells::content_cell).or(Below),
-            column("WHY", "/why").or(Below),
-            column("UNCONFIRMED", "/unconfirmed").or(Below),
+            column("NAME", Keep, |it| it.name().text()),
+            column("TO", Omit, |it| {
+                cells::target(&it.job().to(), &it.job().unpack())
+            }),
+            column("DONE", Keep, |it| cells::fraction(&it.done(), &it.total())),
+            column("UNPACKED", Omit, |it| it.unpacked().text()),
+            column("IMAGES AND MODELS", Below, |it| {
+                cells::content_cell(&it.job())
+            }),
+            column("WHY", Below, |it| it.why().text()),
+            column("UNCONFIRMED", Below, |it| it.unconfirmed().text()),
         ],
     },
 };
@@ -51,7 +56,7 @@ pub(crate) enum PinSubcommand {
 #[derive(Debug, Args)]
 pub(crate) struct PinNameArg {
     /// Name of the pin
-    #[arg(add = live_names::ids(&PINS, "/job/to"))]
+    #[arg(add = live_names::ids(&PINS, |it| it.job().to().text()))]
     name: String,
 }
 
@@ -71,11 +76,11 @@ pub(crate) struct PinArgs {
 }
 
 impl PinArgs {
-    fn body(&self) -> Result<Value, ClientError> {
-        Ok(json!({
-            "job": self.target.job_body(&self.names.read()?),
-            "check_every_seconds": self.check_every.map(|time| time.as_secs()),
-        }))
+    fn body(&self) -> Result<PinPlan, ClientError> {
+        Ok(PinPlan {
+            job: self.target.job_body(&self.names.read()?),
+            check_every_seconds: self.check_every.map(|time| time.as_secs()),
+        })
     }
 }
 
@@ -86,22 +91,30 @@ impl PinSubcommand {
             Self::Remove(pin) => api.remove(&PINS, &pin.name).await?,
             Self::Show(pin) => {
                 let pin = api.get(&PINS, &pin.name).await?;
-                print_items(api, &pin, "name", &cells::content_names(&pin["job"]));
-                if let Some(nodes) = pin["unconfirmed"].as_str() {
+                let names = cells::content_names(&pin.job().images(), &pin.job().files());
+                api.output.custom(&pin, &pin.name().text(), || {
+                    print_items(&pin.items(), &names, &pin.digests().texts())
+                });
+                if let Some(nodes) = pin.unconfirmed().get() {
                     say(format_args!("unconfirmed: {nodes}"));
                 }
             }
             Self::Create(args) => {
-                let mut body = args.body()?;
-                body["name"] = json!(args.pin.name);
-                api.output.bare(&api.create(&PINS, &body).await?, "name");
+                let plan = args.body()?;
+                let body = NewPin {
+                    name: parse_name(&args.pin.name)?,
+                    job: plan.job,
+                    check_every_seconds: plan.check_every_seconds,
+                };
+                let pin: ApiJson<ImagePin> = api.create(&PINS, &body).await?;
+                api.output.bare(&pin, &pin.name().text());
             }
             Self::Replace(args) => {
                 let body = args.body()?;
                 let pin = api
                     .update(&PINS, &args.pin.name, Method::PUT, |_| body)
                     .await?;
-                api.output.bare(&pin, "name");
+                api.output.bare(&pin, &pin.name().text());
             }
         }
         Ok(())

@@ -1,20 +1,21 @@
 //! Where `darner pulls`, `savings` and `disk` get their answers: from the manager, or from a single mirror.
 //!
-//! A mirror sends its plain records and totals. The manager's own code turns them into the API's answers.
+//! A mirror sends its plain records and totals. The code that the manager uses turns them into the API's answers.
 
 use std::path::Path;
 
-use darner_manager::pulls::query::{PeriodQuery, PullQuery};
-use darner_manager::pulls::totals::{BypassList, Savings};
-use darner_manager::pulls::views::{DiskView, PullView};
+use darner_api::ApiJson;
+use darner_api::page::List;
+use darner_api::pulls::query::{PeriodQuery, PullQuery};
+use darner_api::pulls::totals::{BypassList, Savings};
+use darner_api::pulls::views::{DiskView, PullView};
 use darner_proto::id::HostId;
 use darner_proto::pulls::{DISK_PATH, NodePulls, PULLS_PATH, PullId, SettingsPlace};
 use darner_service::clock::now_ms;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
-use serde_json::{Value, json};
 
-use super::client::{ClientError, ManagerApiClient, login_file, typed};
+use super::client::{ClientError, ManagerApiClient, login_file};
 use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::paths;
 use crate::run::say;
@@ -41,12 +42,15 @@ impl MirrorFlags {
 
 impl PullSource {
     /// The first pulls that match, and whether there are more.
-    pub(super) async fn pulls(&self, query: &PullQuery) -> Result<(Vec<Value>, bool), ClientError> {
+    pub(super) async fn pulls(
+        &self,
+        query: &PullQuery,
+    ) -> Result<(Vec<ApiJson<PullView>>, bool), ClientError> {
         let filter = query.filter(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => {
-                let mut page = ask(client, PULLS, query).await?;
-                Ok((typed(page["items"].take())?, !page["next"].is_null()))
+                let page: ApiJson<List<PullView>> = ask(client, PULLS, query).await?;
+                Ok((page.items().elements(), !page.next().is_null()))
             }
             Self::Mirror(mirror) => {
                 let mut pulls = mirror.pulls().await?;
@@ -55,20 +59,23 @@ impl PullSource {
                 let has_more = pulls.len() > limit;
                 let pulls = pulls.into_iter().take(limit);
                 Ok((
-                    pulls.map(|it| json!(it.without_layers())).collect(),
+                    pulls.map(|it| ApiJson::of(&it.without_layers())).collect(),
                     has_more,
                 ))
             }
         }
     }
 
-    pub(super) async fn pull(&self, id: PullId) -> Result<PullView, ClientError> {
+    pub(super) async fn pull(&self, id: PullId) -> Result<ApiJson<PullView>, ClientError> {
         match self {
-            Self::Manager(client) => typed(client.get(&format!("{PULLS}/{id}")).await?),
+            Self::Manager(client) => {
+                Ok(client.get(&format!("{PULLS}/{id}")).await?.with_defaults())
+            }
             Self::Mirror(mirror) => {
                 let mut pulls = mirror.pulls().await?.into_iter();
                 pulls
                     .find(|pull| pull.record.id == id)
+                    .map(|pull| ApiJson::of(&pull))
                     .ok_or_else(|| ClientError::Refused {
                         status: StatusCode::NOT_FOUND,
                         detail: format!("this mirror has no record of a pull with the id {id}"),
@@ -77,7 +84,10 @@ impl PullSource {
         }
     }
 
-    pub(super) async fn bypasses(&self, query: &PeriodQuery) -> Result<Value, ClientError> {
+    pub(super) async fn bypasses(
+        &self,
+        query: &PeriodQuery,
+    ) -> Result<ApiJson<BypassList>, ClientError> {
         let period = query.period(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => ask(client, "/api/v1/bypasses", query).await,
@@ -92,17 +102,20 @@ impl PullSource {
                 } else {
                     SettingsPlace::File
                 };
-                Ok(json!(BypassList::of_node(
+                Ok(ApiJson::of(&BypassList::of_node(
                     period,
                     &problems,
                     query.limit.unwrap_or(usize::MAX),
-                    place
+                    place,
                 )))
             }
         }
     }
 
-    pub(super) async fn savings(&self, query: &PeriodQuery) -> Result<Value, ClientError> {
+    pub(super) async fn savings(
+        &self,
+        query: &PeriodQuery,
+    ) -> Result<ApiJson<Savings>, ClientError> {
         let period = query.period(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => ask(client, "/api/v1/savings", query).await,
@@ -116,51 +129,49 @@ impl PullSource {
                         "note: what other nodes read upstream for this one is not deducted"
                     ));
                 }
-                Ok(json!(Savings::of_node(
+                Ok(ApiJson::of(&Savings::of_node(
                     period,
                     &traffic,
-                    query.limit.unwrap_or(usize::MAX)
+                    query.limit.unwrap_or(usize::MAX),
                 )))
             }
         }
     }
 
-    pub(super) async fn disk(&self, node: &HostId) -> Result<DiskView, ClientError> {
+    pub(super) async fn disk(&self, node: &HostId) -> Result<ApiJson<DiskView>, ClientError> {
         let disk = match self {
-            Self::Manager(client) => {
-                typed(client.get(&format!("{}/{node}/disk", paths::NODES)).await?)?
-            }
+            Self::Manager(client) => client.get(&format!("{}/{node}/disk", paths::NODES)).await?,
             Self::Mirror(mirror) => mirror.disk().await?,
         };
-        if disk.node == node.as_str() {
+        if disk.node().text() == node.as_str() {
             Ok(disk)
         } else {
             Err(ClientError::Usage(format!(
                 "this mirror is {}; for {node}, ask the manager after darner login",
-                disk.node
+                disk.node().text()
             )))
         }
     }
 }
 
-async fn ask(
+async fn ask<T>(
     client: &ManagerApiClient,
     path: &str,
     query: &impl Serialize,
-) -> Result<Value, ClientError> {
+) -> Result<ApiJson<T>, ClientError> {
     client
         .json(client.request(Method::GET, path).query(query))
         .await
 }
 
 impl MirrorClient {
-    pub(super) async fn disk(&self) -> Result<DiskView, ClientError> {
+    pub(super) async fn disk(&self) -> Result<ApiJson<DiskView>, ClientError> {
         let records: NodePulls = self.get(PULLS_PATH).await?;
-        Ok(DiskView::new(
+        Ok(ApiJson::of(&DiskView::new(
             records.node,
             now_ms(),
             self.get(DISK_PATH).await?,
-        ))
+        )))
     }
 
     async fn pulls(&self) -> Result<Vec<PullView>, ClientError> {

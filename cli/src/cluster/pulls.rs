@@ -2,78 +2,94 @@
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use darner_manager::pulls::query::{PullOrder, PullQuery};
-use darner_manager::pulls::views::{
-    PullView, count_text, duration_text, layer_name, size_text, source_label,
+use darner_api::ApiJson;
+use darner_api::pulls::query::{PullOrder, PullQuery};
+use darner_api::pulls::totals::RegistryBypass;
+use darner_api::pulls::views::{
+    PullView, bar_of, count_text, duration_text, layer_name, size_text, source_label,
 };
-use darner_proto::pulls::{ByteSource, PullId, PullOutcome, WaitCause};
+use darner_proto::pulls::{ByteSource, PullId, PullKind, PullOutcome, PulledLayer, WaitCause};
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::cells::{self, elements, printable, text};
+use super::cells::{self, printable};
 use super::client::ClientError;
 use super::collection::ApiCollection;
 use super::mirror_client::MirrorFlags;
 use super::output::print_line;
 use super::pull_source::{self};
 use super::savings::{PeriodArgs, print_answer};
-use super::table::ColumnFit::{Below, Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 use super::{ClusterFlags, live_names};
 use crate::run::say;
 
 /// With the other columns of a layer, a timeline fits 80 characters.
 const TIMELINE_WIDTH: u64 = 24;
 
-const PULLS: ApiCollection = ApiCollection {
+const PULLS: ApiCollection<PullView> = ApiCollection {
     path: pull_source::PULLS,
     table: CliTable {
-        id: "id",
+        id: |it| it.id().text(),
         columns: &[
-            column("ID", "/id"),
-            formatted("IMAGE", "", name_cell).or(Shorten),
-            column("NODE", "/node").or(Omit),
-            column("OUTCOME", "/outcome"),
-            formatted("TOOK", "/duration_ms", duration_cell),
-            column("WAITED FOR", "/waited_for"),
-            formatted("STARTED", "/started_ms", cells::ago).or(Omit),
-            formatted("SIZE", "/total_bytes", cells::bytes).or(Omit),
-            formatted("MOST FROM", "/main_source", source_cell).or(Omit),
+            column("ID", Keep, |it| it.id().text()),
+            column("IMAGE", Shorten, name_cell),
+            column("NODE", Omit, |it| it.node().text()),
+            column("OUTCOME", Keep, |it| it.outcome().text()),
+            column("TOOK", Keep, |it| duration_cell(it.duration_ms().get())),
+            column("WAITED FOR", Keep, |it| it.waited_for().text()),
+            column("STARTED", Omit, |it| cells::ago(it.started_ms().get())),
+            column("SIZE", Omit, |it| cells::bytes(it.total_bytes().get())),
+            column("MOST FROM", Omit, |it| source_cell(&it.main_source())),
         ],
     },
 };
 
-const LAYERS: CliTable = CliTable {
-    id: "name",
+struct LayerRow {
+    layer: PulledLayer,
+    timeline: String,
+}
+
+const LAYERS: CliTable<LayerRow> = CliTable {
+    id: |it| layer_name(&it.layer),
     columns: &[
-        column("LAYER", "/name").or(Shorten),
-        column("TIMELINE", "/timeline"),
-        formatted("TOOK", "/duration_ms", duration_cell),
-        column("WAITED FOR", "/waited_for"),
-        formatted("SIZE", "/size_bytes", cells::bytes).or(Omit),
-        formatted("MOST FROM", "/main_source", source_cell).or(Omit),
+        column("LAYER", Shorten, |it| layer_name(&it.layer)),
+        column("TIMELINE", Keep, |it| it.timeline.clone()),
+        column("TOOK", Keep, |it| duration_text(it.layer.duration_ms)),
+        column("WAITED FOR", Keep, |it| {
+            it.layer
+                .waits_ms
+                .largest()
+                .map_or("", WaitCause::as_str)
+                .to_owned()
+        }),
+        column("SIZE", Omit, |it| cells::bytes(Some(it.layer.size_bytes))),
+        column("MOST FROM", Omit, |it| {
+            it.layer.bytes.largest().map_or("", source_label).to_owned()
+        }),
     ],
 };
 
-const BYPASSES: CliTable = CliTable {
-    id: "registry",
+const BYPASSES: ApiTable<RegistryBypass> = CliTable {
+    id: |it| it.registry().text(),
     columns: &[
-        formatted("REGISTRY", "/registry", |it| {
-            it.as_str().unwrap_or("(others)").to_owned()
+        column("REGISTRY", Keep, |it| {
+            it.registry().get().unwrap_or_else(|| "(others)".to_owned())
         }),
-        column("PULLS", "/pulls"),
-        column("WHY", "/why"),
-        formatted("TO MIRROR THEM", "/remedy", |it| match it.as_str() {
-            Some(remedy) if remedy.contains('\n') => "see below".to_owned(),
-            remedy => remedy.unwrap_or("-").to_owned(),
-        })
-        .or(Below),
+        column("PULLS", Keep, |it| it.pulls().text()),
+        column("WHY", Keep, |it| it.why().text()),
+        column("TO MIRROR THEM", Below, |it| {
+            match it.remedy().get().as_deref() {
+                Some(remedy) if remedy.contains('\n') => "see below".to_owned(),
+                remedy => remedy.unwrap_or("-").to_owned(),
+            }
+        }),
     ],
 };
 
 /// Prints the remedy of a bypass after `lead`. What can be pasted keeps its lines.
-pub(super) fn print_remedy(lead: &str, bypass: &Value) {
-    let Some(remedy) = bypass["remedy"].as_str() else {
+pub(super) fn print_remedy(lead: &str, bypass: &ApiJson<RegistryBypass>) {
+    let Some(remedy) = bypass.remedy().get() else {
         return;
     };
     for (number, line) in remedy.lines().enumerate() {
@@ -82,22 +98,22 @@ pub(super) fn print_remedy(lead: &str, bypass: &Value) {
     }
 }
 
-fn name_cell(pull: &Value) -> String {
-    let kind = if pull["kind"] == "preheat" {
+fn name_cell(pull: &ApiJson<PullView>) -> String {
+    let kind = if pull.kind().is(PullKind::Preheat) {
         " (preheat)"
     } else {
         ""
     };
-    format!("{}{kind}", text(&pull["name"]))
+    format!("{}{kind}", pull.name().text())
 }
 
-fn duration_cell(ms: &Value) -> String {
-    ms.as_u64().map(duration_text).unwrap_or_default()
+fn duration_cell(ms: Option<u64>) -> String {
+    ms.map(duration_text).unwrap_or_default()
 }
 
-fn source_cell(source: &Value) -> String {
-    let known = serde_json::from_value(source.clone()).map(source_label);
-    known.map_or_else(|_| text(source), str::to_owned)
+fn source_cell(source: &ApiJson<ByteSource>) -> String {
+    let known = source.get().map(source_label);
+    known.map_or_else(|| source.text(), str::to_owned)
 }
 
 /// Parses one of the API's names for a value.
@@ -144,7 +160,7 @@ enum PullsSubcommand {
     /// Show what a pull waited for, and a timeline of its layers
     Show {
         /// The pull's id, from the list or the node's log
-        #[arg(add = live_names::ids(&PULLS, "/name"))]
+        #[arg(add = live_names::ids(&PULLS, |it| it.name().text()))]
         id: PullId,
     },
     /// Count the pulls that bypassed the mirror, and show the setting that would mirror them
@@ -160,16 +176,15 @@ impl PullsCommand {
         match self.command {
             Some(PullsSubcommand::Show { id }) => {
                 let pull = source.pull(id).await?;
-                output.custom(&json!(pull), "id", || print_pull(&pull));
+                output.custom(&pull, &pull.id().text(), || print_pull(&pull));
             }
             Some(PullsSubcommand::Bypassed(period)) => {
                 let bypasses = source.bypasses(&period.query()).await?;
-                print_answer(output, &BYPASSES, &bypasses, elements(&bypasses["items"]));
-                let items = elements(&bypasses["items"])
-                    .iter()
-                    .filter(|_| output.is_text());
+                let items = bypasses.items().elements();
+                print_answer(output, &BYPASSES, &bypasses, &bypasses.summary(), &items);
+                let items = items.iter().filter(|_| output.is_text());
                 let mut items = items
-                    .filter(|item| text(&item["remedy"]).contains('\n'))
+                    .filter(|item| item.remedy().text().contains('\n'))
                     .peekable();
                 if items.peek().is_some() {
                     print_line(
@@ -178,7 +193,7 @@ impl PullsCommand {
                 }
                 for item in items {
                     print_line("");
-                    print_remedy(&format!("To mirror {}, ", text(&item["registry"])), item);
+                    print_remedy(&format!("To mirror {}, ", item.registry().text()), item);
                 }
             }
             None => {
@@ -205,20 +220,20 @@ impl PullsCommand {
     }
 }
 
-fn print_pull(pull: &PullView) {
-    let record = &pull.record;
-    let waits = WaitCause::ALL.iter().filter(|it| record.waits_ms[**it] > 0);
-    let waits = waits.map(|it| format!("{} {}", it.as_str(), duration_text(record.waits_ms[*it])));
-    let sources = ByteSource::ALL.iter().filter(|it| record.bytes[**it] > 0);
-    let sources =
-        sources.map(|it| format!("{} {}", source_label(*it), size_text(record.bytes[*it])));
-    print_line(&format!("{}\n", printable(&pull.summary)));
+fn print_pull(pull: &ApiJson<PullView>) {
+    let waits_ms = pull.waits_ms().get().unwrap_or_default();
+    let bytes = pull.bytes().get().unwrap_or_default();
+    let waits = WaitCause::ALL.iter().filter(|it| waits_ms[**it] > 0);
+    let waits = waits.map(|it| format!("{} {}", it.as_str(), duration_text(waits_ms[*it])));
+    let sources = ByteSource::ALL.iter().filter(|it| bytes[**it] > 0);
+    let sources = sources.map(|it| format!("{} {}", source_label(*it), size_text(bytes[*it])));
+    print_line(&format!("{}\n", printable(&pull.summary().text())));
     for (title, value) in [
-        ("IMAGE", name_cell(&json!(pull))),
-        ("DIGEST", text(&json!(record.digest))),
-        ("NODE", pull.node.clone()),
-        ("CLIENT", record.client.clone()),
-        ("STARTED", cells::time(&record.started_ms.into())),
+        ("IMAGE", name_cell(pull)),
+        ("DIGEST", pull.digest().text()),
+        ("NODE", pull.node().text()),
+        ("CLIENT", pull.client().text()),
+        ("STARTED", cells::time(pull.started_ms().get())),
         ("WAITED FOR", waits.collect::<Vec<_>>().join(", ")),
         ("FROM", sources.collect::<Vec<_>>().join(", ")),
     ] {
@@ -226,8 +241,10 @@ fn print_pull(pull: &PullView) {
             print_line(&format!("{title:12}{}", printable(&value)));
         }
     }
-    let layers = record.layers.iter().map(|layer| {
-        let (start, length) = pull.bar_of(layer, TIMELINE_WIDTH);
+    let duration_ms = pull.duration_ms().get().unwrap_or(0);
+    let layers = pull.layers().get().into_iter().flatten();
+    let layers = layers.map(|layer| {
+        let (start, length) = bar_of(&layer, duration_ms, TIMELINE_WIDTH);
         let mark = |at| {
             if (start..start + length).contains(&at) {
                 '#'
@@ -235,23 +252,15 @@ fn print_pull(pull: &PullView) {
                 '.'
             }
         };
-        json!({
-            "name": layer_name(layer),
-            "timeline": (0..TIMELINE_WIDTH).map(mark).collect::<String>(),
-            "duration_ms": layer.duration_ms,
-            "waited_for": layer.waits_ms.largest(),
-            "size_bytes": layer.size_bytes,
-            "main_source": layer.bytes.largest(),
-        })
+        let timeline = (0..TIMELINE_WIDTH).map(mark).collect();
+        LayerRow { layer, timeline }
     });
-    if !record.layers.is_empty() {
+    let layers: Vec<_> = layers.collect();
+    if !layers.is_empty() {
         print_line("");
-        LAYERS.print(&layers.collect::<Vec<_>>());
+        LAYERS.print(&layers);
     }
-    if record.layers_left_off > 0 {
-        print_line(&format!(
-            "and {}",
-            count_text(record.layers_left_off, "faster layer")
-        ));
+    if let Some(left_off @ 1..) = pull.layers_left_off().get() {
+        print_line(&format!("and {}", count_text(left_off, "faster layer")));
     }
 }

@@ -3,22 +3,25 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use darner_api::ApiJson;
+use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutTag};
 use reqwest::Method;
 
-use super::cells::{elements, printable, text};
+use super::cells::printable;
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::live_names;
 use super::nodes::NodeSelection;
 use super::output::print_line;
-use super::table::{CliTable, column};
+use super::table::ColumnFit::Keep;
+use super::table::{ApiTable, CliTable, column};
 
-const NODES: CliTable = CliTable {
-    id: "node",
+const NODES: ApiTable<RolloutNode> = CliTable {
+    id: |it| it.node().text(),
     columns: &[
-        column("NODE", "/node"),
-        column("SEED", "/seed"),
-        column("STATE", "/state"),
+        column("NODE", Keep, |it| it.node().text()),
+        column("SEED", Keep, |it| it.seed().text()),
+        column("STATE", Keep, |it| it.state().text()),
     ],
 };
 
@@ -36,29 +39,29 @@ pub(crate) struct RolloutArgs {
 
 impl RolloutArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<ExitCode, ClientError> {
-        let query = [
-            ("image", Some(self.image)),
-            ("label", self.selection.label()),
-            ("cluster", self.selection.cluster),
-        ];
+        let query = RolloutQuery {
+            image: self.image,
+            label: self.selection.label(),
+            cluster: self.selection.cluster,
+        };
         let request = api.client.request(Method::GET, "/api/v1/rollout");
-        let rollout = api.client.json(request.query(&query)).await?;
-        let (answer, status) = if rollout["done"] == true {
+        let rollout: ApiJson<ImageRollout> = api.client.json(request.query(&query)).await?;
+        let (answer, status) = if rollout.done().is(true) {
             ("done", ExitCode::SUCCESS)
-        } else if rollout["tag"] == "not_found" {
+        } else if rollout.tag().is(RolloutTag::NotFound) {
             ("no such image", ExitCode::FAILURE)
-        } else if rollout["certain"] == false {
+        } else if rollout.certain().is(false) {
             ("not known", ExitCode::FAILURE)
         } else {
             ("not done", ExitCode::FAILURE)
         };
-        api.output.custom(&rollout, "done", || {
+        api.output.custom(&rollout, &rollout.done().text(), || {
             if self.nodes {
-                NODES.print(elements(&rollout["items"]));
+                NODES.print(&rollout.items().elements());
             }
             print_line(&format!(
                 "{answer}: {}",
-                printable(&text(&rollout["summary"]))
+                printable(&rollout.summary().text())
             ));
         });
         Ok(status)

@@ -4,43 +4,45 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use darner_api::ApiJson;
+use darner_api::clusters::{GivenPasswords, NodeRules, RegistryRule, StoredCluster};
 use darner_proto::blocked::Blocked;
 use darner_service::values::show_rate;
-use reqwest::StatusCode;
-use serde_json::{Map, Value, json};
 
-use super::cells::{self, elements, printable, text};
-use super::client::ClientError;
+use super::cells::{self, printable};
+use super::client::{ClientError, bad_request};
 use super::cluster_document::{CLUSTERS, cluster_names, edit};
 use super::collection::ApiSession;
 use super::login::read_password;
 use super::output::print_line;
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::Keep;
+use super::table::{ApiTable, CliTable, column};
 use crate::flags;
 use crate::run::say;
 
-const REGISTRIES: CliTable = CliTable {
-    id: "registry",
+const REGISTRIES: ApiTable<RegistryRule> = CliTable {
+    id: |it| it.registry().text(),
     columns: &[
-        column("REGISTRY", "/registry"),
-        column("URL", "/url"),
-        formatted("MIRRORS", "/mirrors", cells::with_spaces),
-        formatted("TAGS FRESH", "/tag_ttl_seconds", cells::seconds),
-        formatted("STALE", "/tag_stale_seconds", cells::seconds),
-        formatted("REMOVED KEPT", "/keep_removed_seconds", cells::seconds),
-        column("CONNECTIONS", "/max_connections"),
-        column("USER", "/username"),
-        formatted("CA", "/ca", |ca| match ca {
-            Value::Null => String::new(),
-            _ => "given".to_owned(),
+        column("REGISTRY", Keep, |it| it.registry().text()),
+        column("URL", Keep, |it| it.url().text()),
+        column("MIRRORS", Keep, |it| cells::with_spaces(&it.mirrors())),
+        column("TAGS FRESH", Keep, |it| {
+            cells::seconds(it.tag_ttl_seconds().get())
         }),
-        formatted("PRIVATE", "/keep_private_on_node", |flag| match flag {
-            Value::Bool(true) => "kept on the node".to_owned(),
-            _ => String::new(),
+        column("STALE", Keep, |it| {
+            cells::seconds(it.tag_stale_seconds().get())
         }),
-        formatted("PASSWORDS", "/seeds_see_passwords", |flag| match flag {
-            Value::Bool(true) => "seen by seeds".to_owned(),
-            _ => String::new(),
+        column("REMOVED KEPT", Keep, |it| {
+            cells::seconds(it.keep_removed_seconds().get())
+        }),
+        column("CONNECTIONS", Keep, |it| it.max_connections().text()),
+        column("USER", Keep, |it| it.username().text()),
+        column("CA", Keep, |it| cells::text_if(!it.ca().is_null(), "given")),
+        column("PRIVATE", Keep, |it| {
+            cells::text_if(it.keep_private_on_node().is(true), "kept on the node")
+        }),
+        column("PASSWORDS", Keep, |it| {
+            cells::text_if(it.seeds_see_passwords().is(true), "seen by seeds")
         }),
     ],
 };
@@ -129,21 +131,17 @@ type Rate = Option<u64>;
 
 impl ClusterLimitArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
-        let rates = [
-            ("upload", self.upload),
-            ("download", self.download),
-            ("upstream", self.upstream),
-        ];
+        let limit = |rate: Rate| rate.as_ref().map(ApiJson::of).unwrap_or_default();
         let edited = edit(api, &self.name, |cluster| {
-            let mut limits = object(&mut cluster["rules"]["limits"]);
-            for (direction, rate) in rates {
-                match rate {
-                    None => {}
-                    Some(Some(rate)) => drop(limits.insert(direction.to_owned(), json!(rate))),
-                    Some(None) => drop(limits.remove(direction)),
-                }
+            if let Some(rate) = self.upload {
+                cluster.set(|it| it.rules().limits().upload(), limit(rate));
             }
-            cluster["rules"]["limits"] = limits.into();
+            if let Some(rate) = self.download {
+                cluster.set(|it| it.rules().limits().download(), limit(rate));
+            }
+            if let Some(rate) = self.upstream {
+                cluster.set(|it| it.rules().limits().upstream(), limit(rate));
+            }
         });
         print(api, &edited.await?);
         Ok(())
@@ -154,17 +152,14 @@ impl ClusterBlockArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         // A manager of an earlier version stores any text, so the normal form is sent.
         let added = self.what.iter().filter(|_| !self.undo);
-        let normal = added.map(|what| what.parse().map(|it: Blocked| json!(it.to_string())));
+        let normal = added.map(|what| what.parse().map(|it: Blocked| it.to_string()));
         let normal: Result<Vec<_>, _> = normal.collect();
-        let normal = normal.map_err(|invalid| ClientError::Refused {
-            status: StatusCode::BAD_REQUEST,
-            detail: invalid.to_string(),
-        })?;
+        let normal = normal.map_err(bad_request)?;
         let edited = edit(api, &self.name, |cluster| {
-            let mut blocked = list(&mut cluster["rules"]["blocked"]);
+            let mut blocked = cluster.rules().blocked().texts();
             for what in &self.what {
                 let count = blocked.len();
-                blocked.retain(|known| !Blocked::is_same(&text(known), what));
+                blocked.retain(|known| !Blocked::is_same(known, what));
                 if self.undo && blocked.len() == count {
                     say(format_args!(
                         "warning: {what} is not among the blocks of {}",
@@ -173,7 +168,7 @@ impl ClusterBlockArgs {
                 }
             }
             blocked.extend(normal);
-            cluster["rules"]["blocked"] = blocked.into();
+            cluster.set(|it| it.rules().blocked(), ApiJson::of(&blocked));
         });
         print(api, &edited.await?);
         Ok(())
@@ -192,25 +187,29 @@ impl ClusterRegistryArgs {
             _ => None,
         };
         let edited = edit(api, &self.name, |cluster| {
-            let mut upstreams = list(&mut cluster["rules"]["upstreams"]);
+            let mut upstreams = cluster.rules().upstreams().elements();
             upstreams.retain(|known| !self.is_about(known));
-            upstreams.extend(rule);
-            cluster["rules"]["upstreams"] = upstreams.into();
+            upstreams.extend(rule.as_ref().map(ApiJson::of));
+            cluster.set(|it| it.rules().upstreams(), upstreams.into());
             if let Some(password) = password.filter(|password| !password.reveal().is_empty()) {
-                cluster["passwords"] = json!({ &self.registry: password.reveal() });
+                let passwords = [(self.registry.clone(), password.reveal().to_owned())];
+                cluster.set(
+                    |it| it.passwords(),
+                    ApiJson::of(&GivenPasswords(passwords.into())),
+                );
             }
         });
         print(api, &edited.await?);
         Ok(())
     }
 
-    fn is_about(&self, rule: &Value) -> bool {
-        text(&rule["registry"]).eq_ignore_ascii_case(&self.registry)
+    fn is_about(&self, rule: &ApiJson<RegistryRule>) -> bool {
+        rule.registry().text().eq_ignore_ascii_case(&self.registry)
     }
 
     async fn show(&self, api: &ApiSession) -> Result<(), ClientError> {
-        let mut cluster = api.get(&CLUSTERS, &self.name).await?;
-        let mut upstreams = list(&mut cluster["rules"]["upstreams"]);
+        let cluster = api.get(&CLUSTERS, &self.name).await?;
+        let mut upstreams = cluster.rules().upstreams().elements();
         upstreams.retain(|known| self.is_about(known));
         if upstreams.is_empty() && api.output.is_text() {
             say(format_args!(
@@ -224,59 +223,63 @@ impl ClusterRegistryArgs {
     }
 
     /// The rule to set; `None` if only the registry's name was given.
-    fn rule(&self) -> Result<Option<Value>, ClientError> {
+    fn rule(&self) -> Result<Option<RegistryRule>, ClientError> {
         let read = |path: &PathBuf| {
             let read = darner_service::pem::read(path);
             read.map_err(|error| ClientError::Usage(format!("{} {error}", path.display())))
         };
         let ca = self.ca.as_ref().map(read).transpose()?;
-        let seconds = |time: Option<Duration>| time.map(|time| time.as_secs());
-        let rule = json!({
-            "registry": self.registry,
-            "url": self.url,
-            "token_service": self.token_service,
-            "mirrors": Some(&self.mirrors).filter(|mirrors| !mirrors.is_empty()),
-            "ca": ca,
-            "tag_ttl_seconds": seconds(self.tag_ttl),
-            "tag_stale_seconds": seconds(self.tag_stale),
-            "keep_removed_seconds": seconds(self.keep_removed),
-            "max_connections": self.max_connections,
-            "username": self.username,
-            "keep_private_on_node": self.keep_private_on_node.then_some(true),
-            "seeds_see_passwords": self.seeds_see_passwords.then_some(true),
-        });
-        let mut rule = object(&mut { rule });
-        rule.retain(|_, value| !value.is_null());
-        Ok((self.defaults || rule.len() > 1).then(|| rule.into()))
+        // The manager refuses times far below `u32::MAX`, and names its limit.
+        let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
+        let mut rule = RegistryRule {
+            registry: String::new(),
+            url: self.url.clone(),
+            token_service: self.token_service.clone(),
+            mirrors: self.mirrors.clone(),
+            ca,
+            tag_ttl_seconds: self.tag_ttl.map(seconds),
+            tag_stale_seconds: self.tag_stale.map(seconds),
+            keep_removed_seconds: self.keep_removed.map(seconds),
+            max_connections: self.max_connections,
+            username: self.username.clone(),
+            keep_private_on_node: self.keep_private_on_node,
+            seeds_see_passwords: self.seeds_see_passwords,
+        };
+        let has_settings = rule != RegistryRule::default();
+        rule.registry.clone_from(&self.registry);
+        Ok((self.defaults || has_settings).then_some(rule))
     }
 }
 
 /// Prints the settings for the nodes of a cluster.
-pub(super) fn print(api: &ApiSession, cluster: &Value) {
-    api.output
-        .custom(cluster, "name", || print_text(&cluster["rules"]));
+pub(super) fn print(api: &ApiSession, cluster: &ApiJson<StoredCluster>) {
+    api.output.custom(cluster, &cluster.name().text(), || {
+        print_text(&cluster.rules())
+    });
 }
 
-fn print_text(rules: &Value) {
-    let is_empty = |part: &str| {
-        let part = &rules[part];
-        part.as_array().is_none_or(Vec::is_empty) && part.as_object().is_none_or(Map::is_empty)
-    };
-    if ["limits", "blocked", "upstreams"].into_iter().all(is_empty) {
+fn print_text(rules: &ApiJson<NodeRules>) {
+    let limits = rules
+        .limits()
+        .raw()
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    let blocks = rules.blocked().texts();
+    let registries = rules.upstreams().elements();
+    if limits.is_empty() && blocks.is_empty() && registries.is_empty() {
         print_line("nothing is set: each node uses its own settings");
         return;
     }
-    let limits = rules["limits"].as_object().into_iter().flatten();
     for (direction, rate) in limits {
         let rate = show_rate(rate.as_u64().unwrap_or(0));
         print_line(&format!("{direction} of each node: {rate}"));
     }
-    for blocked in elements(&rules["blocked"]) {
-        print_line(&format!("blocked: {}", printable(&text(blocked))));
+    for blocked in blocks {
+        print_line(&format!("blocked: {}", printable(&blocked)));
     }
-    let registries = elements(&rules["upstreams"]);
     if !registries.is_empty() {
-        REGISTRIES.print(registries);
+        REGISTRIES.print(&registries);
     }
 }
 
@@ -287,21 +290,5 @@ fn parse_rate(text: &str) -> Result<Rate, String> {
     match flags::rate(text)? {
         0 => Err("is 0: write none for no limit".to_owned()),
         rate => Ok(Some(rate)),
-    }
-}
-
-/// Takes the object out of `value`; empty if it is not an object. The caller must put it back.
-fn object(value: &mut Value) -> Map<String, Value> {
-    match value.take() {
-        Value::Object(object) => object,
-        _ => Map::new(),
-    }
-}
-
-/// Takes the list out of `value`; empty if it is not a list. The caller must put it back.
-fn list(value: &mut Value) -> Vec<Value> {
-    match value.take() {
-        Value::Array(list) => list,
-        _ => Vec::new(),
     }
 }

@@ -1,33 +1,45 @@
 //! `darner savings`: the traffic that was saved in a period, and the images that saved most.
 
 use clap::Args;
-use darner_manager::pulls::query::{DEFAULT_SINCE, PeriodQuery};
-use darner_manager::pulls::totals::TrafficSums;
-use darner_manager::pulls::views::signed_size_text;
-use serde_json::{Value, json};
+use darner_api::ApiJson;
+use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
+use darner_api::pulls::totals::{RepositorySavings, TrafficSums};
+use darner_api::pulls::views::signed_size_text;
+use serde::Serialize;
+use serde_json::json;
 
 use super::ClusterFlags;
-use super::cells::{self, elements, printable, text};
+use super::cells::{self, printable};
 use super::client::ClientError;
 use super::mirror_client::MirrorFlags;
 use super::output::{OutputFlags, print_line};
-use super::table::ColumnFit::{Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 
-const REPOSITORIES: CliTable = CliTable {
-    id: "name",
+const REPOSITORIES: ApiTable<RepositorySavings> = CliTable {
+    id: |it| it.name().text(),
     columns: &[
-        formatted("IMAGE", "/name", |it| {
-            it.as_str().unwrap_or("(files and others)").to_owned()
-        })
-        .or(Shorten),
-        formatted("SAVED", "/saved_bytes", |it| {
-            it.as_i64().map(signed_size_text).unwrap_or_default()
+        column("IMAGE", Shorten, |it| {
+            it.name()
+                .get()
+                .unwrap_or_else(|| "(files and others)".to_owned())
         }),
-        column("PULLS", "/pulls").or(Omit),
-        formatted("TO CLIENTS", "/served_bytes", cells::bytes).or(Omit),
-        formatted("UPSTREAM", "/upstream_bytes", cells::bytes).or(Omit),
-        formatted("ACROSS ZONES", "/cross_zone_bytes", cells::bytes).or(Omit),
+        column("SAVED", Keep, |it| {
+            it.saved_bytes()
+                .get()
+                .map(signed_size_text)
+                .unwrap_or_default()
+        }),
+        column("PULLS", Omit, |it| it.pulls().text()),
+        column("TO CLIENTS", Omit, |it| {
+            cells::bytes(it.served_bytes().get())
+        }),
+        column("UPSTREAM", Omit, |it| {
+            cells::bytes(it.upstream_bytes().get())
+        }),
+        column("ACROSS ZONES", Omit, |it| {
+            cells::bytes(it.cross_zone_bytes().get())
+        }),
     ],
 };
 
@@ -66,19 +78,32 @@ impl SavingsArgs {
     pub(super) async fn run(self, flags: &ClusterFlags) -> Result<(), ClientError> {
         let source = self.source.open(flags.login_file.as_deref())?;
         let savings = source.savings(&self.period.query()).await?;
-        let mut rows = elements(&savings["items"]).to_vec();
-        if flags.output.is_text() && savings["others"] != json!(TrafficSums::default()) {
-            rows.push(savings["others"].clone());
+        let mut rows = savings.items().elements();
+        if flags.output.is_text() && *savings.others().raw() != json!(TrafficSums::default()) {
+            // A row without a name.
+            rows.push(ApiJson::new(savings.others().raw().clone()));
         }
-        print_answer(&flags.output, &REPOSITORIES, &savings, &rows);
+        print_answer(
+            &flags.output,
+            &REPOSITORIES,
+            &savings,
+            &savings.summary(),
+            &rows,
+        );
         Ok(())
     }
 }
 
 /// Prints an answer. As text, its `summary` is the first line, and `rows` follow.
-pub(super) fn print_answer(output: &OutputFlags, table: &CliTable, answer: &Value, rows: &[Value]) {
+pub(super) fn print_answer<R>(
+    output: &OutputFlags,
+    table: &CliTable<R>,
+    answer: &impl Serialize,
+    summary: &ApiJson<String>,
+    rows: &[R],
+) {
     if output.is_text() {
-        print_line(&printable(&text(&answer["summary"])));
+        print_line(&printable(&summary.text()));
         if rows.is_empty() {
             return;
         }

@@ -3,12 +3,15 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use darner_manager::pulls::views::{count_text, size_text};
+use darner_api::ApiJson;
+use darner_api::overview::{ClusterHealth, HealthProblem, Overview, RunningVersion, Severity};
+use darner_api::pulls::totals::{BypassList, Savings, TrafficSums};
+use darner_api::pulls::views::{count_text, size_text};
 use darner_proto::imports::{COPIES_PATH, CountedImports};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::ClusterFlags;
-use super::cells::{self, elements, printable, text};
+use super::cells::{self, printable};
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::imports::ImportRegister;
@@ -16,39 +19,69 @@ use super::mirror_client::{MirrorClient, MirrorFlags};
 use super::output::{OutputFlags, print_line};
 use super::paths::OVERVIEW;
 use super::pulls::print_remedy;
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::Keep;
+use super::table::{CliTable, column};
 use super::terminal;
 
 const UNHEALTHY: u8 = 3;
 
-const STATUS: CliTable = CliTable {
-    id: "health",
+#[derive(Serialize)]
+struct ClusterStatus {
+    #[serde(flatten)]
+    overview: ApiJson<Overview>,
+    healthy: bool,
+    savings: ApiJson<TrafficSums>,
+    bypasses: ApiJson<BypassList>,
+    hits: Option<String>,
+}
+
+#[derive(Serialize)]
+struct MirrorStatus {
+    health: ApiJson<ClusterHealth>,
+    healthy: bool,
+    node: String,
+    imported_images: usize,
+    problems: Vec<MirrorProblem>,
+}
+
+/// A [`HealthProblem`] without a page of the console.
+#[derive(Serialize)]
+struct MirrorProblem {
+    severity: Severity,
+    what: String,
+    next: Option<String>,
+}
+
+const STATUS: CliTable<ClusterStatus> = CliTable {
+    id: |it| it.overview.health().text(),
     columns: &[
-        column("HEALTH", "/health"),
-        formatted("NODES UP", "", |it| {
-            cells::fraction(it, "nodes_up", "nodes")
+        column("HEALTH", Keep, |it| it.overview.health().text()),
+        column("NODES UP", Keep, |it| {
+            cells::fraction(&it.overview.nodes_up(), &it.overview.nodes())
         }),
-        column("SEEDS", "/seeds"),
-        column("SCHEDULERS", "/schedulers"),
-        formatted("SAVED", "/savings/saved_bytes", |it| {
-            it.as_i64().map_or_else(
+        column("SEEDS", Keep, |it| it.overview.seeds().text()),
+        column("SCHEDULERS", Keep, |it| it.overview.schedulers().text()),
+        column("SAVED", Keep, |it| {
+            it.savings.saved_bytes().get().map_or_else(
                 || "-".to_owned(),
                 |saved| size_text(saved.max(0).unsigned_abs()),
             )
         }),
-        column("HIT RATIO", "/hits"),
-        formatted("DISK SHARED", "/shared_bytes", cells::bytes),
-        column("DOWNLOADS", "/running"),
-        column("JOBS", "/jobs_running"),
+        column("HIT RATIO", Keep, |it| it.hits.clone().unwrap_or_default()),
+        column("DISK SHARED", Keep, |it| {
+            cells::bytes(it.overview.shared_bytes().get())
+        }),
+        column("DOWNLOADS", Keep, |it| it.overview.running().text()),
+        column("JOBS", Keep, |it| it.overview.jobs_running().text()),
     ],
 };
 
-const NODE_STATUS: CliTable = CliTable {
-    id: "health",
+const NODE_STATUS: CliTable<MirrorStatus> = CliTable {
+    id: |it| it.health.text(),
     columns: &[
-        column("HEALTH", "/health"),
-        column("NODE", "/node"),
-        column("IMPORTED IMAGES", "/imported_images"),
+        column("HEALTH", Keep, |it| it.health.text()),
+        column("NODE", Keep, |it| it.node.clone()),
+        column("IMPORTED IMAGES", Keep, |it| it.imported_images.to_string()),
     ],
 };
 
@@ -75,60 +108,69 @@ async fn of_mirror(mirror: &MirrorClient, output: &OutputFlags) -> Result<ExitCo
         items,
         problems,
     } = mirror.get(COPIES_PATH).await?;
-    let problems = Vec::from_iter(
-        problems
-            .iter()
-            .map(|what| json!({ "severity": "degraded", "what": what, "next": null })),
-    );
+    let problems = Vec::from_iter(problems.into_iter().map(|what| MirrorProblem {
+        severity: Severity::Degraded,
+        what,
+        next: None,
+    }));
     let is_healthy = problems.is_empty();
-    let health = if is_healthy { "ok" } else { "degraded" };
-    let status = json!({ "health": health, "healthy": is_healthy, "node": node, "imported_images": items.len(), "problems": problems });
+    let health = if is_healthy {
+        ClusterHealth::Ok
+    } else {
+        ClusterHealth::Degraded
+    };
+    let status = MirrorStatus {
+        health: ApiJson::of(&health),
+        healthy: is_healthy,
+        node,
+        imported_images: items.len(),
+        problems,
+    };
     output.item(&NODE_STATUS, &status);
     if output.is_text() {
-        problems
-            .iter()
-            .for_each(|problem| print_line(&described(problem)));
+        for problem in &status.problems {
+            print_line(&format!("degraded: {}", printable(&problem.what)));
+        }
     }
     Ok(ExitCode::from(if is_healthy { 0 } else { UNHEALTHY }))
 }
 
 async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
-    let mut overview = api.client.get(OVERVIEW).await?;
-    let is_healthy = overview["health"] == "ok";
-    overview["healthy"] = json!(is_healthy);
+    let overview: ApiJson<Overview> = api.client.get(OVERVIEW).await?;
+    let is_healthy = overview.health().is(ClusterHealth::Ok);
     // These need the database, whose failure the overview reports.
-    overview["savings"] = api
-        .client
-        .get("/api/v1/savings?limit=1")
-        .await
-        .map_or(Value::Null, |mut it| it["total"].take());
-    overview["bypasses"] = api
-        .client
-        .get("/api/v1/bypasses?limit=5")
-        .await
-        .unwrap_or_default();
-    overview["hits"] = json!(hit_ratio(&overview["savings"]));
-    api.output.item(&STATUS, &overview);
+    let savings = api.client.get::<Savings>("/api/v1/savings?limit=1").await;
+    let savings = savings.unwrap_or_default().total();
+    let bypasses = api.client.get("/api/v1/bypasses?limit=5").await;
+    let status = ClusterStatus {
+        overview: overview.clone(),
+        healthy: is_healthy,
+        hits: hit_ratio(&savings),
+        savings,
+        bypasses: bypasses.unwrap_or_default(),
+    };
+    api.output.item(&STATUS, &status);
     if api.output.is_text() {
         if let Some(line) = versions(&overview) {
             print_line(&line);
         }
-        for problem in elements(&overview["problems"]) {
+        for problem in &overview.problems().elements() {
             print_line(&described(problem));
         }
-        for bypass in elements(&overview["bypasses"]["items"]) {
-            let pulls = count_text(bypass["pulls"].as_u64().unwrap_or(0), "pull");
-            let registry = bypass["registry"].as_str().unwrap_or("other registries");
+        for bypass in &status.bypasses.items().elements() {
+            let pulls = count_text(bypass.pulls().get().unwrap_or(0), "pull");
+            let registry = bypass.registry().get();
+            let registry = registry.as_deref().unwrap_or("other registries");
             print_line(&printable(&format!(
                 "note: this week, {pulls} from {registry} bypassed the mirrors: {}",
-                text(&bypass["why"])
+                bypass.why().text()
             )));
             print_remedy("  next: ", bypass);
         }
         for line in open_repositories(&overview) {
             print_line(&line);
         }
-        if is_healthy && overview["requests"] == 0 && terminal::size().is_some() {
+        if is_healthy && overview.requests().is(0) && terminal::size().is_some() {
             print_line("No client has pulled through a mirror yet.");
             print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
         }
@@ -140,23 +182,27 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     })
 }
 
-fn hit_ratio(savings: &Value) -> Option<String> {
-    let served = savings["served_bytes"]
+fn hit_ratio(savings: &ApiJson<TrafficSums>) -> Option<String> {
+    let served = savings
+        .served_bytes()
+        .raw()
         .as_f64()
         .filter(|served| *served > 0.0)?;
     Some(format!(
         "{:.1} %",
-        savings["saved_bytes"].as_f64()?.max(0.0) / served * 100.0
+        savings.saved_bytes().raw().as_f64()?.max(0.0) / served * 100.0
     ))
 }
 
 /// The cluster's version, or how far an upgrade is. Managers before 0.2.0 do not say.
-fn versions(overview: &Value) -> Option<String> {
-    let field = |running: &Value, key: &str| printable(&text(&running[key]));
-    let with_count = |it: &Value| format!("{} ({})", field(it, "version"), field(it, "processes"));
-    match elements(&overview["versions"]) {
+fn versions(overview: &ApiJson<Overview>) -> Option<String> {
+    let version = |it: &ApiJson<RunningVersion>| printable(&it.version().text());
+    let with_count = |it: &ApiJson<RunningVersion>| {
+        format!("{} ({})", version(it), printable(&it.processes().text()))
+    };
+    match overview.versions().elements().as_slice() {
         [] => None,
-        [only] => Some(format!("version: {}", field(only, "version"))),
+        [only] => Some(format!("version: {}", version(only))),
         several => {
             let each: Vec<_> = several.iter().map(with_count).collect();
             Some(format!(
@@ -168,14 +214,15 @@ fn versions(overview: &Value) -> Option<String> {
 }
 
 /// The private repositories that need no credentials.
-fn open_repositories(overview: &Value) -> Vec<String> {
+fn open_repositories(overview: &ApiJson<Overview>) -> Vec<String> {
     let mut lines = Vec::new();
-    for open in elements(&overview["open_repositories"]) {
-        let [name, nodes] = ["name", "nodes"].map(|key| printable(&text(&open[key])));
+    for open in overview.open_repositories().elements() {
+        let name = printable(&open.name().text());
+        let nodes = printable(&open.nodes().text());
         let unit = if nodes == "1" { "node" } else { "nodes" };
         lines.push(format!("open to all clients: {name}, on {nodes} {unit}"));
     }
-    if let Some(more @ 1..) = overview["open_repositories_unlisted"].as_u64() {
+    if let Some(more @ 1..) = overview.open_repositories_unlisted().get() {
         // Viewers get only the number.
         let rest = if lines.is_empty() { "hidden" } else { "more" };
         lines.push(format!(
@@ -186,9 +233,10 @@ fn open_repositories(overview: &Value) -> Vec<String> {
 }
 
 /// A problem, with what to do about it on the next line.
-fn described(problem: &Value) -> String {
-    let [severity, what, next] =
-        ["severity", "what", "next"].map(|key| printable(&text(&problem[key])));
+fn described(problem: &ApiJson<HealthProblem>) -> String {
+    let severity = printable(&problem.severity().text());
+    let what = printable(&problem.what().text());
+    let next = printable(&problem.next().text());
     if next.is_empty() {
         format!("{severity}: {what}")
     } else {

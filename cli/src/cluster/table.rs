@@ -6,26 +6,27 @@
 
 use std::io::{self, Write as _};
 
-use serde_json::Value;
+use darner_api::ApiJson;
 
-use super::cells::{self, printable, short_digest};
+use super::cells::{printable, short_digest};
 use super::terminal;
 
 const GAP: &str = "  ";
 /// Minimum width of a shortened column.
 const MIN_WIDTH: usize = 20;
 
-pub(crate) struct CliTable {
+/// A table whose rows are parts of a response.
+pub(crate) type ApiTable<T> = CliTable<ApiJson<T>>;
+
+pub(crate) struct CliTable<R: 'static> {
     /// The field that `-q` prints, and that other commands accept.
-    pub(super) id: &'static str,
-    pub(super) columns: &'static [CliTableColumn],
+    pub(super) id: fn(&R) -> String,
+    pub(super) columns: &'static [CliTableColumn<R>],
 }
 
-pub(super) struct CliTableColumn {
+pub(super) struct CliTableColumn<R> {
     title: &'static str,
-    /// A JSON pointer into the item; empty for the whole item.
-    field: &'static str,
-    format: fn(&Value) -> String,
+    cell: fn(&R) -> String,
     fit: ColumnFit,
 }
 
@@ -41,33 +42,18 @@ pub(super) enum ColumnFit {
     Keep,
 }
 
-/// A column that shows a field as it is.
-pub(super) const fn column(title: &'static str, field: &'static str) -> CliTableColumn {
-    formatted(title, field, cells::text)
-}
-
-pub(super) const fn formatted(
+pub(super) const fn column<R>(
     title: &'static str,
-    field: &'static str,
-    format: fn(&Value) -> String,
-) -> CliTableColumn {
-    CliTableColumn {
-        title,
-        field,
-        format,
-        fit: ColumnFit::Keep,
-    }
+    fit: ColumnFit,
+    cell: fn(&R) -> String,
+) -> CliTableColumn<R> {
+    CliTableColumn { title, cell, fit }
 }
 
-impl CliTableColumn {
-    pub(super) const fn or(self, fit: ColumnFit) -> Self {
-        Self { fit, ..self }
-    }
-
-    fn fill(&self, items: &[Value], is_terminal: bool) -> FilledColumn {
-        let cell = |item: &Value| {
-            let value = item.pointer(self.field).unwrap_or(&Value::Null);
-            let cell = (self.format)(value);
+impl<R> CliTableColumn<R> {
+    fn fill(&self, items: &[R], is_terminal: bool) -> FilledColumn {
+        let cell = |item: &R| {
+            let cell = (self.cell)(item);
             printable(if is_terminal {
                 short_digest(&cell)
             } else {
@@ -92,35 +78,39 @@ struct FilledColumn {
     cells: Vec<String>,
 }
 
-impl CliTable {
+impl<R> CliTable<R> {
     /// Writes `items` to standard output. A closed pipe is not an error.
-    pub(super) fn print(&self, items: &[Value]) {
+    pub(super) fn print(&self, items: &[R]) {
         let text = self.render(items, terminal::size().map(|size| size.columns));
         let _ = io::stdout().lock().write_all(text.as_bytes());
     }
 
     /// `width` is the terminal's; `None` in a pipe or a file.
-    pub(super) fn render(&self, items: &[Value], width: Option<usize>) -> String {
+    pub(super) fn render(&self, items: &[R], width: Option<usize>) -> String {
         let columns = self.columns.iter();
-        let mut columns: Vec<_> = columns.map(|it| it.fill(items, width.is_some())).collect();
-        let Some(width) = width else {
-            return grid(&columns.iter().map(full_width).collect::<Vec<_>>(), &[]);
-        };
-        columns.retain(|column| items.is_empty() || column.cells.iter().any(|it| !it.is_empty()));
-        let mut layout: Vec<_> = columns.iter().map(full_width).collect();
-        let mut below = Vec::new();
-        if line_width(&layout) > width {
-            below.extend(columns.iter().filter(|it| it.fit == ColumnFit::Below));
-            layout.retain(|(column, _)| column.fit != ColumnFit::Below);
+        let columns = columns.map(|it| it.fill(items, width.is_some()));
+        lay_out(columns.collect(), items.len(), width)
+    }
+}
+
+fn lay_out(mut columns: Vec<FilledColumn>, rows: usize, width: Option<usize>) -> String {
+    let Some(width) = width else {
+        return grid(&columns.iter().map(full_width).collect::<Vec<_>>(), &[]);
+    };
+    columns.retain(|column| rows == 0 || column.cells.iter().any(|it| !it.is_empty()));
+    let mut layout: Vec<_> = columns.iter().map(full_width).collect();
+    let mut below = Vec::new();
+    if line_width(&layout) > width {
+        below.extend(columns.iter().filter(|it| it.fit == ColumnFit::Below));
+        layout.retain(|(column, _)| column.fit != ColumnFit::Below);
+    }
+    loop {
+        if let Some(layout) = shortened(layout.clone(), width) {
+            return grid(&layout, &below);
         }
-        loop {
-            if let Some(layout) = shortened(layout.clone(), width) {
-                return grid(&layout, &below);
-            }
-            match layout.iter().rposition(|(it, _)| it.fit == ColumnFit::Omit) {
-                Some(last) => drop(layout.remove(last)),
-                None => return records(&columns, items.len()),
-            }
+        match layout.iter().rposition(|(it, _)| it.fit == ColumnFit::Omit) {
+            Some(last) => drop(layout.remove(last)),
+            None => return records(&columns, rows),
         }
     }
 }
@@ -191,25 +181,23 @@ fn without_middle(cell: &str, width: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
 
-    const TABLE: CliTable = CliTable {
-        id: "digest",
+    const TABLE: CliTable<String> = CliTable {
+        id: String::clone,
         columns: &[
-            column("IMAGE", "/name").or(ColumnFit::Shorten),
-            column("NODES", "/nodes").or(ColumnFit::Omit),
-            column("UNUSED", "/unused"),
-            column("DIGEST", "/digest"),
-            column("WHY", "/why").or(ColumnFit::Below),
+            column("IMAGE", ColumnFit::Shorten, |_| NAME.to_owned()),
+            column("NODES", ColumnFit::Omit, |_| "12".to_owned()),
+            column("UNUSED", ColumnFit::Keep, |_| String::new()),
+            column("DIGEST", ColumnFit::Keep, String::clone),
+            column("WHY", ColumnFit::Below, |_| "a\u{1b}[2J".to_owned()),
         ],
     };
     const NAME: &str = "registry.example.com/team/project/service:1.2.3";
 
-    fn items() -> [Value; 1] {
-        let digest = format!("sha256:{}", "ab".repeat(32));
-        [json!({ "name": NAME, "nodes": 12, "digest": digest, "why": "a\u{1b}[2J" })]
+    fn items() -> [String; 1] {
+        [format!("sha256:{}", "ab".repeat(32))]
     }
 
     #[test]

@@ -4,50 +4,55 @@ use std::io::{self, IsTerminal as _, Read as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde::Serialize;
-use serde_json::{Value, json};
+use darner_api::ApiJson;
+use darner_api::overview::Overview;
+use darner_api::tasks::{ShownTask, TaskKind, TaskList, TaskNode, TaskQuery, TaskSummary};
+use serde_json::json;
 
-use super::cells::{self, elements};
+use super::cells;
 use super::client::ClientError;
 use super::collection::{ApiCollection, ApiSession};
 use super::images::{path_by_digest, remove_everywhere};
 use super::output::print_line;
 use super::paths::OVERVIEW;
-use super::table::ColumnFit::{Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 use super::terminal::{self, TerminalMode};
 use super::{live_names, paths};
 use crate::run::{say, show};
 
-const TASKS: ApiCollection = ApiCollection {
+const TASKS: ApiCollection<TaskSummary> = ApiCollection {
     path: paths::TASKS,
     table: CliTable {
-        id: "id",
+        id: |it| it.id().text(),
         columns: &[
-            column("TASK", "/id"),
-            formatted("SIZE", "/size_bytes", cells::bytes),
-            column("NODES", "/nodes"),
-            column("COMPLETE", "/complete_nodes").or(Omit),
-            formatted("DONE", "/progress", cells::percent),
-            formatted("SPEED", "/bytes_per_second", cells::speed),
-            column("READING", "/leases").or(Omit),
-            formatted("OF", "/sources", cells::with_commas).or(Shorten),
+            column("TASK", Keep, |it| it.id().text()),
+            column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
+            column("NODES", Keep, |it| it.nodes().text()),
+            column("COMPLETE", Omit, |it| it.complete_nodes().text()),
+            column("DONE", Keep, |it| cells::percent(it.progress().get())),
+            column("SPEED", Keep, |it| {
+                cells::speed(it.bytes_per_second().get())
+            }),
+            column("READING", Omit, |it| it.leases().text()),
+            column("OF", Shorten, |it| cells::with_commas(&it.sources())),
         ],
     },
 };
 
-const PARTICIPANTS: CliTable = CliTable {
-    id: "node",
+const PARTICIPANTS: ApiTable<TaskNode> = CliTable {
+    id: |it| it.node().text(),
     columns: &[
-        column("NODE", "/node"),
-        column("SEED", "/seed").or(Omit),
-        formatted("DONE", "/progress", cells::percent),
-        formatted("SPEED", "/bytes_per_second", cells::speed),
-        formatted("READS", "/reading", |ranges| match elements(ranges) {
-            [] => String::new(),
-            _ => "upstream".to_owned(),
+        column("NODE", Keep, |it| it.node().text()),
+        column("SEED", Omit, |it| it.seed().text()),
+        column("DONE", Keep, |it| cells::percent(it.progress().get())),
+        column("SPEED", Keep, |it| {
+            cells::speed(it.bytes_per_second().get())
         }),
-        formatted("FROM", "/parents", cells::with_commas).or(Shorten),
+        column("READS", Keep, |it| {
+            cells::text_if(!it.reading().elements().is_empty(), "upstream")
+        }),
+        column("FROM", Shorten, |it| cells::with_commas(&it.parents())),
     ],
 };
 
@@ -67,8 +72,7 @@ pub(crate) struct TasksCommand {
     repository: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 enum TaskKindArg {
     Layer,
     File,
@@ -115,20 +119,28 @@ impl TasksCommand {
         match self.command {
             None => {
                 require_scheduler(&api.client.get("/api/v1/tasks?limit=1").await?)?;
-                let filter = json!({
-                    "kind": self.kind, "registry": self.registry, "repository": self.repository
-                });
+                let filter = TaskQuery {
+                    kind: self.kind.map(Into::into),
+                    registry: self.registry,
+                    repository: self.repository,
+                    ..TaskQuery::default()
+                };
                 api.print_list(&TASKS, &filter).await
             }
             Some(TasksSubcommand::Show { id }) => {
-                let path = path_by_digest(api, &TASKS, &id).await?;
-                let task = api.client.get(&path).await?;
-                let nodes = elements(&task["participants"]);
-                api.output.rows(&PARTICIPANTS, &task, nodes);
+                let path = path_by_digest(api, &TASKS, &id, |_| String::new()).await?;
+                let task: ApiJson<ShownTask> = api.client.get(&path).await?;
+                let nodes = task.participants().elements();
+                api.output.rows(&PARTICIPANTS, &task, &nodes);
                 Ok(())
             }
             Some(TasksSubcommand::Rm { id, wait }) => {
-                remove_everywhere(api, &path_by_digest(api, &TASKS, &id).await?, wait).await
+                remove_everywhere(
+                    api,
+                    &path_by_digest(api, &TASKS, &id, |_| String::new()).await?,
+                    wait,
+                )
+                .await
             }
         }
     }
@@ -164,10 +176,11 @@ impl TopArgs {
 /// On a terminal, an update replaces the one before.
 async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientError> {
     let (overview, page) = tokio::try_join!(
-        api.client.get(OVERVIEW),
-        api.client.get("/api/v1/tasks?limit=30"),
+        api.client.get::<Overview>(OVERVIEW),
+        api.client.get::<TaskList>("/api/v1/tasks?limit=30"),
     )?;
-    let (tasks, are_known) = (elements(&page["items"]), require_scheduler(&page));
+    let tasks = &page.items().elements();
+    let are_known = require_scheduler(&page);
     if api.output.is_json() {
         // One line per update, for programs that read line by line.
         print_line(&json!({ "overview": overview, "tasks": tasks }).to_string());
@@ -196,18 +209,19 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
     are_known
 }
 
-fn summary(overview: &Value, is_terminal: bool) -> String {
-    let sources = overview["served_bytes"].as_object().into_iter().flatten();
+fn summary(overview: &ApiJson<Overview>, is_terminal: bool) -> String {
+    let sources = overview.served_bytes();
+    let sources = sources.raw().as_object().into_iter().flatten();
     let served: u64 = sources.filter_map(|(_, bytes)| bytes.as_u64()).sum();
     format!(
         "{} mirrors, {} seeds, {} schedulers; {} tasks running{}{} sent to clients, {} read from registries\n",
-        overview["mirrors"],
-        overview["seeds"],
-        overview["schedulers"],
-        overview["running"],
+        overview.mirrors().raw(),
+        overview.seeds().raw(),
+        overview.schedulers().raw(),
+        overview.running().raw(),
         if is_terminal { "\n" } else { "; " },
-        cells::bytes(&served.into()),
-        cells::bytes(&overview["upstream_bytes"]),
+        cells::bytes(Some(served)),
+        cells::bytes(overview.upstream_bytes().get()),
     )
 }
 
@@ -223,9 +237,18 @@ async fn q_is_pressed() {
 }
 
 /// Fails if no scheduler has answered: an empty list would be wrong.
-fn require_scheduler(tasks: &Value) -> Result<(), ClientError> {
-    match (tasks["answering"].as_u64(), tasks["schedulers"].as_u64()) {
+fn require_scheduler(tasks: &ApiJson<TaskList>) -> Result<(), ClientError> {
+    match (tasks.answering().get(), tasks.schedulers().get()) {
         (Some(0), Some(schedulers)) => Err(ClientError::NoSchedulerAnswers { schedulers }),
         _ => Ok(()),
+    }
+}
+
+impl From<TaskKindArg> for TaskKind {
+    fn from(given: TaskKindArg) -> Self {
+        match given {
+            TaskKindArg::Layer => Self::Layer,
+            TaskKindArg::File => Self::File,
+        }
     }
 }

@@ -4,7 +4,9 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use darner_api::ApiJson;
+use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
+use darner_api::users::TokenInfo;
 
 use super::cells;
 use super::client::{ClientError, NO_FILTER};
@@ -12,60 +14,61 @@ use super::collection::{ApiCollection, ApiSession};
 use super::live_names;
 use super::nodes::MemberRoleArg;
 use super::output::OutputFlags;
-use super::table::ColumnFit::Shorten;
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Keep, Shorten};
+use super::table::{ApiTable, CliTable, column};
 use crate::run::say;
 
-const TOKENS: ApiCollection = ApiCollection {
+const TOKENS: ApiCollection<TokenInfo> = ApiCollection {
     path: "/api/v1/tokens",
     table: CliTable {
-        id: "id",
+        id: |it| it.id().text(),
         columns: &[
-            column("ID", "/id"),
-            column("USER", "/user"),
-            column("ROLE", "/role"),
-            column("LABEL", "/label").or(Shorten),
+            column("ID", Keep, |it| it.id().text()),
+            column("USER", Keep, |it| it.user().text()),
+            column("ROLE", Keep, |it| it.role().text()),
+            column("LABEL", Shorten, |it| it.label().text()),
         ],
     },
 };
 
-const JOIN_TOKENS: ApiCollection = ApiCollection {
+const JOIN_TOKENS: ApiCollection<JoinTokenInfo> = ApiCollection {
     path: "/api/v1/join-tokens",
     table: CliTable {
-        id: "id",
+        id: |it| it.id().text(),
         columns: &[
-            column("ID", "/id"),
-            column("ROLE", "/role"),
-            formatted("USED", "", uses),
-            formatted("EXPIRES", "/expires_ms", cells::time),
+            column("ID", Keep, |it| it.id().text()),
+            column("ROLE", Keep, |it| it.role().text()),
+            column("USED", Keep, uses),
+            column("EXPIRES", Keep, |it| cells::time(it.expires_ms().get())),
         ],
     },
 };
 
 /// The same items in `darner manager token list`, where the id is called a number.
-pub(crate) const LOCAL_JOIN_TOKENS: CliTable = CliTable {
-    id: "id",
+pub(crate) const LOCAL_JOIN_TOKENS: ApiTable<JoinTokenInfo> = CliTable {
+    id: |it| it.id().text(),
     columns: &[
-        column("NUMBER", "/id"),
-        column("ROLE", "/role"),
-        formatted("USED", "", uses),
-        formatted("EXPIRES", "/expires_ms", cells::time),
+        column("NUMBER", Keep, |it| it.id().text()),
+        column("ROLE", Keep, |it| it.role().text()),
+        column("USED", Keep, uses),
+        column("EXPIRES", Keep, |it| cells::time(it.expires_ms().get())),
     ],
 };
 
 /// Says when a new token expires. Standard output has only the token.
-fn say_expiry(token: &Value, lifetime: Duration) {
+fn say_expiry(token: &ApiJson<MadeJoinToken>, lifetime: Duration) {
     let lifetime = darner_service::values::show_duration(lifetime);
-    let end = cells::time(&token["expires_ms"]);
+    let end = cells::time(token.expires_ms().get());
     say(format_args!(
         "the token is valid for {lifetime}, until {end}"
     ));
 }
 
-fn uses(token: &Value) -> String {
-    match &token["uses"] {
-        Value::Null => format!("{}/any", token["used"]),
-        uses => format!("{}/{uses}", token["used"]),
+fn uses(token: &ApiJson<JoinTokenInfo>) -> String {
+    let used = token.used().text();
+    match token.uses().get() {
+        None => format!("{used}/any"),
+        Some(uses) => format!("{used}/{uses}"),
     }
 }
 
@@ -78,24 +81,27 @@ pub(crate) struct JoinTokenOutput {
 
 impl JoinTokenOutput {
     /// Scripts get the secret only on standard output: they may log standard error.
-    pub(crate) fn print(&self, output: &OutputFlags, token: &Value, lifetime: Duration) {
-        output.bare(
-            token,
-            if self.print_join_command {
-                "command"
-            } else {
-                "token"
-            },
-        );
+    pub(crate) fn print(
+        &self,
+        output: &OutputFlags,
+        token: &ApiJson<MadeJoinToken>,
+        lifetime: Duration,
+    ) {
+        let shown = if self.print_join_command {
+            token.command()
+        } else {
+            token.token()
+        };
+        output.bare(token, &shown.text());
         say_expiry(token, lifetime);
         let explains = !self.print_join_command && output.is_text() && io::stdout().is_terminal();
-        if let Some(command) = token["command"].as_str().filter(|_| explains) {
+        if let Some(command) = token.command().get().filter(|_| explains) {
             super::output::print_line(&format!(
                 "\nOn the new host, run:\n  {}",
-                cells::printable(command)
+                cells::printable(&command)
             ));
         }
-        if let Some(warning) = token["warning"].as_str() {
+        if let Some(warning) = token.warning().get() {
             say(format_args!("warning: {warning}"));
         }
     }
@@ -113,7 +119,7 @@ pub(crate) enum TokenSubcommand {
     #[command(alias = "rm")]
     Revoke {
         /// Id, as `darner token list` shows it
-        #[arg(add = live_names::ids(&TOKENS, "/label"))]
+        #[arg(add = live_names::ids(&TOKENS, |it| it.label().text()))]
         id: String,
     },
 }
@@ -141,7 +147,7 @@ pub(crate) enum JoinTokenSubcommand {
     #[command(alias = "rm")]
     Revoke {
         /// Id, as `darner token join list` shows it
-        #[arg(add = live_names::ids(&JOIN_TOKENS, "/role"))]
+        #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role().text()))]
         id: String,
     },
 }
@@ -167,8 +173,11 @@ impl JoinTokenSubcommand {
                 uses,
                 expires,
             } => {
-                let seconds = expires.as_secs();
-                let body = json!({ "role": role, "uses": uses, "expires_in_seconds": seconds });
+                let body = NewJoinToken {
+                    role: role.into(),
+                    uses,
+                    expires_in_seconds: expires.as_secs(),
+                };
                 let token = api.create(&JOIN_TOKENS, &body).await?;
                 shown.print(&api.output, &token, expires);
                 Ok(())

@@ -1,61 +1,75 @@
 //! `darner schedule` and `darner webhook`: triggers that start jobs automatically.
 
 use clap::{Subcommand, ValueEnum};
-use serde::Serialize;
-use serde_json::{Value, json};
+use darner_api::ApiJson;
+use darner_api::plan::JobPlan;
+use darner_api::triggers::{Hook, MadeHook, NewHook, NewSchedule, RegistryKind, Schedule};
 
 use super::cells;
-use super::client::{ClientError, NO_FILTER};
+use super::client::{ClientError, NO_FILTER, parse_name};
 use super::collection::{ApiCollection, ApiSession};
 use super::job_target::JobTargetArgs;
 use super::live_names;
 use super::name_list::NameListArgs;
-use super::table::ColumnFit::{Below, Omit, Shorten};
-use super::table::{CliTable, column, formatted};
+use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
+use super::table::{ApiTable, CliTable, column};
 
-const SCHEDULES: ApiCollection = ApiCollection {
+const SCHEDULES: ApiCollection<Schedule> = ApiCollection {
     path: "/api/v1/schedules",
     table: CliTable {
-        id: "name",
+        id: |it| it.name().text(),
         columns: &[
-            column("NAME", "/name"),
-            column("CRON", "/cron"),
-            formatted("NEXT", "/next_ms", cells::time),
-            formatted("TO", "/job", cells::target).or(Omit),
-            column("LAST JOB", "/last_job"),
-            column("TROUBLE", "/trouble").or(Below),
-            formatted("IMAGES AND FILES", "/job", cells::content_cell).or(Below),
+            column("NAME", Keep, |it| it.name().text()),
+            column("CRON", Keep, |it| it.cron().text()),
+            column("NEXT", Keep, next_cell),
+            column("TO", Omit, |it| {
+                cells::target(&it.job().to(), &it.job().unpack())
+            }),
+            column("LAST JOB", Keep, |it| it.last_job().text()),
+            column("TROUBLE", Below, |it| it.trouble().text()),
+            column("IMAGES AND FILES", Below, |it| {
+                cells::content_cell(&it.job())
+            }),
         ],
     },
 };
 
-const NEW_SCHEDULE: CliTable = CliTable {
-    id: "name",
+const NEW_SCHEDULE: ApiTable<Schedule> = CliTable {
+    id: |it| it.name().text(),
     columns: &[
-        column("NAME", "/name"),
-        formatted("NEXT", "/next_ms", cells::time),
-        column("TROUBLE", "/trouble").or(Below),
+        column("NAME", Keep, |it| it.name().text()),
+        column("NEXT", Keep, next_cell),
+        column("TROUBLE", Below, |it| it.trouble().text()),
     ],
 };
 
-const WEBHOOKS: ApiCollection = ApiCollection {
+fn next_cell(schedule: &ApiJson<Schedule>) -> String {
+    cells::time(schedule.next_ms().raw().as_u64())
+}
+
+const WEBHOOKS: ApiCollection<Hook> = ApiCollection {
     path: "/api/v1/webhooks",
     table: CliTable {
-        id: "name",
+        id: |it| it.name().text(),
         columns: &[
-            column("NAME", "/name"),
-            column("KIND", "/kind"),
-            column("REGISTRY", "/registry").or(Shorten),
-            formatted("TO", "", cells::target).or(Omit),
-            formatted("REPOSITORIES", "/repositories", cells::with_spaces).or(Below),
+            column("NAME", Keep, |it| it.name().text()),
+            column("KIND", Keep, |it| it.kind().text()),
+            column("REGISTRY", Shorten, |it| it.registry().text()),
+            column("TO", Omit, |it| cells::target(&it.to(), &it.unpack())),
+            column("REPOSITORIES", Below, |it| {
+                cells::with_spaces(&it.repositories())
+            }),
         ],
     },
 };
 
 /// `-q` prints the secret, which cannot be read later.
-const NEW_WEBHOOK: CliTable = CliTable {
-    id: "secret",
-    columns: &[column("PATH", "/path"), column("SECRET", "/secret")],
+const NEW_WEBHOOK: ApiTable<MadeHook> = CliTable {
+    id: |it| it.secret().text(),
+    columns: &[
+        column("PATH", Keep, |it| it.path().text()),
+        column("SECRET", Keep, |it| it.secret().text()),
+    ],
 };
 
 #[derive(Debug, Subcommand)]
@@ -79,13 +93,12 @@ pub(crate) enum ScheduleSubcommand {
     #[command(alias = "rm")]
     Remove {
         /// The schedule
-        #[arg(add = live_names::ids(&SCHEDULES, "/cron"))]
+        #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron().text()))]
         name: String,
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum WebhookKindArg {
     /// A webhook of a Harbor project
     Harbor,
@@ -120,7 +133,7 @@ pub(crate) enum WebhookSubcommand {
     #[command(alias = "rm")]
     Remove {
         /// The webhook
-        #[arg(add = live_names::ids(&WEBHOOKS, "/registry"))]
+        #[arg(add = live_names::ids(&WEBHOOKS, |it| it.registry().text()))]
         name: String,
     },
 }
@@ -144,9 +157,13 @@ pub(super) async fn create_schedule(
     api: &ApiSession,
     name: &str,
     cron: &str,
-    job: Value,
+    job: JobPlan,
 ) -> Result<(), ClientError> {
-    let body = json!({ "name": name, "cron": cron, "job": job });
+    let body = NewSchedule {
+        name: parse_name(name)?,
+        cron: cron.to_owned(),
+        job,
+    };
     let schedule = api.create(&SCHEDULES, &body).await?;
     api.output.item(&NEW_SCHEDULE, &schedule);
     Ok(())
@@ -164,13 +181,24 @@ impl WebhookSubcommand {
                 repositories,
                 target,
             } => {
-                let hook =
-                    json!({ "kind": kind, "registry": registry, "repositories": repositories });
-                let body = json!({ "name": name, "hook": target.added_to(hook) });
+                let body = NewHook {
+                    name: parse_name(&name)?,
+                    hook: target.webhook_body(kind.into(), registry, repositories),
+                };
                 let webhook = api.create(&WEBHOOKS, &body).await?;
                 api.output.item(&NEW_WEBHOOK, &webhook);
                 Ok(())
             }
+        }
+    }
+}
+
+impl From<WebhookKindArg> for RegistryKind {
+    fn from(given: WebhookKindArg) -> Self {
+        match given {
+            WebhookKindArg::Harbor => Self::Harbor,
+            WebhookKindArg::Distribution => Self::Distribution,
+            WebhookKindArg::Github => Self::Github,
         }
     }
 }

@@ -1,26 +1,28 @@
 //! `darner user`.
 
 use clap::{Subcommand, ValueEnum};
+use darner_api::users::{Account, ChangedUser, NewPassword, NewUser, UserQuery, UserRole};
 use reqwest::Method;
-use serde::Serialize;
-use serde_json::json;
 
-use super::client::ClientError;
+use super::client::{ClientError, parse_name};
 use super::collection::{ApiCollection, ApiSession};
 use super::live_names;
 use super::login::read_password;
+use super::table::ColumnFit::Keep;
 use super::table::{CliTable, column};
 
-pub(super) const USERS: ApiCollection = ApiCollection {
+pub(super) const USERS: ApiCollection<Account> = ApiCollection {
     path: "/api/v1/users",
     table: CliTable {
-        id: "name",
-        columns: &[column("NAME", "/name"), column("ROLE", "/role")],
+        id: |it| it.name().text(),
+        columns: &[
+            column("NAME", Keep, |it| it.name().text()),
+            column("ROLE", Keep, |it| it.role().text()),
+        ],
     },
 };
 
-#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum AccountRoleArg {
     Viewer,
     Operator,
@@ -47,7 +49,7 @@ pub(crate) enum UserSubcommand {
     /// Change the role of an account; its sessions end
     Role {
         /// The account
-        #[arg(add = live_names::ids(&USERS, "/role"))]
+        #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
         name: String,
         /// The new role
         role: AccountRoleArg,
@@ -58,7 +60,7 @@ pub(crate) enum UserSubcommand {
     #[command(alias = "rm")]
     Remove {
         /// The account
-        #[arg(add = live_names::ids(&USERS, "/role"))]
+        #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
         name: String,
     },
 }
@@ -66,20 +68,33 @@ pub(crate) enum UserSubcommand {
 impl UserSubcommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         let account = match self {
-            Self::List { role } => return api.print_list(&USERS, &json!({ "role": role })).await,
+            Self::List { role } => {
+                let filter = UserQuery {
+                    role: role.map(Into::into),
+                    ..UserQuery::default()
+                };
+                return api.print_list(&USERS, &filter).await;
+            }
             Self::Remove { name } => return api.remove(&USERS, &name).await,
             Self::Password => return change_password(api).await,
             Self::Create { name, role } => {
                 let password = read_password("Password")?;
-                let body = json!({ "name": name, "role": role, "password": password.reveal() });
+                let body = NewUser {
+                    name: parse_name(&name)?,
+                    role: role.into(),
+                    password: password.reveal().to_owned(),
+                };
                 api.create(&USERS, &body).await?
             }
             Self::Role { name, role } => {
-                let change = |_| json!({ "role": role });
+                let change = |_| ChangedUser {
+                    role: Some(role.into()),
+                    password: None,
+                };
                 api.update(&USERS, &name, Method::PATCH, change).await?
             }
         };
-        api.output.custom(&account, "name", || {});
+        api.output.custom(&account, &account.name().text(), || {});
         Ok(())
     }
 }
@@ -87,7 +102,20 @@ impl UserSubcommand {
 async fn change_password(api: &ApiSession) -> Result<(), ClientError> {
     let current = read_password("Current password")?;
     let new = read_password("New password")?;
-    let body = json!({ "current": current.reveal(), "new": new.reveal() });
+    let body = NewPassword {
+        current: current.reveal().to_owned(),
+        new: new.reveal().to_owned(),
+    };
     let request = api.client.request(Method::PUT, "/api/v1/me/password");
     api.client.send(request.json(&body)).await.map(drop)
+}
+
+impl From<AccountRoleArg> for UserRole {
+    fn from(given: AccountRoleArg) -> Self {
+        match given {
+            AccountRoleArg::Viewer => Self::Viewer,
+            AccountRoleArg::Operator => Self::Operator,
+            AccountRoleArg::Admin => Self::Admin,
+        }
+    }
 }

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
+use darner_api::ApiJson;
+use darner_api::jobs::{ItemState, JobItem, JobPhase, ShownJob};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::Value;
 
-use super::cells::elements;
 use super::client::ClientError;
 use super::collection::ApiSession;
 use super::job_tables::{JOBS, item_state, print_job};
@@ -40,7 +40,7 @@ pub(super) async fn wait(api: &ApiSession, id: &str) -> Result<ExitCode, ClientE
     };
     drop(progress);
     print_job(api, &job);
-    Ok(if job["phase"] == "done" {
+    Ok(if job.phase().is(JobPhase::Done) {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -52,13 +52,13 @@ async fn poll_until_ended(
     api: &ApiSession,
     id: &str,
     progress: &mut JobProgress,
-) -> Result<Value, ClientError> {
+) -> Result<ApiJson<ShownJob>, ClientError> {
     let mut failures = 0;
     loop {
-        match api.get(&JOBS, id).await {
+        match api.client.get::<ShownJob>(&JOBS.item(id)?).await {
             Ok(job) => {
                 failures = 0;
-                if job["phase"] != "running" {
+                if !job.phase().is(JobPhase::Running) {
                     return Ok(job);
                 }
                 if let Some(line) = progress.update(&job) {
@@ -96,17 +96,20 @@ impl JobProgress {
     }
 
     /// Updates the progress. Returns a line if there is no bar and one is due.
-    fn update(&mut self, job: &Value) -> Option<String> {
-        let items = elements(&job["items"]);
+    fn update(&mut self, job: &ApiJson<ShownJob>) -> Option<String> {
+        let items = job.items().elements();
         let parts: u64 = items.iter().map(part).sum();
         let count = items.len() as u64;
         self.position = self.position.max(parts.checked_div(count).unwrap_or(0));
-        let done = items.iter().filter(|item| item["state"] == "done").count();
-        let bytes = items.iter().filter_map(|item| item["bytes"].as_u64()).sum();
+        let done = items
+            .iter()
+            .filter(|item| item.state().is(ItemState::Done))
+            .count();
+        let bytes = items.iter().filter_map(|item| item.bytes().get()).sum();
         let percent = self.position * 100 / FULL_PROGRESS;
         let bytes = ByteSize::b(bytes);
         let mut line = format!("{percent} %, {done} of {count} done, {bytes} on nodes");
-        if job["unpack"] == true {
+        if job.unpack().is(true) {
             let are = |state: &str| {
                 items
                     .iter()
@@ -143,26 +146,25 @@ impl Drop for JobProgress {
 }
 
 /// How much of one image is on one node, of [`FULL_PROGRESS`].
-fn part(item: &Value) -> u64 {
-    if item["state"] == "done" {
+fn part(item: &ApiJson<JobItem>) -> u64 {
+    if item.state().is(ItemState::Done) {
         return FULL_PROGRESS;
     }
-    let number = |key: &str| item[key].as_u64().unwrap_or(0);
     // Runtimes report no progress, so unpacking counts as the second half.
-    let download = if item["unpack"].is_null() {
+    let download = if item.unpack().is_null() {
         FULL_PROGRESS
     } else {
         FULL_PROGRESS / 2
     };
-    let part = number("bytes").saturating_mul(download);
-    part.checked_div(number("total_bytes"))
+    let part = item.bytes().get().unwrap_or(0).saturating_mul(download);
+    part.checked_div(item.total_bytes().get().unwrap_or(0))
         .unwrap_or(0)
         .min(download)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -172,7 +174,9 @@ mod tests {
         let item = |state: &str, bytes: u64, total: u64| json!({ "state": state, "bytes": bytes, "total_bytes": total });
         let mut update = |items: Value| {
             progress.last_line = None;
-            progress.update(&json!({ "items": items })).unwrap()
+            progress
+                .update(&ApiJson::new(json!({ "items": items })))
+                .unwrap()
         };
         let line = update(json!([
             item("running", 1 << 20, 2 << 20),
@@ -196,7 +200,7 @@ mod tests {
     fn a_downloaded_image_is_not_unpacked_yet() {
         let downloaded =
             json!({ "state": "running", "unpack": "kubelet", "bytes": 5, "total_bytes": 5 });
-        let job = json!({ "unpack": true, "items": [downloaded] });
+        let job = ApiJson::new(json!({ "unpack": true, "items": [downloaded] }));
         let line = JobProgress::new(false).update(&job).unwrap();
         assert_eq!(
             line,
@@ -207,7 +211,7 @@ mod tests {
     #[test]
     fn lines_are_rate_limited() {
         let mut progress = JobProgress::new(false);
-        let job = json!({ "items": [] });
+        let job = ApiJson::new(json!({ "items": [] }));
         assert!(progress.update(&job).is_some());
         assert!(progress.update(&job).is_none());
     }

@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Subcommand, ValueEnum};
+use darner_api::ApiJson;
+use darner_api::members::JoinTokenInfo;
 use darner_manager::authority::join_address::JoinAddress;
 use darner_manager::authority::{Authority, RevokeOutcome};
 use darner_manager::database::{DatabaseLocation, ManagerDatabase};
@@ -114,10 +116,9 @@ pub(super) async fn token(token: ManagerTokenSubcommand) -> ExitCode {
                 let token = token.await?.reveal();
                 let address = JoinAddress::new(&settings.manager, settings.manager.listen);
                 let (command, warning) = (address.command(&token), address.warning());
-                shown.print(
-                    &output,
-                    &json!({ "token": token, "command": command, "warning": warning, "expires_ms": end.saturating_mul(1000) }), expires,
-                );
+                // The fields of the API's response that are known without reading the token back.
+                let made = json!({ "token": token, "command": command, "warning": warning, "expires_ms": end.saturating_mul(1000) });
+                shown.print(&output, &ApiJson::new(made), expires);
                 Ok(())
             };
             with_authority(settings, create).await
@@ -176,15 +177,8 @@ pub(super) async fn rotate(rotate: Rotate) -> ExitCode {
 
 /// Prints the tokens with the fields that the API has for them.
 async fn list(authority: Authority, output: &OutputFlags) -> anyhow::Result<()> {
-    let tokens = authority.tokens().await?.into_iter().map(|token| {
-        json!({
-            "id": token.number,
-            "role": token.role.to_string(),
-            "used": token.used,
-            "uses": token.uses,
-            "expires_ms": token.expires.saturating_mul(1000),
-        })
-    });
+    let tokens = authority.tokens().await?.into_iter();
+    let tokens = tokens.map(|token| ApiJson::of(&JoinTokenInfo::from(token)));
     output.list(&LOCAL_JOIN_TOKENS, tokens.collect());
     Ok(())
 }

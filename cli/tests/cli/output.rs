@@ -60,9 +60,12 @@ impl LoggedInUser {
     }
 
     fn at_mock_manager() -> Self {
+        Self::at_manager_with(serde_json::from_str(include_str!("output/api.json")).unwrap())
+    }
+
+    fn at_manager_with(api: Value) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let user = Self::at(listener.local_addr().unwrap());
-        let api: Value = serde_json::from_str(include_str!("output/api.json")).unwrap();
         thread::spawn(move || {
             listener
                 .incoming()
@@ -187,6 +190,59 @@ fn completion_offers_what_the_manager_lists() {
     ] {
         let offered = stdout(user.run(&format!("complete -- {words}")));
         assert_eq!(offered, expected, "{words}");
+    }
+}
+
+/// The output of a command that succeeds, with one space between its words.
+fn words(user: &LoggedInUser, line: &str) -> String {
+    let output = user.run(line);
+    assert!(output.status.success(), "{line}: {output:?}");
+    Vec::from_iter(stdout(output).split_whitespace()).join(" ")
+}
+
+#[test]
+fn commands_read_responses_that_lack_later_fields() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET nodes": { "items": [{ "id": "n", "role": "seed", "cluster": "west" }] },
+        "GET images": { "items": [{ "repository": "r/a", "nodes": 2, "complete_nodes": 1 }] },
+        "GET imports": { "items": [{ "name": "r/a:1", "digest": "d", "size_bytes": 1, "imported_ms": 0 }] },
+        "GET rollout": { "done": true, "certain": true, "summary": "on all" },
+        "POST join-tokens": { "token": "secret", "expires_ms": 1 },
+    }));
+    for (line, end) in [
+        ("nodes --role seed --state up", "n seed west"),
+        ("images", "r/a 1/2"),
+        ("images --imported", "r/a:1 current - 1 B d"),
+        ("rollout a", "done: on all"),
+        ("token join create", "secret"),
+    ] {
+        let printed = words(&user, line);
+        assert!(printed.ends_with(end), "{line}: {printed}");
+    }
+}
+
+#[test]
+fn commands_pass_on_the_fields_and_values_of_a_later_manager() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET nodes": { "items": [{ "state": "novel", "later": 1 }] },
+        "GET nodes/n/disk": { "node": "n", "items": [{ "kind": "novel", "later": 1 }] },
+        "GET jobs/j": { "phase": "novel", "items": [{ "state": "novel", "later": 1 }] },
+        "GET imports": { "items": [{ "state": "novel", "later": 1 }] },
+        "GET pulls": { "items": [{ "main_source": "novel", "later": 1 }] },
+        "GET webhooks": { "items": [{ "kind": "novel", "pod": { "later": 1 } }] },
+    }));
+    for line in [
+        "nodes --role seed",
+        "disk n",
+        "job show j",
+        "images --imported",
+        "pulls",
+        "webhook list",
+    ] {
+        let table = words(&user, line);
+        assert!(table.contains("novel"), "{line}: {table}");
+        let json = words(&user, &format!("{line} -o json"));
+        assert!(json.contains(r#""later": 1"#), "{line}: {json}");
     }
 }
 

@@ -10,11 +10,11 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use darner_api::users::UserRole;
 use tokio::time::timeout;
 
 use super::Api;
 use super::problem::Problem;
-use crate::users::UserRole;
 use crate::users::credentials::{self, ApiCaller, ApiCredential};
 
 /// With the prefix `__Host-`, browsers accept the cookie only over TLS (or from this host itself)

@@ -4,64 +4,18 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
-use serde::Deserialize;
+use darner_api::clusters::{ChangedCluster, ClusterSettings, NewCluster, StoredCluster};
+use darner_api::name::Name;
+use darner_api::page::List;
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
-use crate::clusters::passwords::{GivenPasswords, RegistryPasswords};
-use crate::clusters::settings::{ClusterSettings, MemberRule, NodeRules};
-use crate::clusters::{ClusterError, StoredCluster};
-use crate::users::Name;
+use crate::clusters::ClusterError;
+use crate::clusters::passwords::RegistryPasswords;
 use crate::users::credentials::ApiCaller;
-
-/// A new cluster.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewCluster {
-    /// Its name.
-    pub(crate) name: Name,
-    /// Hosts are matched against clusters in this order, the lowest position first and then by
-    /// name. A host belongs to the first cluster that it matches, or to `default`.
-    #[serde(default)]
-    #[cfg_attr(test, schema(maximum = 1000000))]
-    pub(crate) position: u32,
-    /// Which hosts belong to it.
-    #[serde(default)]
-    pub(crate) members: MemberRule,
-    /// The rules for its nodes.
-    #[serde(default)]
-    pub(crate) rules: NodeRules,
-    /// The password of each registry's `username`, by registry.
-    #[serde(default)]
-    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>, write_only))]
-    pub(crate) passwords: GivenPasswords,
-}
-
-/// The new settings of a cluster.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ChangedCluster {
-    /// As for a new cluster.
-    #[serde(default)]
-    #[cfg_attr(test, schema(maximum = 1000000))]
-    pub(crate) position: u32,
-    /// Which hosts belong to it; empty for `default`.
-    #[serde(default)]
-    pub(crate) members: MemberRule,
-    /// As for a new cluster.
-    #[serde(default)]
-    pub(crate) rules: NodeRules,
-    /// The password of each registry's `username`, by registry. One that is left out stays the same
-    /// as long as URL, token service and username do.
-    #[serde(default)]
-    #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>, write_only))]
-    pub(crate) passwords: GivenPasswords,
-}
 
 /// Clusters; hosts that match no other belong to `default`, which always exists
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/clusters", tag = "cluster", params(Page),

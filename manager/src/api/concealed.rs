@@ -4,19 +4,19 @@
 //! images shows too, and [`HIDDEN`] in place of any other. URLs of files are always hidden, as on a node's disk. An error
 //! is hidden with its name, since it may quote that.
 
+use darner_api::clusters::StoredCluster;
+use darner_api::jobs::{ItemState, Job, JobItem, JobSummary};
+use darner_api::pins::ImagePin;
+use darner_api::triggers::{Hook, Schedule};
 use darner_proto::blocked::Blocked;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
 
 use super::Api;
 use super::images::visibility_of;
-use crate::clusters::StoredCluster;
-use crate::hooks::Hook;
 use crate::images::Visibility;
 use crate::images::catalog::Catalog;
-use crate::jobs::job::{ItemState, Job, JobItem, JobSummary};
-use crate::jobs::pins::ImagePin;
-use crate::jobs::schedules::Schedule;
+use crate::jobs::JobRequest;
 use crate::users::credentials::ApiCaller;
 
 pub(crate) const HIDDEN: &str = "(hidden)";
@@ -75,7 +75,7 @@ impl Conceal for ImagePin {
 impl Conceal for Schedule {
     fn conceal(&mut self, catalog: &Catalog) {
         // Only the error of a plan that this version cannot parse quotes a name.
-        if self.job.request().is_err() {
+        if JobRequest::of(&self.job).is_err() {
             self.trouble.iter_mut().for_each(hide);
         }
         conceal_images(catalog, &mut self.job.images, &mut []);

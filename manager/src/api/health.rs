@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use darner_api::members::NodePresence;
+use darner_api::overview::{HealthProblem, Severity};
 use darner_proto::id::Role;
 use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
-use serde::Serialize;
 
 use super::Api;
 use crate::figures::CounterBoard;
 use crate::jobs::MAX_RUNNING;
-use crate::membership::roster::{NodePresence, RESTART_MS};
+use crate::membership::roster::RESTART_MS;
 use crate::membership::{MemberKey, MembershipState};
 
 /// Maximum number of problems that members report.
@@ -19,46 +20,6 @@ const MAX_SHORTCOMINGS: usize = 20;
 const MAX_NAMED: usize = 5;
 /// The longest time from a failed read until it is counted here.
 const REPORT_LAG_MS: u64 = 15_000;
-
-/// The state of the whole cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum ClusterHealth {
-    /// Nothing needs attention.
-    Ok,
-    /// Images are pulled, but something is missing.
-    Degraded,
-    /// No node serves images.
-    Down,
-}
-
-/// How much a problem matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum Severity {
-    /// Good to know.
-    Note,
-    /// The cluster works, but not as it should.
-    Degraded,
-    /// No node serves images.
-    Down,
-}
-
-/// Something that an operator should know.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct HealthProblem {
-    /// How much it matters.
-    pub(crate) severity: Severity,
-    /// What is wrong.
-    pub(crate) what: String,
-    /// What to do about it.
-    pub(crate) next: Option<String>,
-    /// The path of the console's page about it.
-    pub(crate) page: Option<String>,
-}
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NodeCount {
@@ -104,34 +65,12 @@ impl NodeCount {
     }
 }
 
-impl ClusterHealth {
-    pub(crate) fn of(problems: &[HealthProblem]) -> Self {
-        match problems.iter().map(|problem| problem.severity).max() {
-            Some(Severity::Down) => Self::Down,
-            Some(Severity::Degraded) => Self::Degraded,
-            Some(Severity::Note) | None => Self::Ok,
-        }
-    }
-}
-
 fn problem(severity: Severity, what: impl Into<String>) -> HealthProblem {
     HealthProblem {
         severity,
         what: what.into(),
         next: None,
         page: None,
-    }
-}
-
-impl HealthProblem {
-    fn next(mut self, next: impl Into<String>) -> Self {
-        self.next = Some(next.into());
-        self
-    }
-
-    fn page(mut self, page: impl Into<String>) -> Self {
-        self.page = Some(page.into());
-        self
     }
 }
 

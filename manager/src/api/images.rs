@@ -5,71 +5,25 @@
 
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
+use darner_api::images::{ImageBlob, ImageHolder, ImageName, ImageQuery, ImageSummary, ShownImage};
+use darner_api::page::List;
+use darner_api::users::UserRole;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Api;
 use super::body::Query;
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
 use crate::images::catalog::Catalog;
 use crate::images::{
     CatalogHolderView, CatalogImageView, ImageCursor, ImageFilter, ImageRow, Visibility,
 };
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 /// Maximum length of a name to filter by.
 const MAX_NAME: usize = 512;
-
-/// Filters and paging of images.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct ImageQuery {
-    /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
-    /// `next` of the previous page.
-    pub(crate) after: Option<String>,
-    /// Only images with this text in `registry/repository:tag`. If `@` and a digest follow, only
-    /// the image of this digest, whatever the tag points to by now.
-    #[cfg_attr(test, param(max_length = 512))]
-    pub(crate) name: Option<String>,
-    /// Only images with a manifest or blob of this digest, or in the index of this digest.
-    pub(crate) digest: Option<String>,
-    /// Only images that this node holds at least in part.
-    pub(crate) node: Option<String>,
-}
-
-/// An image in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ImageSummary {
-    /// `registry/repository`
-    pub(crate) repository: String,
-    /// Its tags there, as of the registry's last answer.
-    pub(crate) tags: Vec<String>,
-    /// The digest of its manifest.
-    pub(crate) digest: String,
-    /// Whether the repository is private.
-    pub(crate) private: bool,
-    /// `os/architecture[/variant]`; null if not known.
-    pub(crate) platform: Option<String>,
-    /// Total size of its blobs; null if not known yet.
-    pub(crate) size_bytes: Option<u64>,
-    /// Number of layers; null if not known yet.
-    pub(crate) layers: Option<usize>,
-    /// Nodes that hold at least a part of it.
-    pub(crate) nodes: usize,
-    /// Nodes that hold all of it.
-    pub(crate) complete_nodes: usize,
-    /// All mirrors and seeds of the cluster, also those that are away or down.
-    pub(crate) cluster_nodes: usize,
-    /// Those that report their images to other managers, and may hold it too.
-    pub(crate) nodes_elsewhere: usize,
-}
 
 /// A list of images.
 #[derive(Debug, Clone, Serialize)]
@@ -85,70 +39,6 @@ pub(crate) struct ImageList {
     pub(crate) left_off: u64,
 }
 
-/// The name of an image in a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ImageName {
-    /// `registry/repository`
-    pub(crate) repository: String,
-    /// Its tags there, as of the registry's last answer.
-    pub(crate) tags: Vec<String>,
-    /// Whether the repository is private.
-    pub(crate) private: bool,
-}
-
-/// A blob of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ImageBlob {
-    /// Its digest.
-    pub(crate) digest: String,
-    /// Its size.
-    pub(crate) size_bytes: u64,
-    /// Whether it is the image's configuration and not a layer.
-    pub(crate) config: bool,
-    /// Nodes that hold it.
-    pub(crate) nodes: usize,
-}
-
-/// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ShownImage {
-    /// The digest of its manifest.
-    pub(crate) digest: String,
-    /// Its names.
-    pub(crate) names: Vec<ImageName>,
-    /// `os/architecture[/variant]`; null if not known.
-    pub(crate) platform: Option<String>,
-    /// Total size of its blobs.
-    pub(crate) size_bytes: u64,
-    /// Bytes that all nodes together hold of it.
-    pub(crate) held_bytes: u64,
-    /// The configuration and the layers, lowest first; empty if not known yet.
-    pub(crate) blobs: Vec<ImageBlob>,
-    /// Nodes that hold at least a part of it.
-    pub(crate) nodes: usize,
-    /// Nodes that hold all of it.
-    pub(crate) complete_nodes: usize,
-}
-
-/// A node that holds at least a part of an image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ImageHolder {
-    /// The node.
-    pub(crate) node: String,
-    /// Whether it is a seed.
-    pub(crate) seed: bool,
-    /// Whether it holds all of the image.
-    pub(crate) complete: bool,
-    /// Bytes of the image that it holds.
-    pub(crate) held_bytes: u64,
-    /// For each of the image's blobs, in order, whether the node holds it.
-    pub(crate) blobs: Vec<bool>,
-}
-
 /// Images that nodes hold
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/images", tag = "images", params(ImageQuery),
     responses((status = 200, body = ImageList))))]
@@ -157,7 +47,7 @@ pub(crate) async fn list(
     Extension(caller): Extension<ApiCaller>,
     Query(query): Query<ImageQuery>,
 ) -> Result<Json<ImageList>, Problem> {
-    let (page, filter) = query.parsed()?;
+    let (page, filter) = parse_query(query)?;
     let limit = page.limit()?;
     let after = page
         .after
@@ -176,7 +66,7 @@ pub(crate) async fn list(
         ImageList {
             items: items
                 .iter()
-                .map(|row| ImageSummary::new(row, cluster_nodes, elsewhere))
+                .map(|row| image_summary(row, cluster_nodes, elsewhere))
                 .collect(),
             next,
             reporting: catalog.nodes(),
@@ -290,33 +180,6 @@ pub(crate) fn visibility_of(caller: &ApiCaller) -> Visibility {
     }
 }
 
-impl ImageQuery {
-    fn parsed(self) -> Result<(Page, ImageFilter), Problem> {
-        let bad = |what: &str, error: darner_proto::invalid::Invalid| {
-            Problem::bad_request(format!("{what}: {error}"))
-        };
-        if self.name.as_ref().is_some_and(|name| name.len() > MAX_NAME) {
-            return Err(Problem::bad_request(format!(
-                "name: is longer than {MAX_NAME} bytes"
-            )));
-        }
-        let digest = self.digest.as_deref().map(str::parse::<Digest>);
-        let digest = digest.transpose().map_err(|error| bad("digest", error))?;
-        let node = self.node.as_deref().map(str::parse::<HostId>);
-        let (name, split_digest) = self.name.map(split_digest).unzip();
-        let filter = ImageFilter {
-            name,
-            digests: digest.into_iter().chain(split_digest.flatten()).collect(),
-            node: node.transpose().map_err(|error| bad("node", error))?,
-        };
-        let page = Page {
-            limit: self.limit,
-            after: self.after,
-        };
-        Ok((page, filter))
-    }
-}
-
 /// Splits `repository:tag@digest`, which clients show for a container. The digest decides, as the
 /// tag may have moved.
 fn split_digest(name: String) -> (String, Option<Digest>) {
@@ -331,24 +194,22 @@ fn split_digest(name: String) -> (String, Option<Digest>) {
     (repository.to_owned(), Some(digest))
 }
 
-impl ImageSummary {
-    fn new(row: &ImageRow, cluster_nodes: usize, nodes_elsewhere: usize) -> Self {
-        let facts = row.facts.as_deref();
-        let blobs = facts.map(|facts| &facts.blobs);
-        let size = blobs.map(|blobs| blobs.iter().map(|blob| blob.size));
-        Self {
-            repository: row.repository().to_string(),
-            tags: row.tags.clone(),
-            digest: row.digest().to_string(),
-            private: row.private(),
-            platform: platform(facts.map_or("", |facts| &facts.platform)),
-            size_bytes: size.map(|sizes| sizes.fold(0, u64::saturating_add)),
-            layers: blobs.map(|blobs| blobs.iter().filter(|blob| !blob.config).count()),
-            nodes: row.nodes,
-            complete_nodes: row.complete,
-            cluster_nodes,
-            nodes_elsewhere,
-        }
+fn image_summary(row: &ImageRow, cluster_nodes: usize, nodes_elsewhere: usize) -> ImageSummary {
+    let facts = row.facts.as_deref();
+    let blobs = facts.map(|facts| &facts.blobs);
+    let size = blobs.map(|blobs| blobs.iter().map(|blob| blob.size));
+    ImageSummary {
+        repository: row.repository().to_string(),
+        tags: row.tags.clone(),
+        digest: row.digest().to_string(),
+        private: row.private(),
+        platform: platform(facts.map_or("", |facts| &facts.platform)),
+        size_bytes: size.map(|sizes| sizes.fold(0, u64::saturating_add)),
+        layers: blobs.map(|blobs| blobs.iter().filter(|blob| !blob.config).count()),
+        nodes: row.nodes,
+        complete_nodes: row.complete,
+        cluster_nodes,
+        nodes_elsewhere,
     }
 }
 
@@ -391,4 +252,33 @@ impl From<CatalogImageView> for ShownImage {
 
 fn platform(written: &str) -> Option<String> {
     (!written.is_empty()).then(|| written.to_owned())
+}
+
+fn parse_query(query: ImageQuery) -> Result<(Page, ImageFilter), Problem> {
+    let bad = |what: &str, error: darner_proto::invalid::Invalid| {
+        Problem::bad_request(format!("{what}: {error}"))
+    };
+    if query
+        .name
+        .as_ref()
+        .is_some_and(|name| name.len() > MAX_NAME)
+    {
+        return Err(Problem::bad_request(format!(
+            "name: is longer than {MAX_NAME} bytes"
+        )));
+    }
+    let digest = query.digest.as_deref().map(str::parse::<Digest>);
+    let digest = digest.transpose().map_err(|error| bad("digest", error))?;
+    let node = query.node.as_deref().map(str::parse::<HostId>);
+    let (name, split_digest) = query.name.map(split_digest).unzip();
+    let filter = ImageFilter {
+        name,
+        digests: digest.into_iter().chain(split_digest.flatten()).collect(),
+        node: node.transpose().map_err(|error| bad("node", error))?,
+    };
+    let page = Page {
+        limit: query.limit,
+        after: query.after,
+    };
+    Ok((page, filter))
 }

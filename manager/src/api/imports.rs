@@ -4,46 +4,18 @@ use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use darner_api::imports::{AdditionQuery, ImportQuery, RecoveryQuery};
+use darner_api::page::List;
 use darner_proto::imports::{
     ChangedImports, ImportRow, MAX_REQUEST, NewImports, RecoveredImports, TagChange,
 };
-use serde::Deserialize;
 
 use super::Api;
 use super::body::Query;
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
 use crate::imports::ImportError;
 use crate::users::credentials::ApiCaller;
-
-/// Selects imported images.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct ImportQuery {
-    /// A name such as `redis:7`, with or without `@DIGEST`; or the digest of an index or a manifest, if only one repository has it.
-    #[cfg_attr(test, param(min_length = 1))]
-    image: String,
-}
-
-/// How to import.
-#[derive(Debug, Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct AdditionQuery {
-    /// Move tags even if they lose a platform.
-    replace: Option<bool>,
-}
-
-/// How to recover imports.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct RecoveryQuery {
-    /// Also take back what too few nodes vouch for.
-    unverified: Option<bool>,
-    /// Only list what would be taken back.
-    dry_run: Option<bool>,
-}
 
 /// The imported images, by name
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/imports", tag = "images", params(Page),

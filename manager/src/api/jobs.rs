@@ -4,50 +4,21 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json as JsonResponse};
-use serde::{Deserialize, Serialize};
+use darner_api::jobs::{JobPhase, JobQuery, JobSummary, ShownJob};
+use darner_api::page::List;
+use darner_api::plan::JobPlan;
 
 use super::Api;
 use super::body::{Json, Query};
 use super::live::LiveState;
-use super::page::{List, Page, text};
+use super::page::{Page, text};
 use super::problem::Problem;
-use crate::jobs::job::{Job, JobPhase, JobSummary};
-use crate::jobs::plan::JobPlan;
-use crate::jobs::{CreatedJob, IdempotencyKey, JobError, JobFilter, Requester};
+use crate::jobs::{CreatedJob, IdempotencyKey, JobError, JobFilter, JobRequest, Requester};
 use crate::users::credentials::ApiCaller;
 
 /// The header with a request's idempotency key.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const MAX_KEY: usize = 255;
-
-/// Filters and paging of jobs.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct JobQuery {
-    /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
-    /// `next` of the previous page.
-    pub(crate) after: Option<String>,
-    /// Only jobs in this phase.
-    #[cfg_attr(test, param(inline))]
-    pub(crate) phase: Option<JobPhase>,
-    /// Only jobs created by this account, itself or with a token, or by another actor as shown in
-    /// `by`.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) by: Option<String>,
-}
-
-/// A job with its phase.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ShownJob {
-    /// Its phase.
-    pub(crate) phase: JobPhase,
-    #[serde(flatten)]
-    pub(crate) job: Job,
-}
 
 /// Jobs, latest first
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/jobs", tag = "jobs", params(JobQuery),
@@ -100,7 +71,7 @@ pub(crate) async fn begin(
     headers: &HeaderMap,
     new: JobPlan,
 ) -> Result<CreatedJob, Problem> {
-    let wanted = new.request();
+    let wanted = JobRequest::of(&new);
     let wanted = wanted.map_err(|error| Problem::bad_request(error.to_string()))?;
     let request = request_key(headers, caller)?;
     let by = Requester {
@@ -188,15 +159,6 @@ pub(crate) async fn retry(
 ) -> Result<JsonResponse<ShownJob>, Problem> {
     let job = api.jobs.retry(&id, &caller.actor()).await?;
     Ok(JsonResponse(job.into()))
-}
-
-impl From<Job> for ShownJob {
-    fn from(job: Job) -> Self {
-        Self {
-            phase: job.phase(),
-            job: job.without_secrets(),
-        }
-    }
 }
 
 impl From<JobError> for Problem {

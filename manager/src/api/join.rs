@@ -5,12 +5,14 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json as JsonResponse};
+use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
+use darner_api::page::List;
 use darner_proto::id::{HostId, Role};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Api;
 use super::body::{Json, Query};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
 use crate::authority::state::{AuthorityRefusal, JoinTokenSummary, MAX_USES};
 use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
@@ -18,65 +20,6 @@ use crate::users::credentials::ApiCaller;
 
 /// Maximum lifetime of a join token.
 const MAX_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
-
-/// The role that a process joins with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Becomes))]
-pub(crate) enum JoiningRole {
-    /// A node's mirror.
-    Mirror,
-    /// A mirror that reads upstream for the others.
-    Seed,
-    /// A scheduler.
-    Scheduler,
-}
-
-/// A request to create a join token.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewJoinToken {
-    /// The role that it is for.
-    pub(crate) role: JoiningRole,
-    /// How many processes may join with it.
-    #[cfg_attr(test, schema(minimum = 1, maximum = 10000))]
-    pub(crate) uses: u32,
-    /// Its lifetime.
-    #[cfg_attr(test, schema(minimum = 60, maximum = 31622400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    pub(crate) expires_in_seconds: u64,
-}
-
-/// A join token without its secret.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct JoinTokenInfo {
-    /// The id to revoke it by: its public part.
-    pub(crate) id: String,
-    /// The role that it is for.
-    pub(crate) role: String,
-    /// How many processes may join with it; null for any number.
-    pub(crate) uses: Option<u32>,
-    /// How many processes have joined with it.
-    pub(crate) used: usize,
-    /// Unix time in ms.
-    pub(crate) expires_ms: u64,
-}
-
-/// A new join token.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct MadeJoinToken {
-    #[serde(flatten)]
-    pub(crate) info: JoinTokenInfo,
-    /// The token itself. It is shown only once.
-    pub(crate) token: String,
-    /// The command that joins a host with this token.
-    pub(crate) command: String,
-    /// Why the command cannot work on another host.
-    pub(crate) warning: Option<String>,
-}
 
 /// Join tokens that have not expired
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/join-tokens", tag = "cluster", params(Page),
@@ -166,7 +109,7 @@ pub(crate) struct RevokedNode {
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/nodes/{id}/revoke", tag = "cluster",
     params(("id" = String, Path, description = "The node's id")),
     responses((status = 200, body = RevokedNode),
-        (status = 404, body = super::problem::ProblemDocument, content_type = "application/problem+json", description = "no process of this id has ever joined"))))]
+        (status = 404, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json", description = "no process of this id has ever joined"))))]
 pub(crate) async fn revoke_node(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
@@ -184,16 +127,6 @@ fn authority(api: &Api) -> Result<&Authority, Problem> {
             "this manager uses plain text ([identity] insecure = true): there are no certificates",
         )
     })
-}
-
-impl From<JoiningRole> for Role {
-    fn from(role: JoiningRole) -> Self {
-        match role {
-            JoiningRole::Mirror => Self::Mirror,
-            JoiningRole::Seed => Self::Seed,
-            JoiningRole::Scheduler => Self::Scheduler,
-        }
-    }
 }
 
 impl From<JoinTokenSummary> for JoinTokenInfo {

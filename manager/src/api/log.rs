@@ -3,11 +3,12 @@
 use axum::Json as JsonResponse;
 use axum::extract::State;
 use chrono::DateTime;
+use darner_api::page::List;
 use serde::Deserialize;
 
 use super::Api;
 use super::body::Query;
-use super::page::{List, Page, text};
+use super::page::{Page, text};
 use super::problem::Problem;
 use crate::users::audit::{self, AuditFilter, AuditLine};
 

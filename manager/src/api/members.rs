@@ -1,87 +1,28 @@
 //! The cluster's members and their configuration.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery, NodeRole};
+use darner_api::page::List;
 use darner_proto::id::{Host, HostId, Role};
 use darner_proto::shortcoming::Shortcoming;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Api;
 use super::body::Query;
-use super::page::{List, Page, text};
+use super::page::{Page, text};
 use super::problem::Problem;
 use crate::clusters::assignment::ClusterSet;
 use crate::database::members::departures;
 use crate::figures::CounterBoard;
-use crate::membership::roster::NodePresence;
 use crate::membership::{MemberKey, MemberRecord};
 use crate::users::credentials::ApiCaller;
 
 /// Maximum number of labels to filter by.
 const MAX_LABELS: usize = 32;
-
-/// The role of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum NodeRole {
-    /// A node's mirror.
-    Mirror,
-    /// A mirror that reads upstream for the others.
-    Seed,
-}
-
-/// Filters and paging of nodes.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct NodeQuery {
-    /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
-    /// `next` of the previous page.
-    pub(crate) after: Option<String>,
-    /// Only nodes of this role.
-    #[cfg_attr(test, param(inline))]
-    pub(crate) role: Option<NodeRole>,
-    /// Only nodes in this state.
-    #[cfg_attr(test, param(inline))]
-    pub(crate) state: Option<NodePresence>,
-    /// Only members of this cluster.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) cluster: Option<String>,
-    /// Only members with this label, `key=value`, or with all of several, separated by commas.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) label: Option<String>,
-    /// Only members whose id starts with this.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) id: Option<String>,
-}
-
-/// Filters and paging of members of one role.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct MemberQuery {
-    /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
-    /// `next` of the previous page.
-    pub(crate) after: Option<String>,
-    /// Only members of this cluster.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) cluster: Option<String>,
-    /// Only members with this label, `key=value`, or with all of several, separated by commas.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) label: Option<String>,
-    /// Only members whose id starts with this.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) id: Option<String>,
-}
 
 /// The parsed filters of a [`MemberQuery`].
 #[derive(Debug)]
@@ -89,45 +30,6 @@ struct MemberFilter<'a> {
     cluster: Option<&'a str>,
     labels: Vec<(&'a str, &'a str)>,
     id: &'a str,
-}
-
-/// A member of the cluster, as it describes itself.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Member))]
-pub(crate) struct MemberInfo {
-    /// Its id; one id in two roles is two members.
-    pub(crate) id: String,
-    /// `mirror`, `seed` or `scheduler`
-    pub(crate) role: String,
-    /// A mirror or seed is listed until it has left for good; a scheduler only while it is up.
-    pub(crate) state: NodePresence,
-    /// The `host:port` where others reach it.
-    pub(crate) address: String,
-    /// Its labels, such as `zone`.
-    pub(crate) labels: BTreeMap<String, String>,
-    /// The cluster that it belongs to.
-    pub(crate) cluster: String,
-    /// The key that verifies its signed piece hashes, hexadecimal.
-    pub(crate) signing_key: Option<String>,
-    /// How many pieces it uploads at the same time.
-    pub(crate) upload_slots: u32,
-    /// The last keep-alive, Unix time in ms.
-    pub(crate) last_seen_ms: u64,
-    /// The version of its program; null until it has reported it, and at managers that do not hear
-    /// it.
-    pub(crate) version: Option<String>,
-    /// Problems that it reports although it works.
-    pub(crate) degraded: Vec<Degraded>,
-}
-
-/// A problem of a process that works nevertheless.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Degraded {
-    /// The affected part, such as `runtime` or `store`.
-    pub(crate) part: String,
-    /// What is wrong, and what to do about it.
-    pub(crate) reason: String,
 }
 
 /// The configuration that members receive.
@@ -241,7 +143,7 @@ fn list(
     let items = api.counters.with_state(|board| {
         let items = items.iter();
         let items =
-            items.map(|(record, presence)| MemberInfo::new(record, *presence, &clusters, board));
+            items.map(|(record, presence)| member_info(record, *presence, &clusters, board));
         items.collect()
     });
     Ok(Json(List { items, next }))
@@ -255,7 +157,7 @@ pub(super) fn select(
     roles: &[Role],
     query: &MemberQuery,
 ) -> Result<(SelectedMembers, Arc<ClusterSet>), Problem> {
-    let filter = query.filter()?;
+    let filter = member_filter(query)?;
     let (mut records, clusters): (Vec<_>, _) = api.members.with_state(|membership| {
         let schedulers = membership.of_role(Role::Scheduler, None);
         let all = membership
@@ -279,16 +181,6 @@ pub(super) fn select(
     Ok((records, clusters))
 }
 
-impl NodeRole {
-    pub(super) fn or_both(role: Option<Self>) -> &'static [Role] {
-        match role {
-            None => &[Role::Mirror, Role::Seed],
-            Some(Self::Mirror) => &[Role::Mirror],
-            Some(Self::Seed) => &[Role::Seed],
-        }
-    }
-}
-
 fn parse_after(text: &str, roles: &[Role]) -> Result<MemberKey, Problem> {
     let bad = || Problem::bad_request("after: is not a `next` value of this list");
     let (name, id) = text.split_once(':').ok_or_else(bad)?;
@@ -296,40 +188,6 @@ fn parse_after(text: &str, roles: &[Role]) -> Result<MemberKey, Problem> {
     let id: HostId = id.parse().map_err(|_| bad())?;
     let role = *role.ok_or_else(bad)?;
     Ok(MemberKey { role, id })
-}
-
-impl MemberQuery {
-    fn filter(&self) -> Result<MemberFilter<'_>, Problem> {
-        let labels = text("label", self.label.as_ref())?.map(|labels| labels.split(','));
-        let labels = labels.into_iter().flatten().map(|label| {
-            let parts = label.split_once('=').filter(|(key, _)| !key.is_empty());
-            let bad = || Problem::bad_request(format!("label: {label:?} is not key=value"));
-            parts.ok_or_else(bad)
-        });
-        let labels: Vec<_> = labels.collect::<Result<_, _>>()?;
-        if labels.len() > MAX_LABELS {
-            let why = format!("label: has more than {MAX_LABELS} labels");
-            return Err(Problem::bad_request(why));
-        }
-        Ok(MemberFilter {
-            cluster: text("cluster", self.cluster.as_ref())?,
-            labels,
-            id: text("id", self.id.as_ref())?.unwrap_or_default(),
-        })
-    }
-}
-
-/// The filters that do not depend on the role.
-impl From<NodeQuery> for MemberQuery {
-    fn from(query: NodeQuery) -> Self {
-        Self {
-            limit: query.limit,
-            after: query.after,
-            cluster: query.cluster,
-            label: query.label,
-            id: query.id,
-        }
-    }
 }
 
 impl MemberFilter<'_> {
@@ -341,41 +199,58 @@ impl MemberFilter<'_> {
     }
 }
 
-impl MemberInfo {
-    /// Describes a member with its cluster and what it has reported.
-    pub(crate) fn new(
-        record: &MemberRecord,
-        state: NodePresence,
-        clusters: &ClusterSet,
-        board: &CounterBoard,
-    ) -> Self {
-        let Host {
-            id,
-            address,
-            role,
-            labels,
-            signing_key,
-            upload_slots,
-        } = &*record.host;
-        let key = MemberKey::of(&record.host);
-        let degraded = board.shortcomings(&key).iter();
-        Self {
-            id: id.to_string(),
-            role: role.to_string(),
-            state,
-            address: address.clone(),
-            labels: labels.clone(),
-            cluster: clusters.of(&record.host).to_owned(),
-            signing_key: signing_key.map(|key| format!("{key:?}")),
-            upload_slots: *upload_slots,
-            last_seen_ms: record.last_seen,
-            version: board.node(&key).map(|reported| reported.version.clone()),
-            degraded: degraded
-                .map(|Shortcoming { part, reason }| Degraded {
-                    part: part.clone(),
-                    reason: reason.clone(),
-                })
-                .collect(),
-        }
+/// Describes a member with its cluster and what it has reported.
+pub(crate) fn member_info(
+    record: &MemberRecord,
+    state: NodePresence,
+    clusters: &ClusterSet,
+    board: &CounterBoard,
+) -> MemberInfo {
+    let Host {
+        id,
+        address,
+        role,
+        labels,
+        signing_key,
+        upload_slots,
+    } = &*record.host;
+    let key = MemberKey::of(&record.host);
+    let degraded = board.shortcomings(&key).iter();
+    MemberInfo {
+        id: id.to_string(),
+        role: role.to_string(),
+        state,
+        address: address.clone(),
+        labels: labels.clone(),
+        cluster: clusters.of(&record.host).to_owned(),
+        signing_key: signing_key.map(|key| format!("{key:?}")),
+        upload_slots: *upload_slots,
+        last_seen_ms: record.last_seen,
+        version: board.node(&key).map(|reported| reported.version.clone()),
+        degraded: degraded
+            .map(|Shortcoming { part, reason }| Degraded {
+                part: part.clone(),
+                reason: reason.clone(),
+            })
+            .collect(),
     }
+}
+
+fn member_filter(query: &MemberQuery) -> Result<MemberFilter<'_>, Problem> {
+    let labels = text("label", query.label.as_ref())?.map(|labels| labels.split(','));
+    let labels = labels.into_iter().flatten().map(|label| {
+        let parts = label.split_once('=').filter(|(key, _)| !key.is_empty());
+        let bad = || Problem::bad_request(format!("label: {label:?} is not key=value"));
+        parts.ok_or_else(bad)
+    });
+    let labels: Vec<_> = labels.collect::<Result<_, _>>()?;
+    if labels.len() > MAX_LABELS {
+        let why = format!("label: has more than {MAX_LABELS} labels");
+        return Err(Problem::bad_request(why));
+    }
+    Ok(MemberFilter {
+        cluster: text("cluster", query.cluster.as_ref())?,
+        labels,
+        id: text("id", query.id.as_ref())?.unwrap_or_default(),
+    })
 }

@@ -3,10 +3,10 @@
 use axum::extract::{FromRequestParts, Path};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
+use darner_api::name::Name;
 
 use super::problem::Problem;
 use crate::database::named::{ChangeOutcome, NamedChange};
-use crate::users::Name;
 use crate::users::credentials::ApiCaller;
 
 /// A caller's request to create, change or remove a resource. As an extractor it takes the name from the path and the

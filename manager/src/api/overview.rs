@@ -3,7 +3,11 @@
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::{Extension, Json};
-use darner_proto::figures::{BytesBySource, Figures};
+use darner_api::members::MemberInfo;
+use darner_api::overview::{
+    ClusterHealth, FormerNode, OpenRepository, Overview, RunningVersion, ServedBytes,
+};
+use darner_proto::figures::Figures;
 use darner_proto::id::{HostId, Role};
 use darner_proto::invalid::Invalid;
 use serde::{Deserialize, Serialize};
@@ -11,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use super::Api;
 use super::body::Query;
 use super::concealed::HIDDEN;
-use super::health::{ClusterHealth, HealthFacts, HealthProblem, NodeCount, problems, unscheduled};
+use super::health::{HealthFacts, NodeCount, problems, unscheduled};
 use super::images::visibility_of;
 use super::live::LiveState;
-use super::members::MemberInfo;
+use super::members::member_info;
 use super::problem::Problem;
 use crate::figures::CounterBoard;
 use crate::figures::history::{ChartSpan, Point};
@@ -28,123 +32,6 @@ const MAX_FORMER_MEMBERS: usize = 100;
 const MAX_OPEN_REPOSITORIES: usize = 200;
 /// Maximum number of versions in the overview.
 const MAX_VERSIONS: usize = 10;
-
-/// Bytes sent to clients, by the source of the first byte of each response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ServedBytes {
-    /// The node's store.
-    pub(crate) store: u64,
-    /// Other nodes.
-    pub(crate) peer: u64,
-    /// Seeds.
-    pub(crate) seed: u64,
-    /// The registry.
-    pub(crate) upstream: u64,
-}
-
-/// An overview of the cluster. Sums are over the nodes that this manager has heard, each since its own start.
-#[derive(Debug, Clone, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Overview {
-    /// Whether the cluster is well.
-    pub(crate) health: ClusterHealth,
-    /// What needs attention, the worst first.
-    pub(crate) problems: Vec<HealthProblem>,
-    /// Mirrors and seeds that are up.
-    pub(crate) nodes_up: usize,
-    /// The same, with those that are away or down.
-    pub(crate) nodes: usize,
-    /// The version of the members' configuration.
-    pub(crate) version: u64,
-    /// Whether processes communicate in plain text (`[identity] insecure`).
-    pub(crate) insecure: bool,
-    /// Nodes that are not seeds.
-    pub(crate) mirrors: usize,
-    /// Mirrors that read upstream for the others.
-    pub(crate) seeds: usize,
-    /// Schedulers.
-    pub(crate) schedulers: usize,
-    /// Clusters with nodes but without a scheduler of their own.
-    pub(crate) unscheduled: Vec<String>,
-    /// Nodes that have reported their counters to this manager.
-    pub(crate) reporting: usize,
-    /// Bytes sent to clients.
-    pub(crate) served_bytes: ServedBytes,
-    /// Requests of clients.
-    pub(crate) requests: u64,
-    /// Failed requests.
-    pub(crate) errors: u64,
-    /// Bytes that nodes sent to each other.
-    pub(crate) uploaded_bytes: u64,
-    /// Requests sent to registries.
-    pub(crate) upstream_requests: u64,
-    /// Bytes received from registries.
-    pub(crate) upstream_bytes: u64,
-    /// Bytes that clients got since this manager started, less those read from registries; at least 0.
-    pub(crate) saved_bytes: u64,
-    /// The part that was saved, 0 to 1; null before anything was served.
-    pub(crate) hit_ratio: Option<f64>,
-    /// Bytes per second sent to clients now.
-    pub(crate) served_per_second: u64,
-    /// Bytes per second read from registries now.
-    pub(crate) upstream_per_second: u64,
-    /// Downloads in progress.
-    pub(crate) running: u64,
-    /// Bytes in the nodes' stores.
-    pub(crate) held_bytes: u64,
-    /// Bytes that nodes read from their container runtimes' files, and keep no second copy of.
-    pub(crate) shared_bytes: u64,
-    /// Capacity of the nodes' stores in bytes.
-    pub(crate) capacity_bytes: u64,
-    /// Unfinished jobs.
-    pub(crate) jobs_running: usize,
-    /// The texts of `problems`.
-    pub(crate) remarks: Vec<String>,
-    /// Nodes that have left since this manager started, the most recent first.
-    pub(crate) gone: Vec<FormerNode>,
-    /// Private repositories that nodes serve to all their clients (`[[upstream]] open_repositories`). Viewers
-    /// get only their number, in `open_repositories_unlisted`.
-    pub(crate) open_repositories: Vec<OpenRepository>,
-    /// At least this many more are open, and not listed.
-    pub(crate) open_repositories_unlisted: usize,
-    /// The versions of Darner that this manager and the members run, the most frequent first.
-    pub(crate) versions: Vec<RunningVersion>,
-}
-
-/// A version of Darner that runs in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct RunningVersion {
-    /// The version, and from 0.2.0 the commit, such as `0.2.0+1a2b3c4d`.
-    pub(crate) version: String,
-    /// Mirrors, seeds and schedulers that run it, and this manager.
-    pub(crate) processes: usize,
-}
-
-/// Private repositories that need no credentials at some nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct OpenRepository {
-    /// The registry and the repository; `*` stands for any text.
-    pub(crate) name: String,
-    /// The nodes whose settings open it.
-    pub(crate) nodes: usize,
-}
-
-/// A node that has left the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Gone))]
-pub(crate) struct FormerNode {
-    /// Its id.
-    pub(crate) id: String,
-    /// Its role.
-    pub(crate) role: String,
-    /// When it left, Unix time in ms.
-    pub(crate) since_ms: u64,
-    /// Whether it was shut down; otherwise it vanished.
-    pub(crate) stopped: bool,
-}
 
 /// A point of the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -360,7 +247,7 @@ pub(crate) async fn node(
     });
     let (record, presence, clusters) = found.ok_or_else(absent)?;
     let node = api.counters.with_state(|board| NodeDetails {
-        member: MemberInfo::new(&record, presence, &clusters, board),
+        member: member_info(&record, presence, &clusters, board),
         counted: board
             .node(&MemberKey::of(&record.host))
             .map(NodeCounters::from),
@@ -498,24 +385,6 @@ fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {
         }
     });
     infos.collect()
-}
-
-impl ServedBytes {
-    pub(crate) fn total(self) -> u64 {
-        let parts = [self.store, self.peer, self.seed, self.upstream];
-        parts.into_iter().fold(0, u64::saturating_add)
-    }
-}
-
-impl From<BytesBySource> for ServedBytes {
-    fn from(served: BytesBySource) -> Self {
-        Self {
-            store: served.store,
-            peer: served.peer,
-            seed: served.seed,
-            upstream: served.upstream,
-        }
-    }
 }
 
 impl From<PastSpan> for ChartSpan {

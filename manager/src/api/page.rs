@@ -1,6 +1,6 @@
 //! Paging of lists.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::problem::Problem;
 
@@ -20,16 +20,6 @@ pub(crate) struct Page {
     pub(crate) limit: Option<usize>,
     /// `next` of the previous page.
     pub(crate) after: Option<String>,
-}
-
-/// A page of a list.
-#[derive(Debug, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct List<T> {
-    /// The items on this page.
-    pub(crate) items: Vec<T>,
-    /// The value of `after` for the following page; null on the last.
-    pub(crate) next: Option<String>,
 }
 
 impl Page {
@@ -58,16 +48,5 @@ pub(crate) fn text<'a>(name: &str, given: Option<&'a String>) -> Result<Option<&
             format!("{name}: is not 1 to {MAX_TEXT} bytes long"),
         )),
         given => Ok(given.map(String::as_str)),
-    }
-}
-
-impl<T> List<T> {
-    /// Makes a page of `found`, which has one more item than `limit` if another page follows. `key`
-    /// gives the value of `after`.
-    pub(crate) fn of(mut found: Vec<T>, limit: usize, key: impl Fn(&T) -> String) -> Self {
-        let more = found.len() > limit;
-        found.truncate(limit);
-        let next = found.last().filter(|_| more).map(key);
-        Self { items: found, next }
     }
 }

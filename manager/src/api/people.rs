@@ -4,58 +4,18 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
+use darner_api::name::Name;
+use darner_api::page::List;
+use darner_api::users::{Account, ChangedUser, NewUser, UserQuery};
 use darner_service::secret::Secret;
-use serde::Deserialize;
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path, stale};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
-use crate::users::accounts::{self, Account, AccountChange, AccountOutcome};
+use crate::users::accounts::{self, AccountChange, AccountOutcome};
 use crate::users::credentials::ApiCaller;
-use crate::users::{Name, UserRole};
-
-/// Filters and paging of accounts.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct UserQuery {
-    /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
-    /// `next` of the previous page.
-    pub(crate) after: Option<String>,
-    /// Only accounts with this role.
-    #[cfg_attr(test, param(inline))]
-    pub(crate) role: Option<UserRole>,
-}
-
-/// A request to create an account.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewUser {
-    /// The name to log in with.
-    pub(crate) name: Name,
-    /// Its role.
-    pub(crate) role: UserRole,
-    /// Its first password.
-    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
-    pub(crate) password: String,
-}
-
-/// Changes to an account.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ChangedUser {
-    /// The new role.
-    pub(crate) role: Option<UserRole>,
-    /// The new password.
-    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
-    pub(crate) password: Option<String>,
-}
 
 /// Accounts
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/users", tag = "people", params(UserQuery),
@@ -72,7 +32,7 @@ pub(crate) async fn list(
 
 /// Create an account
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/users", tag = "people", request_body = NewUser,
-    responses((status = 201, body = Account), (status = 409, body = super::problem::ProblemDocument, content_type = "application/problem+json"))))]
+    responses((status = 201, body = Account), (status = 409, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn create(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,

@@ -4,33 +4,17 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
-use serde::Deserialize;
+use darner_api::name::Name;
+use darner_api::page::List;
+use darner_api::pins::{ImagePin, NewPin, PinPlan};
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
-use crate::jobs::pins::{ImagePin, PinPlan};
-use crate::jobs::plan::JobPlan;
-use crate::users::Name;
+use crate::jobs::pins::check_pin;
 use crate::users::credentials::ApiCaller;
-
-/// A new pin.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewPin {
-    /// Its name.
-    pub(crate) name: Name,
-    /// As for a job, without `files` and `at_once`.
-    pub(crate) job: JobPlan,
-    /// How often a node checks whether a tag has moved; by default 300.
-    #[serde(default)]
-    #[cfg_attr(test, schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    pub(crate) check_every_seconds: Option<u64>,
-}
 
 /// Pins, each with its state on the nodes of this manager
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/pins", tag = "jobs", params(Page),
@@ -119,7 +103,7 @@ fn check(api: &Api, change: &ResourceChange, plan: Option<&PinPlan>) -> Result<(
         let why = format!("the pin {name} comes from the manager's settings: change it there");
         return Err(Problem::conflict(why));
     }
-    let checked = plan.map_or(Ok(()), PinPlan::check);
+    let checked = plan.map_or(Ok(()), check_pin);
     checked.map_err(|error| Problem::bad_request(error.to_string()))
 }
 

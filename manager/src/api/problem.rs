@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use darner_api::problem::ProblemDocument;
 use darner_service::telemetry::with_causes;
-use serde::Serialize;
 
 use crate::database::DatabaseError;
 use crate::users::password::PasswordError;
@@ -17,20 +17,6 @@ pub(crate) struct Problem {
     status: StatusCode,
     detail: String,
     retry_after: Option<String>,
-}
-
-/// An error (RFC 9457).
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Problem))]
-pub(crate) struct ProblemDocument<'a> {
-    /// `about:blank`
-    r#type: &'static str,
-    /// The name of the status.
-    title: &'static str,
-    /// The HTTP status.
-    status: u16,
-    /// What is wrong with this request, and what to do about it.
-    detail: &'a str,
 }
 
 impl Problem {

@@ -5,19 +5,20 @@
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use darner_api::members::NodePresence;
+use darner_api::page::List;
+use darner_api::pulls::query::{PeriodQuery, PullQuery};
+use darner_api::pulls::totals::{BypassList, Savings};
+use darner_api::pulls::views::{DiskView, PullView};
 use darner_service::clock::now_ms;
 
 use super::Api;
 use super::body::Query;
 use super::images::visibility_of;
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
 use crate::membership::MemberKey;
-use crate::membership::roster::NodePresence;
 use crate::membership::unheard::summarise;
-use crate::pulls::query::{PeriodQuery, PullQuery};
-use crate::pulls::totals::{BypassList, Savings};
-use crate::pulls::views::{DiskView, PullView};
 use crate::users::credentials::ApiCaller;
 
 /// Pulls of images and models, without their layers

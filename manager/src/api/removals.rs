@@ -4,16 +4,17 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
+use darner_api::images::ShownRemoval;
+use darner_api::page::List;
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::imports::{ImportSelector, some_names};
-use serde::Serialize;
 
 use super::Api;
 use super::body::Query;
 use super::images::visibility_of;
 use super::live::LiveState;
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
 use crate::images::CatalogImageView;
 use crate::removals::{RemovalError, RemovalProgress, RemovalRequest, RequestedRemoval};
@@ -23,32 +24,6 @@ use crate::users::credentials::ApiCaller;
 const LAYER_OR_FILE: &str = "a layer or a file";
 /// How many of the nodes that are not done are named.
 const MAX_WAITING: usize = 100;
-
-/// A removal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ShownRemoval {
-    /// Increases with every removal.
-    pub(crate) number: u64,
-    /// The digest of the image's manifest, or of the content.
-    pub(crate) digest: String,
-    /// The name of the image.
-    pub(crate) name: String,
-    /// The actor that requested it.
-    pub(crate) by: String,
-    /// Unix time in ms.
-    pub(crate) asked_ms: i64,
-    /// All mirrors and seeds of the cluster, also those that are away or down.
-    pub(crate) cluster_nodes: usize,
-    /// Those that report to this manager, or have told it that they are done.
-    pub(crate) nodes: usize,
-    /// Nodes that have removed what they held at the time of the request.
-    pub(crate) done: usize,
-    /// Some of the other `nodes`, by id.
-    pub(crate) waiting: Vec<String>,
-    /// The rest of `cluster_nodes` in one line: those that are down, away or at another manager.
-    pub(crate) unconfirmed: Option<String>,
-}
 
 /// Remove an image from every node
 ///

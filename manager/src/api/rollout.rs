@@ -2,36 +2,22 @@
 
 use axum::extract::State;
 use axum::{Extension, Json};
+use darner_api::images::{ImageRollout, RolloutQuery};
+use darner_api::members::{MemberQuery, NodeRole};
 use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
-use serde::Deserialize;
 
 use super::Api;
 use super::body::Query;
 use super::images::visibility_of;
-use super::members::{self, MemberQuery, NodeRole};
+use super::members;
 use super::problem::Problem;
 use crate::images::Visibility;
-use crate::images::rollout::{ImageRollout, RolloutPulls, RolloutTarget, parse_name};
+use crate::images::rollout::{RolloutPulls, RolloutTarget, parse_name};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::users::credentials::ApiCaller;
-
-/// An image, and the nodes that should have it.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct RolloutQuery {
-    /// An image such as `redis:7` or `registry/repository@digest`, or a model such as `hf://team/model`.
-    pub(crate) image: String,
-    /// Only nodes of this cluster.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) cluster: Option<String>,
-    /// Only nodes with this label, `key=value`, or with all of several, separated by commas.
-    #[cfg_attr(test, param(min_length = 1, max_length = 512))]
-    pub(crate) label: Option<String>,
-}
 
 /// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag means
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/rollout", tag = "images", params(RolloutQuery),

@@ -4,31 +4,20 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
+use darner_api::name::Name;
+use darner_api::page::List;
+use darner_api::plan::JobPlan;
+use darner_api::triggers::{NewSchedule, Schedule};
 use serde::Deserialize;
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
-use crate::jobs::plan::JobPlan;
-use crate::jobs::schedules::{Schedule, ScheduleSettings};
-use crate::users::Name;
+use crate::jobs::JobRequest;
+use crate::jobs::schedules::ScheduleSettings;
 use crate::users::credentials::ApiCaller;
-
-/// A new schedule.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewSchedule {
-    /// Its name.
-    pub(crate) name: Name,
-    /// When it fires: minute, hour, day of the month, month and day of the week, in UTC.
-    #[cfg_attr(test, schema(max_length = 256, examples("30 3 * * MON-FRI")))]
-    pub(crate) cron: String,
-    /// The job that it creates.
-    pub(crate) job: JobPlan,
-}
 
 /// The new settings of a schedule.
 #[derive(Deserialize)]
@@ -136,7 +125,7 @@ async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response,
 
 fn parse_settings(cron: &str, plan: JobPlan) -> Result<ScheduleSettings, Problem> {
     let refused = |error: darner_proto::invalid::Invalid| Problem::bad_request(error.to_string());
-    plan.request().map_err(refused)?;
+    JobRequest::of(&plan).map_err(refused)?;
     let cron = cron.parse().map_err(refused)?;
     Ok(ScheduleSettings { cron, plan })
 }

@@ -4,54 +4,19 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json as JsonResponse};
+use darner_api::name::Name;
+use darner_api::users::{LogIn, NewPassword, SetupRequest, StartedSession, UserRole};
 use darner_service::secret::Secret;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Api;
 use super::access::{self, COOKIE};
 use super::body::Json;
 use super::client_address::ApiClientAddress;
 use super::problem::Problem;
+use crate::users::SESSION;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
 use crate::users::credentials::{self, ApiCaller, NewSession};
-use crate::users::{Name, SESSION, UserRole};
-
-/// A request to create the first administrator.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Setup))]
-pub(crate) struct SetupRequest {
-    /// The secret from the setup link that the manager printed.
-    pub(crate) token: String,
-    /// The name of the new account.
-    pub(crate) name: Name,
-    /// The password of the new account.
-    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
-    pub(crate) password: String,
-}
-
-/// A login with name and password.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct LogIn {
-    /// The account.
-    pub(crate) name: Name,
-    /// Its password.
-    pub(crate) password: String,
-}
-
-/// A new session; its secret is in the cookie.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Begun))]
-pub(crate) struct StartedSession {
-    /// The value for the header `X-CSRF-Token` of requests that change something.
-    csrf: String,
-    /// The account.
-    user: String,
-    /// Its role.
-    role: UserRole,
-}
 
 /// The authenticated caller.
 #[derive(Serialize)]
@@ -67,7 +32,7 @@ pub(crate) struct Me {
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/setup", tag = "people", security(()),
     request_body = SetupRequest,
     responses((status = 201, body = StartedSession),
-        (status = 503, body = super::problem::ProblemDocument, content_type = "application/problem+json"))))]
+        (status = 503, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn setup(
     State(api): State<Api>,
     visitor: ApiClientAddress,
@@ -94,7 +59,7 @@ pub(crate) async fn setup(
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/session", tag = "people", security(()),
     request_body = LogIn,
     responses((status = 201, body = StartedSession),
-        (status = 503, body = super::problem::ProblemDocument, content_type = "application/problem+json"))))]
+        (status = 503, body = darner_api::problem::ProblemDocument, content_type = "application/problem+json"))))]
 pub(crate) async fn log_in(
     State(api): State<Api>,
     visitor: ApiClientAddress,
@@ -151,18 +116,6 @@ pub(crate) async fn me(Extension(caller): Extension<ApiCaller>) -> JsonResponse<
         user: caller.account.to_string(),
         role: caller.role,
     })
-}
-
-/// A new password for the caller's own account.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewPassword {
-    /// The password until now.
-    pub(crate) current: String,
-    /// The new password.
-    #[cfg_attr(test, schema(min_length = 12, max_length = 256))]
-    pub(crate) new: String,
 }
 
 /// Change your own password; your sessions end, and a new one begins

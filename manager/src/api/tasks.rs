@@ -5,13 +5,16 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::Response;
+use darner_api::tasks::{
+    PieceRange, ShownTask, TaskKind, TaskList, TaskNode, TaskQuery, TaskSummary,
+};
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Role, TaskId};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{RegistryName, RepositoryName};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::swarms::{PartView, TaskView};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::Api;
 use super::body::Query;
@@ -20,132 +23,12 @@ use super::page::Page;
 use super::problem::Problem;
 use crate::swarms::view::{RunningTask, RunningTaskDetails, SwarmsView};
 
-/// The kind of content of a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum TaskKind {
-    /// A layer of an image.
-    Layer,
-    /// A file.
-    File,
-}
-
-/// Filters and paging of tasks.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
-pub(crate) struct TaskQuery {
-    /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
-    pub(crate) limit: Option<usize>,
-    /// `next` of the previous page.
-    pub(crate) after: Option<String>,
-    /// Only content of this kind.
-    #[cfg_attr(test, param(inline))]
-    pub(crate) kind: Option<TaskKind>,
-    /// Only content of this registry, by the name that clients use.
-    #[cfg_attr(test, param(min_length = 1, max_length = 253))]
-    pub(crate) registry: Option<String>,
-    /// Only content of this repository, in full and without the registry.
-    #[cfg_attr(test, param(min_length = 1, max_length = 255))]
-    pub(crate) repository: Option<String>,
-}
-
 /// The parsed filters of a [`TaskQuery`].
 #[derive(Debug, Default)]
 pub(super) struct TaskFilter {
     kind: Option<TaskKind>,
     registry: Option<RegistryName>,
     repository: Option<RepositoryName>,
-}
-
-/// A download that is running on nodes.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct TaskSummary {
-    /// The digest of a layer, or the key of a file.
-    pub(crate) id: String,
-    /// A public image or model that has this layer; null while no node has reported one.
-    pub(crate) image: Option<String>,
-    /// Its size.
-    pub(crate) size_bytes: u64,
-    /// Number of its pieces.
-    pub(crate) pieces: u32,
-    /// The repositories that it belongs to, as `registry/repository`.
-    pub(crate) sources: Vec<String>,
-    /// Number of participating nodes.
-    pub(crate) nodes: u32,
-    /// Participants that have every piece.
-    pub(crate) complete_nodes: u32,
-    /// Nodes that hold all of it, participating or not.
-    pub(crate) holders: u32,
-    /// Number of leases to read it from the registry.
-    pub(crate) leases: u32,
-    /// The progress of all participants together, 0 to 1.
-    pub(crate) progress: f64,
-    /// Their total download speed; null in the first response.
-    pub(crate) bytes_per_second: Option<u64>,
-}
-
-/// The running downloads.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct TaskList {
-    /// The downloads, those with the most participants first.
-    pub(crate) items: Vec<TaskSummary>,
-    /// The value of `after` for the following page; null on the last.
-    pub(crate) next: Option<String>,
-    /// Number of tasks that schedulers know; only the largest are listed if there are very many.
-    pub(crate) tasks: u64,
-    /// Schedulers in the cluster.
-    pub(crate) schedulers: usize,
-    /// Schedulers that have answered.
-    pub(crate) answering: usize,
-}
-
-/// A range of pieces.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Run))]
-pub(crate) struct PieceRange {
-    /// The first piece, from 0.
-    pub(crate) first: u32,
-    /// The number of pieces.
-    pub(crate) count: u32,
-}
-
-/// A participant of a task.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct TaskNode {
-    /// The node.
-    pub(crate) node: String,
-    /// Whether it is a seed.
-    pub(crate) seed: bool,
-    /// Its progress, 0 to 1.
-    pub(crate) progress: f64,
-    /// Its download speed; null in the first response.
-    pub(crate) bytes_per_second: Option<u64>,
-    /// Pieces that it has.
-    pub(crate) held: Vec<PieceRange>,
-    /// Pieces that it reads from the registry.
-    pub(crate) reading: Vec<PieceRange>,
-    /// Its parents: the nodes that it fetches from.
-    pub(crate) parents: Vec<String>,
-}
-
-/// A running download with its participants.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ShownTask {
-    #[serde(flatten)]
-    pub(crate) task: TaskSummary,
-    /// Copies of the rarest piece among the listed nodes and those that hold all of it.
-    pub(crate) least_copies: u32,
-    /// Average number of copies of a piece.
-    pub(crate) mean_copies: f64,
-    /// Up to some hundreds of the participants, seeds first.
-    pub(crate) participants: Vec<TaskNode>,
 }
 
 /// A node that exchanges pieces with others.
@@ -189,7 +72,7 @@ pub(crate) async fn list(
     State(api): State<Api>,
     Query(query): Query<TaskQuery>,
 ) -> Result<Json<TaskList>, Problem> {
-    let filter = query.filter()?;
+    let filter = task_filter(&query)?;
     let page = Page {
         limit: query.limit,
         after: query.after,
@@ -345,19 +228,6 @@ fn topology(api: &Api, snapshot: &SwarmsView) -> Topology {
     }
 }
 
-impl TaskQuery {
-    pub(super) fn filter(&self) -> Result<TaskFilter, Problem> {
-        let bad = |name: &str, error: Invalid| Problem::bad_request(format!("{name}: {error}"));
-        let registry = self.registry.as_deref().map(str::parse).transpose();
-        let repository = self.repository.as_deref().map(str::parse).transpose();
-        Ok(TaskFilter {
-            kind: self.kind,
-            registry: registry.map_err(|error| bad("registry", error))?,
-            repository: repository.map_err(|error| bad("repository", error))?,
-        })
-    }
-}
-
 impl TaskFilter {
     fn fits(&self, view: &TaskView) -> bool {
         let is_layer = view.task.is_of_content();
@@ -448,4 +318,15 @@ fn ratio(part: u64, whole: u64) -> f64 {
         0 => 1.0,
         whole => part as f64 / whole as f64,
     }
+}
+
+pub(super) fn task_filter(query: &TaskQuery) -> Result<TaskFilter, Problem> {
+    let bad = |name: &str, error: Invalid| Problem::bad_request(format!("{name}: {error}"));
+    let registry = query.registry.as_deref().map(str::parse).transpose();
+    let repository = query.repository.as_deref().map(str::parse).transpose();
+    Ok(TaskFilter {
+        kind: query.kind,
+        registry: registry.map_err(|error| bad("registry", error))?,
+        repository: repository.map_err(|error| bad("repository", error))?,
+    })
 }

@@ -2,6 +2,8 @@ use std::collections::BTreeSet;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
+use darner_api::name::Name;
+use darner_api::users::UserRole;
 use darner_proto::id::{Host, Role as MemberRole, SigningKey};
 use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::secret::Secret;
@@ -16,7 +18,6 @@ use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
 use crate::users::accounts::{self, AccountChange};
 use crate::users::credentials::{self, ApiCaller, ApiCredential};
-use crate::users::{Name, UserRole};
 
 mod cluster;
 mod concealed;

@@ -5,42 +5,17 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json as JsonResponse};
-use serde::{Deserialize, Serialize};
+use darner_api::page::List;
+use darner_api::users::{MadeToken, NewToken, TokenInfo, UserRole};
 
 use super::Api;
 use super::body::{Json, Query};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
-use crate::users::credentials::{self, ApiCaller, ApiCredential, MAX_TOKENS, TokenInfo};
-use crate::users::{MAX_TOKEN_LIFE, UserRole};
+use crate::users::MAX_TOKEN_LIFE;
+use crate::users::credentials::{self, ApiCaller, ApiCredential, MAX_TOKENS};
 
 const MAX_LABEL: usize = 128;
-
-/// A request to create a token.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewToken {
-    /// What it is for.
-    #[cfg_attr(test, schema(min_length = 1, max_length = 128))]
-    pub(crate) label: String,
-    /// The highest role that it gives; no higher than its owner's.
-    pub(crate) role: UserRole,
-    /// Its lifetime.
-    #[cfg_attr(test, schema(minimum = 60, maximum = 31622400))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    pub(crate) expires_in_seconds: u64,
-}
-
-/// A new token.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct MadeToken {
-    #[serde(flatten)]
-    pub(crate) info: TokenInfo,
-    /// The token itself. It is shown only once.
-    pub(crate) token: String,
-}
 
 /// The caller's tokens; for administrators those of all accounts
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/tokens", tag = "people", params(Page),

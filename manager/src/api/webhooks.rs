@@ -5,40 +5,17 @@ use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::{Extension, Json as JsonResponse};
-use serde::{Deserialize, Serialize};
+use darner_api::name::Name;
+use darner_api::page::List;
+use darner_api::triggers::{Hook, MadeHook, NewHook, RegistryKind, WebhookSettings};
 
 use super::Api;
 use super::body::{Json, Query, versioned};
 use super::named::{ResourceChange, name_in_path};
-use super::page::{List, Page};
+use super::page::Page;
 use super::problem::Problem;
-use crate::hooks::push::RegistryKind;
-use crate::hooks::{Hook, HookError, MAX_BODY, NotificationResult, WebhookSettings};
-use crate::users::Name;
+use crate::hooks::{HookError, MAX_BODY, NotificationResult, check_webhook};
 use crate::users::credentials::ApiCaller;
-
-/// A new webhook.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct NewHook {
-    /// Its name, the last part of the path that the registry calls.
-    pub(crate) name: Name,
-    /// Its settings.
-    pub(crate) hook: WebhookSettings,
-}
-
-/// A new webhook.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct MadeHook {
-    #[serde(flatten)]
-    pub(crate) hook: Hook,
-    /// The path on this manager that the registry calls.
-    pub(crate) path: String,
-    /// The secret that the registry sends or signs with. It is shown only once.
-    pub(crate) secret: String,
-}
 
 /// Webhooks
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/webhooks", tag = "jobs", params(Page),
@@ -73,7 +50,7 @@ pub(crate) async fn create_webhook(
     caller: &ApiCaller,
     new: NewHook,
 ) -> Result<MadeHook, Problem> {
-    new.hook.check().map_err(refused)?;
+    check_webhook(&new.hook).map_err(refused)?;
     let change = ResourceChange::new(caller, new.name);
     let (outcome, secret) = api.hooks.create(change.for_database(), &new.hook).await?;
     change.check("webhook", outcome)?;
@@ -110,7 +87,7 @@ pub(crate) async fn replace(
     change: ResourceChange,
     Json(settings): Json<WebhookSettings>,
 ) -> Result<Response, Problem> {
-    settings.check().map_err(refused)?;
+    check_webhook(&settings).map_err(refused)?;
     let kind: RegistryKind = get_or_404(&api, &change.name).await?.settings.kind;
     if kind != settings.kind {
         let why = "kind: cannot be changed; create another webhook";

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::str::FromStr as _;
 use std::sync::Arc;
 
+use darner_api::clusters::{ClusterSettings, MemberRule};
 use darner_proto::id::Host;
 use darner_proto::invalid::Invalid;
 use darner_proto::manager::Configuration;
@@ -16,7 +17,6 @@ use ipnet::IpNet;
 
 use super::passwords::RegistryPasswords;
 use super::rules;
-use super::settings::{ClusterSettings, MemberRule};
 
 /// The cluster of hosts that match no other.
 pub const DEFAULT: &str = "default";
@@ -248,10 +248,9 @@ impl MemberMatcher {
 
 #[cfg(test)]
 mod tests {
+    use darner_api::clusters::{GivenPasswords, NodeRules, RegistryRule};
     use darner_proto::id::Role;
 
-    use super::super::passwords::GivenPasswords;
-    use super::super::settings::{NodeRules, RegistryRule};
     use super::*;
 
     fn host(id: &str, address: &str, labels: &[(&str, &str)]) -> Host {

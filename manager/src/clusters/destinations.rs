@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use darner_api::clusters::NodeRules;
 use darner_proto::pattern::RegistryPattern;
 use darner_service::config::known_url;
-
-use super::settings::NodeRules;
 
 /// One sentence for each registry whose credentials go elsewhere with the rules `after`.
 pub(super) fn changes(before: &NodeRules, after: &NodeRules) -> Vec<String> {

@@ -5,29 +5,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use darner_api::clusters::{GivenPasswords, NodeRules, RegistryRule};
 use darner_service::secret::Secret;
-use serde::Deserialize;
 
 use super::ClusterError;
-use super::settings::{NodeRules, RegistryRule};
 use crate::authority::seal::{Seal, SealError};
 use crate::random;
 
 /// Passwords by registry. `Debug` does not show them.
 #[derive(Debug, Clone, Default)]
 pub struct RegistryPasswords(BTreeMap<String, Secret>);
-
-/// The passwords in a request.
-#[derive(Default, Deserialize)]
-#[serde(transparent)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct GivenPasswords(BTreeMap<String, String>);
-
-impl std::fmt::Debug for GivenPasswords {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
-    }
-}
 
 impl From<GivenPasswords> for RegistryPasswords {
     fn from(GivenPasswords(given): GivenPasswords) -> Self {

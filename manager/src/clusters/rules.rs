@@ -1,5 +1,6 @@
 //! Turns a cluster's document into the rules that nodes receive. Pure.
 
+use darner_api::clusters::{NodeLimits, NodeRules, RegistryRule};
 use darner_proto::blocked::Blocked;
 use darner_proto::invalid::Invalid;
 use darner_proto::pattern::RegistryPattern;
@@ -9,7 +10,6 @@ use darner_service::config::known_url;
 use darner_service::pem;
 
 use super::passwords::RegistryPasswords;
-use super::settings::{NodeLimits, NodeRules, RegistryRule};
 
 /// Validates `rules` and converts them for nodes.
 ///
@@ -135,7 +135,8 @@ fn limits(limits: &NodeLimits) -> Result<wire::LimitRules, Invalid> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::passwords::GivenPasswords;
+    use darner_api::clusters::GivenPasswords;
+
     use super::*;
 
     fn registry(change: impl FnOnce(&mut RegistryRule)) -> NodeRules {

@@ -1,9 +1,8 @@
 //! Clusters over each kind of database.
 
+use darner_api::clusters::{GivenPasswords, MemberRule, NodeRules, RegistryRule};
 use darner_proto::id::{Host, Role};
 
-use super::passwords::GivenPasswords;
-use super::settings::{MemberRule, NodeRules, RegistryRule};
 use super::*;
 use crate::database::testing::TestDatabase;
 use crate::membership::{MembershipSnapshot, Timing};

@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use darner_api::users::{LogIn, NewPassword, SetupRequest};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -15,7 +16,7 @@ use crate::api::access;
 use crate::api::body::{Json, Query};
 use crate::api::client_address::ApiClientAddress;
 use crate::api::problem::Problem;
-use crate::api::session::{self, LogIn, NewPassword, SetupRequest};
+use crate::api::session;
 use crate::users::credentials::ApiCaller;
 
 /// Parameters of the login page: the page to open afterwards, and whether a session was just

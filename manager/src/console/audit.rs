@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::page::List;
 use maud::{Markup, html};
 use serde_json::Value;
 
@@ -13,7 +14,6 @@ use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::log::{self, AuditQuery};
-use crate::api::page::List;
 use crate::api::problem::Problem;
 use crate::users::audit::AuditLine;
 use crate::users::credentials::ApiCaller;

@@ -8,6 +8,9 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::clusters::{ClusterSettings, MemberRule, RegistryRule, StoredCluster};
+use darner_api::name::Name;
+use darner_api::users::UserRole;
 use darner_service::values;
 use maud::{Markup, html};
 
@@ -22,12 +25,9 @@ use crate::api::clusters::{self as api_clusters, edit};
 use crate::api::named::{ResourceChange, name_in_path};
 use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
-use crate::clusters::StoredCluster;
 use crate::clusters::assignment::DEFAULT;
 use crate::clusters::passwords::RegistryPasswords;
-use crate::clusters::settings::{ClusterSettings, MemberRule, RegistryRule};
 use crate::users::credentials::ApiCaller;
-use crate::users::{Name, UserRole};
 
 const AT: &str = "/clusters";
 

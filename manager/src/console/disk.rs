@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::pulls::views::{count_text, item_name};
 use darner_proto::pulls::DiskItem;
 use maud::html;
 
@@ -16,11 +17,10 @@ use super::text;
 use crate::api::page::Page;
 use crate::api::problem::Problem;
 use crate::api::{Api, pulls};
-use crate::pulls::views::{count_text, item_name};
 use crate::users::credentials::ApiCaller;
 
 const SORTS: SortKeys<DiskItem> = &[
-    ("Name", |it| item_name(it).into()),
+    ("Name", |it| item_name(&it.name, it.digest).into()),
     ("Kind", |it| it.kind.as_str().into()),
     ("Size", |it| it.size_bytes.into()),
     ("Unique", |it| it.unique_bytes.into()),
@@ -55,7 +55,7 @@ async fn page(
         Number("Last used"),
     ];
     let rows = items.iter().map(|item| {
-        let name = item_name(item);
+        let name = item_name(&item.name, item.digest);
         [
             html! { span title=(name) { (text::breakable(short_name(&name))) } },
             html! { (item.kind.as_str()) },

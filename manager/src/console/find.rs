@@ -4,6 +4,8 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::images::{ImageQuery, ImageSummary};
+use darner_api::pulls::query::PullQuery;
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -11,10 +13,9 @@ use super::layout::{ConsoleColumn, ConsolePage, PageVisit, see_other, table};
 use super::search::link;
 use super::{pulls, text};
 use crate::api::body::Query;
-use crate::api::images::{self as api_images, ImageQuery, ImageSummary};
+use crate::api::images as api_images;
 use crate::api::problem::Problem;
 use crate::api::{Api, pulls as api_pulls};
-use crate::pulls::query::PullQuery;
 use crate::users::credentials::ApiCaller;
 
 /// Results of each kind.

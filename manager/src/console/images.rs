@@ -4,6 +4,11 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::images::{
+    ImageHolder, ImageName, ImageQuery, ImageSummary, RolloutQuery, ShownImage,
+};
+use darner_api::page::List;
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::layout::{
@@ -14,13 +19,10 @@ use super::search::{Filter, ListQuery, SortKeys, link};
 use super::{jobs, rollout, text};
 use crate::api::Api;
 use crate::api::body::Query;
-use crate::api::images::{
-    self as api_images, ImageHolder, ImageName, ImageQuery, ImageSummary, ShownImage,
-};
-use crate::api::page::{List, Page as PageQuery};
+use crate::api::images as api_images;
+use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
-use crate::api::rollout::{self as api_rollout, RolloutQuery};
-use crate::users::UserRole;
+use crate::api::rollout as api_rollout;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[

@@ -6,6 +6,9 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
+use darner_api::jobs::{ItemState, JobItem, JobPhase, JobQuery, JobSummary, ShownJob, UnpackStage};
+use darner_api::plan::{JobPlan, PullPodSettings};
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::form::{ConsoleForm, FormField};
@@ -19,14 +22,10 @@ use super::search::{Filter, ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
-use crate::api::jobs::{self as api_jobs, IDEMPOTENCY_KEY, JobQuery, ShownJob};
+use crate::api::jobs::{self as api_jobs, IDEMPOTENCY_KEY};
 use crate::api::problem::Problem;
-use crate::jobs::job::{ItemState, JobItem, JobPhase, JobSummary};
 use crate::jobs::name_list;
-use crate::jobs::plan::JobPlan;
-use crate::jobs::unpack::{PullPodSettings, UnpackStage};
 use crate::random;
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 /// Maximum number of items in a job's table: unfinished ones first, then failed ones.

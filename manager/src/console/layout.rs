@@ -4,13 +4,13 @@
 use axum::extract::Extension;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use darner_api::users::UserRole;
 use maud::{DOCTYPE, Markup, html};
 
 use super::search::ListQuery;
 use crate::api::Api;
 use crate::api::live::LiveState;
 use crate::api::problem::Problem;
-use crate::users::UserRole;
 use crate::users::credentials::{ApiCaller, ApiCredential};
 
 /// Number of items on one page of a list.

@@ -4,6 +4,8 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery};
+use darner_api::users::UserRole;
 use darner_proto::id::Role as MemberRole;
 use maud::{Markup, html};
 
@@ -18,14 +20,12 @@ use super::{overview, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::join::{self, RevokedNode};
-use crate::api::members::{self, Degraded, MemberInfo, MemberQuery, NodeQuery};
+use crate::api::members;
 use crate::api::overview::{self as api_overview, NodeCounters, NodeDetails, PastQuery, PastSpan};
 use crate::api::problem::Problem;
 use crate::clusters::assignment::DEFAULT;
 use crate::figures::history::Point;
 use crate::membership::MemberKey;
-use crate::membership::roster::NodePresence;
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[

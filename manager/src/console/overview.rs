@@ -7,6 +7,13 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::jobs::{JobPhase, JobQuery, JobSummary};
+use darner_api::overview::{ClusterHealth, HealthProblem, Overview, ServedBytes, Severity};
+use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
+use darner_api::pulls::totals::{BypassList, TrafficSums};
+use darner_api::pulls::views::PullView;
+use darner_api::tasks::{TaskList, TaskQuery};
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 use tokio::sync::Mutex;
 
@@ -17,18 +24,12 @@ use super::picture::{self, BarPart, Traffic};
 use super::{jobs, pulls, tasks, text};
 use crate::api::Api;
 use crate::api::body::Query;
-use crate::api::health::{ClusterHealth, HealthProblem, Severity};
-use crate::api::jobs::{self as api_jobs, JobQuery};
-use crate::api::overview::{self, Overview, PastQuery, PastSpan, ServedBytes};
+use crate::api::jobs as api_jobs;
+use crate::api::overview::{self, PastQuery, PastSpan};
 use crate::api::problem::Problem;
 use crate::api::pulls as api_pulls;
-use crate::api::tasks::{self as api_tasks, TaskList, TaskQuery};
+use crate::api::tasks as api_tasks;
 use crate::figures::history::{ChartSpan, Point};
-use crate::jobs::job::{JobPhase, JobSummary};
-use crate::pulls::query::{PeriodQuery, PullOrder, PullQuery};
-use crate::pulls::totals::{BypassList, TrafficSums};
-use crate::pulls::views::PullView;
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 /// Downloads and jobs on this page, at most.

@@ -4,6 +4,8 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::page::List;
+use darner_api::users::{Account, ChangedUser, NewUser, UserQuery, UserRole};
 use maud::{Markup, html};
 
 use super::confirm::confirm_button;
@@ -15,11 +17,8 @@ use super::text;
 use crate::api::Api;
 use crate::api::body::Json;
 use crate::api::named::{ResourceChange, name_in_path};
-use crate::api::page::List;
-use crate::api::people::{self as api_people, ChangedUser, NewUser, UserQuery};
+use crate::api::people as api_people;
 use crate::api::problem::Problem;
-use crate::users::UserRole;
-use crate::users::accounts::Account;
 use crate::users::credentials::ApiCaller;
 
 const FILTERS: &[Filter] = &[Filter::one_of(

@@ -4,6 +4,8 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::pins::{ImagePin, NewPin};
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::form::{ConsoleForm, FormField};
@@ -16,10 +18,8 @@ use crate::api::Api;
 use crate::api::body::Json;
 use crate::api::named::ResourceChange;
 use crate::api::page::Page as PageQuery;
-use crate::api::pins::{self as api_pins, NewPin};
+use crate::api::pins as api_pins;
 use crate::api::problem::Problem;
-use crate::jobs::pins::ImagePin;
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 const PIN_SORTS: SortKeys<ImagePin> = &[

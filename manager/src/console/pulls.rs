@@ -4,6 +4,12 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
+use darner_api::pulls::totals::BypassList;
+use darner_api::pulls::views::{
+    PullView, bar_of, count_text, duration_text, layer_name, source_label,
+};
+use darner_api::users::UserRole;
 use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
 use maud::{Markup, html};
 
@@ -17,10 +23,6 @@ use super::{savings, text};
 use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::{Api, pulls};
-use crate::pulls::query::{PeriodQuery, PullOrder, PullQuery};
-use crate::pulls::totals::BypassList;
-use crate::pulls::views::{PullView, count_text, duration_text, layer_name, source_label};
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 const TIMELINE_WIDTH: u64 = 200;
@@ -207,7 +209,7 @@ fn timeline(pull: &PullView) -> Markup {
         Text("Most from"),
     ];
     let rows = pull.record.layers.iter().map(|layer| {
-        let (start, length) = pull.bar_of(layer, TIMELINE_WIDTH);
+        let (start, length) = bar_of(layer, pull.record.duration_ms, TIMELINE_WIDTH);
         [
             html! { @if layer.path.is_empty() { code title=(layer.digest) { (layer_name(layer)) } } @else { (text::breakable(&layer.path)) } },
             span(TIMELINE_WIDTH, start, length, layer.bytes.largest().map(traffic)),

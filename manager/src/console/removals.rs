@@ -4,6 +4,9 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::images::ShownRemoval;
+use darner_api::page::List;
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::confirm;
@@ -13,10 +16,9 @@ use super::layout::{
 use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
-use crate::api::page::{List, Page as PageQuery};
+use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
-use crate::api::removals::{self as api_removals, ShownRemoval};
-use crate::users::UserRole;
+use crate::api::removals as api_removals;
 use crate::users::credentials::ApiCaller;
 
 const SORTS: SortKeys<ShownRemoval> = &[

@@ -6,6 +6,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutState, RolloutTag};
 use maud::{Markup, html};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
@@ -17,8 +18,7 @@ use super::layout::{
 use super::search::{Filter, ListQuery, SortKeys};
 use crate::api::Api;
 use crate::api::problem::Problem;
-use crate::api::rollout::{self, RolloutQuery};
-use crate::images::rollout::{ImageRollout, RolloutNode, RolloutState, RolloutTag};
+use crate::api::rollout;
 use crate::jobs::tag_checks::TagMeaning;
 use crate::users::credentials::ApiCaller;
 

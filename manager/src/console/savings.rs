@@ -4,6 +4,9 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
+use darner_api::pulls::totals::{RepositorySavings, Savings, SavingsStep, TrafficSums};
+use darner_api::pulls::views::{count_text, signed_size_text, utc_text};
 use darner_proto::pulls::HOUR_MS;
 use maud::{Markup, html};
 
@@ -16,9 +19,6 @@ use super::text;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::{Api, pulls};
-use crate::pulls::query::{DEFAULT_SINCE, PeriodQuery};
-use crate::pulls::totals::{RepositorySavings, Savings, SavingsStep, TrafficSums};
-use crate::pulls::views::{count_text, signed_size_text, utc_text};
 use crate::users::credentials::ApiCaller;
 
 const CHART_HEIGHT: u64 = 1000;

@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary};
 use maud::{Markup, html};
 
 use super::layout::{
@@ -17,9 +18,7 @@ use super::text;
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
-use crate::api::tasks::{
-    self as api_tasks, PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, TaskSummary, Topology,
-};
+use crate::api::tasks::{self as api_tasks, Topology};
 use crate::users::credentials::ApiCaller;
 
 /// Maximum number of nodes whose pieces are drawn.

@@ -1,6 +1,8 @@
 //! The pages as a browser without scripts sees them.
 
 use axum::http::{Method, StatusCode, header};
+use darner_api::name::Name;
+use darner_api::users::UserRole;
 use darner_proto::id::Role as MemberRole;
 use serde_json::json;
 use url::form_urlencoded;
@@ -8,7 +10,6 @@ use url::form_urlencoded;
 use crate::api::access::AccessRequirement;
 use crate::api::tests::{ApiFixture, PASSWORD};
 use crate::removals::RemovalRequest;
-use crate::users::{Name, UserRole};
 
 /// A page: its status, where it redirects to, and its text.
 #[derive(Debug)]

@@ -4,6 +4,9 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
+use darner_api::page::List;
+use darner_api::users::{MadeToken, NewToken, TokenInfo, UserRole};
 use maud::{Markup, html};
 
 use super::confirm::confirm_button;
@@ -14,12 +17,11 @@ use super::search::{ListQuery, SortKeys};
 use super::text;
 use crate::api::Api;
 use crate::api::body::Json;
-use crate::api::join::{self, JoinTokenInfo, MadeJoinToken, NewJoinToken};
-use crate::api::page::{List, Page as PageQuery};
+use crate::api::join;
+use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
-use crate::api::tokens::{self as api_tokens, MadeToken, NewToken};
-use crate::users::UserRole;
-use crate::users::credentials::{ApiCaller, TokenInfo};
+use crate::api::tokens as api_tokens;
+use crate::users::credentials::ApiCaller;
 
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;

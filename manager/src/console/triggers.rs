@@ -4,6 +4,8 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::triggers::{Hook, NewHook, NewSchedule, Schedule, WebhookSettings};
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::confirm::confirm_button;
@@ -18,11 +20,8 @@ use crate::api::body::{Json, Query};
 use crate::api::named::ResourceChange;
 use crate::api::page::Page as PageQuery;
 use crate::api::problem::Problem;
-use crate::api::schedules::{self as api_schedules, NewSchedule};
-use crate::api::webhooks::{self as api_webhooks, NewHook};
-use crate::hooks::{Hook, WebhookSettings};
-use crate::jobs::schedules::Schedule;
-use crate::users::UserRole;
+use crate::api::schedules as api_schedules;
+use crate::api::webhooks as api_webhooks;
 use crate::users::credentials::ApiCaller;
 
 const KINDS: &[(&str, &str)] = &[

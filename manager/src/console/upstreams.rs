@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::users::UserRole;
 use maud::{Markup, html};
 
 use super::layout::{
@@ -14,7 +15,6 @@ use super::{overview as first_page, picture, text};
 use crate::api::Api;
 use crate::api::overview::{self, PastSpan, UpstreamInfo};
 use crate::api::problem::Problem;
-use crate::users::UserRole;
 use crate::users::credentials::ApiCaller;
 
 /// Registries with a chart: those with the most bytes.

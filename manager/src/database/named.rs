@@ -1,11 +1,12 @@
 //! Generic statements for tables whose rows people name, create, change and remove. Each has a
 //! `name` and a `version` that counts changes; every change adds a line to the audit log.
 
+use darner_api::name::Name;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, AssertSqlSafe};
 
 use super::{DatabaseError, ManagerDatabase, WriteTransaction};
-use crate::users::{Name, audit};
+use crate::users::audit;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NamedTable {

@@ -5,26 +5,13 @@
 //! registry it belongs to. Pushes without a tag (the parts of a multi-platform image) and
 //! signatures (tags such as `sha256-….sig`) are skipped, as no client pulls them.
 
+use darner_api::triggers::RegistryKind;
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Maximum number of pushes in one notification; further ones are ignored.
 const MAX_PUSHES: usize = 256;
-
-/// The kind of registry that sends notifications.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Kind))]
-pub enum RegistryKind {
-    /// A webhook of a Harbor project.
-    Harbor,
-    /// `notifications` in the configuration of a distribution registry.
-    Distribution,
-    /// A webhook of a GitHub organisation or repository, for packages.
-    Github,
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Push {
@@ -34,42 +21,21 @@ pub struct Push {
     pub reference: String,
 }
 
-impl RegistryKind {
-    /// The name in the API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Harbor => "harbor",
-            Self::Distribution => "distribution",
-            Self::Github => "github",
-        }
-    }
-
-    /// Parses the pushes in a notification.
-    ///
-    /// # Errors
-    /// It is not a notification of this kind.
-    pub fn pushes(self, body: &[u8]) -> Result<Vec<Push>, Invalid> {
-        let notification: Value = serde_json::from_slice(body)
-            .map_err(|error| Invalid::new("body", format!("is not valid JSON: {error}")))?;
-        let mut pushes = match self {
-            Self::Harbor => harbor(&notification),
-            Self::Distribution => distribution(&notification),
-            Self::Github => github(&notification),
-        }?;
-        pushes.sort();
-        pushes.dedup();
-        Ok(pushes)
-    }
-}
-
-impl std::str::FromStr for RegistryKind {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let all = [Self::Harbor, Self::Distribution, Self::Github];
-        let found = all.into_iter().find(|kind| kind.as_str() == text);
-        found.ok_or_else(|| Invalid::new("kind", format!("{text:?} is not known")))
-    }
+/// Parses the pushes in a notification.
+///
+/// # Errors
+/// It is not a notification of this kind.
+pub fn parse_pushes(kind: RegistryKind, body: &[u8]) -> Result<Vec<Push>, Invalid> {
+    let notification: Value = serde_json::from_slice(body)
+        .map_err(|error| Invalid::new("body", format!("is not valid JSON: {error}")))?;
+    let mut pushes = match kind {
+        RegistryKind::Harbor => harbor(&notification),
+        RegistryKind::Distribution => distribution(&notification),
+        RegistryKind::Github => github(&notification),
+    }?;
+    pushes.sort();
+    pushes.dedup();
+    Ok(pushes)
 }
 
 fn harbor(notification: &Value) -> Result<Vec<Push>, Invalid> {
@@ -168,7 +134,7 @@ mod tests {
     }
 
     fn parsed_pushes(kind: RegistryKind, body: &Value) -> Vec<(String, String)> {
-        let pushes = kind.pushes(body.to_string().as_bytes()).unwrap();
+        let pushes = parse_pushes(kind, body.to_string().as_bytes()).unwrap();
         let named = pushes.into_iter();
         named
             .map(|push| (push.repository, push.reference))
@@ -281,8 +247,8 @@ mod tests {
         #[test]
         fn arbitrary_input_is_refused_or_yields_valid_pushes(body in any_json(), bytes: Vec<u8>) {
             for kind in [RegistryKind::Harbor, RegistryKind::Distribution, RegistryKind::Github] {
-                let _ = kind.pushes(&bytes);
-                for push in kind.pushes(body.to_string().as_bytes()).unwrap_or_default() {
+                let _ = parse_pushes(kind, &bytes);
+                for push in parse_pushes(kind, body.to_string().as_bytes()).unwrap_or_default() {
                     prop_assert!(!push.repository.is_empty() && push.reference.len() > 1);
                 }
             }

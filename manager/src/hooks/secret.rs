@@ -2,10 +2,9 @@
 //! Comparisons take constant time.
 
 use aws_lc_rs::{constant_time, hmac};
+use darner_api::triggers::RegistryKind;
 use http::{HeaderMap, header};
 use sha2::{Digest as _, Sha256};
-
-use super::RegistryKind;
 
 /// The header with GitHub's signature of the body.
 const SIGNATURE: &str = "x-hub-signature-256";

@@ -1,5 +1,6 @@
 //! Webhooks over each kind of database.
 
+use darner_api::triggers::RegistryKind;
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, Role};
 use darner_service::secret::Secret;
@@ -233,7 +234,7 @@ async fn secrets_are_hashed_or_sealed() {
 #[test]
 fn a_hook_names_repositories_of_one_registry() {
     let good = settings(RegistryKind::Harbor);
-    assert_eq!(good.check(), Ok(()));
+    assert_eq!(check_webhook(&good), Ok(()));
     for (repository, is) in [
         ("app", true),
         ("team/a", true),
@@ -242,18 +243,18 @@ fn a_hook_names_repositories_of_one_registry() {
         ("teams/a", false),
         ("app/a", false),
     ] {
-        assert_eq!(good.is_for(repository), is, "{repository}");
+        assert_eq!(is_for(&good, repository), is, "{repository}");
     }
     let all = WebhookSettings {
         repositories: vec!["*".to_owned()],
         ..good.clone()
     };
-    assert_eq!(all.check(), Ok(()));
-    assert!(all.is_for("any/thing"));
+    assert_eq!(check_webhook(&all), Ok(()));
+    assert!(is_for(&all, "any/thing"));
     let bad = |change: fn(&mut WebhookSettings)| {
         let mut settings = good.clone();
         change(&mut settings);
-        settings.check().unwrap_err().to_string()
+        check_webhook(&settings).unwrap_err().to_string()
     };
     assert!(bad(|settings| settings.repositories.clear()).starts_with("repositories"));
     assert!(bad(|settings| settings.repositories[0] = "a*".to_owned()).starts_with("repositories"));

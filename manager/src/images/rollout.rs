@@ -1,8 +1,9 @@
 //! Whether an image has reached all nodes: from the catalog, the records of pulls and the roster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use darner_api::images::{ImageRollout, RolloutNode, RolloutState, RolloutTag};
+use darner_api::members::NodePresence;
 use darner_proto::digest::Digest;
 use darner_proto::hub::{self, Revision};
 use darner_proto::id::Role;
@@ -10,90 +11,12 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
 use darner_proto::pulls::PullRecord;
-use serde::Serialize;
 
 use super::catalog::Catalog;
 use super::{ImageFilter, Visibility};
 use crate::jobs::tag_checks::TagMeaning;
-use crate::membership::roster::NodePresence;
-use crate::membership::unheard::{UnheardCause, summarise};
+use crate::membership::unheard::summarise;
 use crate::membership::{MemberKey, MemberRecord};
-
-/// The state of an image on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum RolloutState {
-    /// A pull or preheat is running.
-    Pulling,
-    /// The node holds some of its blobs, and is not pulling it.
-    Partial,
-    /// The node lacks it.
-    Missing,
-    /// The node's runtime has pulled this name from the registry, so no mirror knows what it got.
-    Bypassed,
-    /// The node is down.
-    Down,
-    /// The node is away.
-    Away,
-    /// The node reports its images to another manager.
-    Elsewhere,
-    /// The node has not reported its images yet.
-    Unknown,
-    /// The node holds all of it.
-    Complete,
-}
-
-/// What the registry says of a tag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) enum RolloutTag {
-    /// It means `digest` now.
-    Confirmed,
-    /// The registry has no such tag.
-    NotFound,
-    /// No node could ask. The answer is for what nodes last heard, and is never `done`.
-    Unconfirmed,
-}
-
-/// A node in a rollout.
-#[derive(Debug, Clone, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct RolloutNode {
-    /// Its id.
-    pub(crate) node: String,
-    /// Whether it is a seed.
-    pub(crate) seed: bool,
-    /// The image's state on it.
-    pub(crate) state: RolloutState,
-}
-
-/// Which nodes have an image, are pulling it, and lack it.
-#[derive(Debug, Clone, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ImageRollout {
-    /// The full name; for a model, with the commit that nodes hold.
-    pub(crate) image: String,
-    /// The digest that the answer is for; null for a model, or if the tag is not confirmed.
-    pub(crate) digest: Option<String>,
-    /// Null unless the image is named by a tag.
-    pub(crate) tag: Option<RolloutTag>,
-    /// Every mirror has it, and no node is pulling it. Seeds need it only if there is no mirror.
-    pub(crate) done: bool,
-    /// False if the rollout may be done, but this manager or this user cannot see that.
-    pub(crate) certain: bool,
-    /// The counts and some names of nodes, in one line.
-    pub(crate) summary: String,
-    /// All selected nodes, also those that are away or down.
-    pub(crate) nodes: usize,
-    /// Nodes that hold all of it.
-    pub(crate) complete: usize,
-    /// Nodes that are pulling it.
-    pub(crate) pulling: usize,
-    /// The nodes, those that have it last.
-    pub(crate) items: Vec<RolloutNode>,
-}
 
 /// What a name stands for.
 #[derive(Debug)]
@@ -113,22 +36,6 @@ pub(crate) struct RolloutTarget {
 pub(crate) struct RolloutPulls<'a> {
     pub(crate) running: BTreeSet<&'a str>,
     pub(crate) bypassed: BTreeSet<&'a str>,
-}
-
-impl fmt::Display for RolloutState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Pulling => f.write_str("pulling"),
-            Self::Partial => f.write_str("partial"),
-            Self::Missing => f.write_str("missing"),
-            Self::Bypassed => f.write_str("bypassed"),
-            Self::Down => UnheardCause::Down.fmt(f),
-            Self::Away => UnheardCause::Away.fmt(f),
-            Self::Elsewhere => UnheardCause::Elsewhere.fmt(f),
-            Self::Unknown => f.write_str("unknown"),
-            Self::Complete => f.write_str("complete"),
-        }
-    }
 }
 
 impl RolloutTarget {
@@ -237,7 +144,7 @@ impl RolloutTarget {
             }
         });
         let image = self.model.as_ref().map(ToString::to_string);
-        let mut rollout = ImageRollout::new(
+        let mut rollout = rollout_of(
             image.unwrap_or_else(|| self.name.to_string()),
             items.collect(),
             visibility == Visibility::Public && self.manifests.is_empty(),
@@ -326,52 +233,50 @@ fn only_commit(
     }
 }
 
-impl ImageRollout {
-    fn new(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -> Self {
-        items.sort_by_key(|it| it.state);
-        let count = |state| items.iter().filter(|it| it.state == state).count();
-        let (nodes, complete, pulling) = (
-            items.len(),
-            count(RolloutState::Complete),
-            count(RolloutState::Pulling),
-        );
-        let lacking = &items[..nodes - complete];
-        let mut summary = format!("{image} is on {complete} of {nodes} nodes");
-        if let Some(others) = summarise(lacking.iter().map(|it| (it.state, it.node.as_str()))) {
-            summary += &format!("; {others}");
-        }
-        // Seeds divide an image among them, and get a private one only with credentials of their own.
-        let has_mirrors = items.iter().any(|it| !it.seed);
-        let needing: Vec<_> = lacking
-            .iter()
-            .filter(|it| !(it.seed && has_mirrors))
-            .collect();
-        let done = complete > 0 && pulling == 0 && needing.is_empty();
-        let may_have_it = |state: RolloutState| match state {
-            RolloutState::Elsewhere | RolloutState::Unknown | RolloutState::Bypassed => true,
-            RolloutState::Missing => may_be_hidden,
-            _ => false,
-        };
-        let certain =
-            pulling > 0 || needing.is_empty() || !needing.iter().all(|it| may_have_it(it.state));
-        if done && !lacking.is_empty() {
-            summary += "; all mirrors have it";
-        } else if may_be_hidden {
-            summary += "; viewers see no private images";
-        } else if count(RolloutState::Elsewhere) > 0 {
-            summary += "; a manager sees only its own nodes' images";
-        }
-        Self {
-            image,
-            digest: None,
-            tag: None,
-            done,
-            certain,
-            summary,
-            nodes,
-            complete,
-            pulling,
-            items,
-        }
+fn rollout_of(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -> ImageRollout {
+    items.sort_by_key(|it| it.state);
+    let count = |state| items.iter().filter(|it| it.state == state).count();
+    let (nodes, complete, pulling) = (
+        items.len(),
+        count(RolloutState::Complete),
+        count(RolloutState::Pulling),
+    );
+    let lacking = &items[..nodes - complete];
+    let mut summary = format!("{image} is on {complete} of {nodes} nodes");
+    if let Some(others) = summarise(lacking.iter().map(|it| (it.state, it.node.as_str()))) {
+        summary += &format!("; {others}");
+    }
+    // Seeds divide an image among them, and get a private one only with credentials of their own.
+    let has_mirrors = items.iter().any(|it| !it.seed);
+    let needing: Vec<_> = lacking
+        .iter()
+        .filter(|it| !(it.seed && has_mirrors))
+        .collect();
+    let done = complete > 0 && pulling == 0 && needing.is_empty();
+    let may_have_it = |state: RolloutState| match state {
+        RolloutState::Elsewhere | RolloutState::Unknown | RolloutState::Bypassed => true,
+        RolloutState::Missing => may_be_hidden,
+        _ => false,
+    };
+    let certain =
+        pulling > 0 || needing.is_empty() || !needing.iter().all(|it| may_have_it(it.state));
+    if done && !lacking.is_empty() {
+        summary += "; all mirrors have it";
+    } else if may_be_hidden {
+        summary += "; viewers see no private images";
+    } else if count(RolloutState::Elsewhere) > 0 {
+        summary += "; a manager sees only its own nodes' images";
+    }
+    ImageRollout {
+        image,
+        digest: None,
+        tag: None,
+        done,
+        certain,
+        summary,
+        nodes,
+        complete,
+        pulling,
+        items,
     }
 }

@@ -15,12 +15,12 @@ mod index;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
+use darner_api::jobs::{ItemState, Job, JobItem};
 use darner_proto::preheat::{MAX_ORDERS, Order, OrderId, OrderReport};
 
-use super::TargetNodes;
-use super::job::{ItemState, Job, JobItem};
 use super::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
 use super::unpack::WithoutUnpacker;
+use super::{TargetNodes, unpack};
 use index::ItemIndex;
 
 /// Default number of mirrors that load a job at the same time: enough to fill every seed's upload
@@ -118,7 +118,7 @@ impl JobBoard {
                 if let Some(BoardJob { job, index, .. }) = self.jobs.get_mut(&id.job)
                     && let Some(at) = index.find(&job.items, &node, id.image)
                     && index.change(&mut job.items[at], |item| {
-                        item.kubelet_ended(now, id.attempt, &outcome)
+                        unpack::kubelet_ended(item, now, id.attempt, &outcome)
                     })
                 {
                     changed.insert(id.job);
@@ -239,7 +239,7 @@ impl JobBoard {
         let id = report.id.job.clone();
         known.index.change(item, |item| {
             if digest_matches {
-                item.node_reported(now, report, without)
+                unpack::node_reported(item, now, report, without)
             } else {
                 item.fail(now, TAG_MOVED.to_owned(), false)
             }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use darner_api::jobs::{Job, JobItem, JobLimits};
+use darner_api::plan::PullPodSettings;
 use darner_proto::oci::{ImageName, Platform};
 use darner_proto::preheat::{Order, OrderId};
 use darner_service::clock::now_ms;
 
 use super::board::BoardEvent;
-use super::job::{Job, JobItem, JobLimits};
-use super::unpack::PullPodSettings;
 use super::{IdempotencyKey, JobError, JobRequest, Jobs, Requester, TargetNodes};
 
 /// An image that a kubelet should pull now.

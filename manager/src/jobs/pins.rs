@@ -8,20 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use darner_api::jobs::{ItemState, JobItem, UnpackStage};
+use darner_api::name::Name;
+use darner_api::pins::{ImagePin, PinPlan};
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::preheat::MAX_PINS;
 use darner_service::clock::now_ms;
 use darner_service::settings::PinSettings;
 use darner_service::shutdown::ProcessShutdown;
-use serde::{Deserialize, Serialize};
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
-use super::job::{ItemState, JobItem};
-use super::plan::JobPlan;
-use super::unpack::{PullPodSettings, UnpackStage};
-use super::{Jobs, MAX_IMAGES};
+use super::{JobRequest, Jobs, MAX_IMAGES};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
@@ -29,7 +28,7 @@ use crate::membership::MembershipState;
 use crate::membership::unheard::{NodeContact, summarise};
 use crate::random;
 use crate::users::accounts::decode;
-use crate::users::{Name, hash_of};
+use crate::users::hash_of;
 
 pub(super) mod board;
 
@@ -61,104 +60,35 @@ pub struct Pins {
 #[derive(Debug, Default)]
 pub struct ConfiguredPins(BTreeMap<String, ImagePin>);
 
-/// What a pin keeps on which nodes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct PinPlan {
-    /// As for a job, without `files` and `at_once`.
-    pub job: JobPlan,
-    /// How often a node checks whether a tag has moved; by default 300.
-    #[serde(default)]
-    #[cfg_attr(test, schema(minimum = 1))]
-    #[serde(deserialize_with = "darner_service::values::json::seconds")]
-    pub check_every_seconds: Option<u64>,
+/// # Errors
+/// A part of it is invalid.
+pub fn check_pin(plan: &PinPlan) -> Result<(), Invalid> {
+    let (what, why) = if !plan.job.files.is_empty() {
+        ("files", "cannot be pinned: use a schedule".to_owned())
+    } else if plan.job.at_once.is_some() {
+        (
+            "at_once",
+            "is not for pins: limit the rate instead".to_owned(),
+        )
+    } else if plan.job.images.len() > MAX_IMAGES {
+        ("images", format!("are more than {MAX_IMAGES}"))
+    } else if plan.check_every_seconds == Some(0) {
+        ("check_every", "is less than a second".to_owned())
+    } else {
+        return JobRequest::of(&plan.job).map(drop);
+    };
+    Err(Invalid::new(what, why))
 }
 
-/// A pin, and its state on the nodes of the manager that answers.
-#[derive(Debug, Clone, Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Pin))]
-pub struct ImagePin {
-    /// Its name.
-    pub name: String,
-    /// What it keeps on which nodes.
-    pub job: JobPlan,
-    /// How often a node checks whether a tag has moved.
-    pub check_every_seconds: u64,
-    /// The actor that created it; `"manager/settings"` for one that the API cannot change.
-    pub by: String,
-    /// The latest digest of each image, or `null` while it is not known.
-    pub digests: Vec<Option<String>>,
-    /// Number of items: images times selected nodes, also unconfirmed ones.
-    pub total: usize,
-    /// Items that are done.
-    pub done: usize,
-    /// Items that the container runtime has.
-    pub unpacked: usize,
-    /// The error of one failed item.
-    pub why: Option<String>,
-    /// The selected nodes that are down, away or at another manager, in one line.
-    pub unconfirmed: Option<String>,
-    /// Each image on each of the other nodes; not in lists.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub items: Option<Vec<JobItem>>,
-    /// Counts changes; it is the `ETag`.
-    #[serde(skip)]
-    pub version: i64,
-}
-
-impl PinPlan {
-    /// # Errors
-    /// A part of it is invalid.
-    pub fn check(&self) -> Result<(), Invalid> {
-        let (what, why) = if !self.job.files.is_empty() {
-            ("files", "cannot be pinned: use a schedule".to_owned())
-        } else if self.job.at_once.is_some() {
-            (
-                "at_once",
-                "is not for pins: limit the rate instead".to_owned(),
-            )
-        } else if self.job.images.len() > MAX_IMAGES {
-            ("images", format!("are more than {MAX_IMAGES}"))
-        } else if self.check_every_seconds == Some(0) {
-            ("check_every", "is less than a second".to_owned())
-        } else {
-            return self.job.request().map(drop);
-        };
-        Err(Invalid::new(what, why))
-    }
-
-    fn named(self, name: String, by: String, version: i64) -> ImagePin {
-        let default = PinSettings::CHECK_EVERY.as_secs();
-        ImagePin {
-            name,
-            job: self.job,
-            check_every_seconds: self.check_every_seconds.unwrap_or(default),
-            by,
-            version,
-            ..ImagePin::default()
-        }
-    }
-}
-
-impl From<PinSettings> for PinPlan {
-    fn from(pin: PinSettings) -> Self {
-        let pod = PullPodSettings {
-            namespace: pin.namespace,
-            pull_secrets: pin.pull_secrets,
-            service_account: pin.service_account,
-        };
-        Self {
-            job: JobPlan {
-                images: pin.images,
-                platform: pin.platform,
-                to: pin.to,
-                unpack: pin.unpack,
-                pod,
-                ..JobPlan::default()
-            },
-            check_every_seconds: Some(pin.check_every.as_secs()),
-        }
+fn named_pin(plan: PinPlan, name: String, by: String, version: i64) -> ImagePin {
+    let default = PinSettings::CHECK_EVERY.as_secs();
+    ImagePin {
+        name,
+        job: plan.job,
+        check_every_seconds: plan.check_every_seconds.unwrap_or(default),
+        by,
+        version,
+        ..ImagePin::default()
     }
 }
 
@@ -172,11 +102,11 @@ impl ConfiguredPins {
         let mut pins = BTreeMap::new();
         for pin in settings {
             let (name, plan) = (&pin.name, PinPlan::from(pin.clone()));
-            let checked = name.parse::<Name>().and_then(|_| plan.check());
+            let checked = name.parse::<Name>().and_then(|_| check_pin(&plan));
             checked.map_err(|error| {
                 Invalid::new(error.what, format!("{} (in {name:?})", error.why))
             })?;
-            let pin = plan.named(name.clone(), BY_SETTINGS.to_owned(), 1);
+            let pin = named_pin(plan, name.clone(), BY_SETTINGS.to_owned(), 1);
             if pins.insert(name.clone(), pin).is_some() {
                 return Err(Invalid::new("name", format!("{name:?} is used twice")));
             }
@@ -185,15 +115,13 @@ impl ConfiguredPins {
     }
 }
 
-impl ImagePin {
-    /// The same on all managers, and another after a change.
-    fn id(&self) -> String {
-        let content = serde_json::json!([self.name, self.job, self.check_every_seconds]);
-        format!(
-            "{ID_PREFIX}{}",
-            &random::hex(&hash_of(&content.to_string()))[..16]
-        )
-    }
+/// The same on all managers, and another after a change.
+fn pin_id(pin: &ImagePin) -> String {
+    let content = serde_json::json!([pin.name, pin.job, pin.check_every_seconds]);
+    format!(
+        "{ID_PREFIX}{}",
+        &random::hex(&hash_of(&content.to_string()))[..16]
+    )
 }
 
 impl Pins {
@@ -287,8 +215,8 @@ impl Pins {
         let pins = self.all().await?.into_values().filter_map(|pin| {
             let interval_ms = pin.check_every_seconds.saturating_mul(1000);
             Some((
-                pin.id(),
-                BoardPin::new(pin.job.request().ok()?, interval_ms),
+                pin_id(&pin),
+                BoardPin::new(JobRequest::of(&pin.job).ok()?, interval_ms),
             ))
         });
         let pins = pins.collect();
@@ -337,7 +265,7 @@ impl Pins {
     }
 
     fn with_state(&self, pin: ImagePin, nodes: &[NodeContact], with_items: bool) -> ImagePin {
-        let Ok(request) = pin.job.request() else {
+        let Ok(request) = JobRequest::of(&pin.job) else {
             return pin;
         };
         let (mut heard, mut unheard) = (BTreeSet::new(), Vec::new());
@@ -352,7 +280,7 @@ impl Pins {
                 heard.insert((host.id.as_str(), host.role == Role::Seed));
             }
         }
-        let id = pin.id();
+        let id = pin_id(&pin);
         let board = self.jobs.shared.pins.lock();
         // The board keeps a node for a while after its last keep-alive.
         let items: Vec<_> = board
@@ -376,7 +304,8 @@ impl Pins {
 fn stored_pin(row: &AnyRow) -> Result<ImagePin, sqlx::Error> {
     let plan: String = row.try_get("plan")?;
     let plan: PinPlan = serde_json::from_str(&plan).map_err(invalid_pin)?;
-    Ok(plan.named(
+    Ok(named_pin(
+        plan,
         row.try_get("name")?,
         row.try_get("made_by")?,
         row.try_get("version")?,

@@ -1,15 +1,16 @@
 //! The request to create a job, its actor, and its idempotency key.
 
+use darner_api::jobs::{Job, JobItem, JobLimits, UnpackStage};
+use darner_api::name::Name;
+use darner_api::plan::PullPodSettings;
 use darner_proto::file::FileUrl;
 use darner_proto::name::Reference;
 use darner_proto::oci::{ImageName, Platform};
 use darner_proto::preheat::OrderTarget;
 
 use super::TargetNodes;
-use super::job::{Job, JobItem, JobLimits};
-use super::unpack::{PullPodSettings, UnpackStage};
 use crate::random;
-use crate::users::{Name, hash_of};
+use crate::users::hash_of;
 
 #[derive(Debug, Clone)]
 pub struct JobRequest {

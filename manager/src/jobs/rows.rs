@@ -1,12 +1,12 @@
 //! Jobs in the database: one row each, with the job as a JSON document.
 
+use darner_api::jobs::{Job, JobPhase, JobSummary};
+use darner_api::plan::audit_detail;
 use darner_proto::invalid::Invalid;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
 use super::JobFilter;
-use super::job::{Job, JobPhase, JobSummary};
-use super::unpack::audit_detail;
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::audit;

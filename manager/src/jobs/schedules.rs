@@ -9,19 +9,20 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use darner_api::name::Name;
+use darner_api::plan::JobPlan;
+use darner_api::triggers::Schedule;
 use darner_service::shutdown::ProcessShutdown;
-use serde::Serialize;
 use sqlx::Row as _;
 use sqlx::any::AnyRow;
 
 use super::cron::Cron;
-use super::plan::JobPlan;
-use super::{IdempotencyKey, JobError, Jobs, Requester};
+use super::{IdempotencyKey, JobError, JobRequest, Jobs, Requester};
 use crate::database::named::{ChangeOutcome, NamedChange, NamedTable};
 use crate::database::poll::poll_every;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 use crate::users::accounts::decode;
-use crate::users::{Name, now};
+use crate::users::now;
 
 /// Interval between checks for due schedules.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,31 +50,6 @@ pub struct ScheduleSettings {
     pub cron: Cron,
     /// The job that it creates.
     pub plan: JobPlan,
-}
-
-/// A schedule and its last result.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct Schedule {
-    /// Its name.
-    pub name: String,
-    /// When it fires: minute, hour, day of the month, month and day of the week, in UTC.
-    pub cron: String,
-    /// The job that it creates.
-    pub job: JobPlan,
-    /// The actor that created it.
-    pub by: String,
-    /// When it fires next, Unix time in ms.
-    pub next_ms: i64,
-    /// When it was last due.
-    pub last_ms: Option<i64>,
-    /// The job that it created last.
-    pub last_job: Option<String>,
-    /// Why the last run created no job, or that no node has the target label.
-    pub trouble: Option<String>,
-    /// Counts changes; it is the `ETag`.
-    #[serde(skip)]
-    pub version: i64,
 }
 
 impl Schedules {
@@ -213,7 +189,7 @@ impl Schedules {
             let why = format!("the previous job {} has not ended", last.id);
             return Ok(ScheduleOutcome::Refused(why));
         }
-        let wanted = match schedule.job.request() {
+        let wanted = match JobRequest::of(&schedule.job) {
             Ok(wanted) => wanted,
             Err(invalid) => return Ok(ScheduleOutcome::Refused(invalid.to_string())),
         };
@@ -294,13 +270,6 @@ enum ScheduleOutcome {
     Refused(String),
     /// Retry with the next check.
     Later,
-}
-
-impl Schedule {
-    fn without_secrets(self) -> Self {
-        let job = self.job.without_secrets();
-        Self { job, ..self }
-    }
 }
 
 impl ScheduleSettings {

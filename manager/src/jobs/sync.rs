@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use darner_api::members::NodePresence;
 use darner_proto::preheat::OrderReport;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
@@ -12,7 +13,6 @@ use super::board::BoardEvent;
 use super::{Jobs, TargetNodes, rows};
 use crate::database::DatabaseError;
 use crate::database::poll::poll_every;
-use crate::membership::roster::NodePresence;
 
 /// Interval between two rounds.
 const TICK: Duration = Duration::from_secs(1);

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use darner_api::jobs::{ATTEMPTS, BACKOFF_MS, ItemState, JobItem, JobLimits, MIN_RATE};
+use darner_api::name::Name;
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use darner_proto::preheat::{
@@ -10,12 +12,11 @@ use darner_proto::preheat::{
 use proptest::prelude::*;
 
 use super::board::{ABSENT_MS, DEFAULT_CONCURRENCY, SILENT_MS};
-use super::job::{ATTEMPTS, BACKOFF_MS, ItemState, JobItem, JobLimits, MIN_RATE};
 use super::*;
 use crate::database::testing::{TestDatabase, wait_for_blocked_statement};
 use crate::membership::{MembershipSnapshot, Timing};
 use crate::metrics::ManagerMetrics;
-use crate::users::{Name, audit};
+use crate::users::audit;
 
 mod cost;
 mod digests;

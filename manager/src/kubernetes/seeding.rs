@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use darner_api::jobs::{ItemState, Job, JobPhase};
 use darner_service::clock::now_seconds;
 use darner_service::telemetry::with_causes;
 
 use super::rollouts::{AwaitedImage, SeedProgress};
 use crate::images::ImageCatalogHandle;
-use crate::jobs::job::{ItemState, Job, JobPhase};
 use crate::jobs::{JobError, Jobs, MAX_RUNNING};
 
 /// No job is started while so many run, so that they cannot crowd out the jobs of people.

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use darner_api::members::NodePresence;
 use darner_proto::id::HostId;
 use darner_proto::trust::Trust;
-use serde::{Deserialize, Serialize};
 
 use super::{MAX_MIRRORS, MemberRecord};
 
@@ -18,19 +18,6 @@ pub const RESTART_MS: u64 = 5 * 60_000;
 const LEFT_MS: u64 = 3_600_000;
 /// A revoked node may report for this long. One that reports later has joined again.
 const REVOCATION_SECONDS: u64 = 60;
-
-/// Whether a node of the cluster reports to a manager.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub enum NodePresence {
-    /// It vanished, or was away for five minutes.
-    Down,
-    /// It may be restarting: it was shut down, or went while its manager was not running.
-    Away,
-    /// It reports.
-    Up,
-}
 
 /// A node that is no member any more.
 #[derive(Debug, Clone, PartialEq, Eq)]

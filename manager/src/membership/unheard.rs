@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use darner_api::members::NodePresence;
 use darner_proto::id::Host;
 
-use super::roster::NodePresence;
 use super::{MemberKey, MembershipState, NODE_ROLES};
 
 /// How many nodes in each state a summary names.

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use darner_api::pulls::query::DAY_HOURS;
 use darner_proto::pulls::{DiskUsage, HOUR_MS};
 use darner_proto::wire;
 use prost::Message as _;
 use sqlx::{AnyConnection, Row as _};
 
-use super::query::DAY_HOURS;
 use crate::database::batch::for_rows;
 use crate::database::conditions::{SqlValue, fetch};
 use crate::membership::{MAX_MIRRORS, MemberKey};

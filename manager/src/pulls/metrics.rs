@@ -1,12 +1,11 @@
 //! Metrics of what nodes report. Each report counts at one manager, so their sum is the cluster's. No label has a name
 //! that a client chooses.
 
+use darner_api::pulls::totals::{NamedTotal, TotalKind};
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-
-use super::totals::{NamedTotal, TotalKind};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PullReportMetrics {

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use darner_api::pulls::query::{DAY_HOURS, PullFilter, PullOrder};
+use darner_api::pulls::views::PullView;
 use darner_proto::id::HostId;
 use darner_proto::pulls::{HOUR_MS, PullId, PullOutcome, PullRecord};
 use darner_proto::wire;
@@ -11,8 +13,6 @@ use prost::Message as _;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
-use super::query::{DAY_HOURS, PullFilter, PullOrder};
-use super::views::PullView;
 use crate::database::batch::for_rows;
 use crate::database::conditions::{SqlConditions, SqlValue, fetch};
 use crate::images::Visibility;

@@ -1,3 +1,6 @@
+use darner_api::pulls::query::{PeriodQuery, PullQuery};
+use darner_api::pulls::views::bar_of;
+use darner_api::users::UserRole;
 use darner_proto::digest::Digest;
 use darner_proto::pulls::{
     ByteSource, DiskItem, DiskItemKind, DiskUsage, HOUR_MS, ProblemTotal, PullKind, PullProblem,
@@ -5,13 +8,12 @@ use darner_proto::pulls::{
 };
 use serde_json::{Value, from_value, json};
 
-use super::query::{PeriodQuery, PullQuery};
 use super::writer::{MemberReport, PullReportWriter};
 use super::*;
 use crate::api::tests::ApiFixture;
 use crate::database::conditions::fetch;
 use crate::database::testing::TestDatabase;
-use crate::users::{UserRole, audit};
+use crate::users::audit;
 
 mod bounds;
 
@@ -259,7 +261,10 @@ async fn a_pull_runs_until_it_ends_or_its_node_falls_silent() {
         pull.summary,
         "Took 4.0 s, 4.0 s of it waiting for the registry; 8.0 MiB came from seeds."
     );
-    assert_eq!(pull.bar_of(&pull.record.layers[7], 80), (70, 10));
+    assert_eq!(
+        bar_of(&pull.record.layers[7], pull.record.duration_ms, 80),
+        (70, 10)
+    );
 }
 
 #[tokio::test]

@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use darner_api::pulls::query::{
+    DAILY_RETENTION_HOURS, DAY_HOURS, HOURLY_RETENTION_HOURS, TotalsPeriod,
+};
+use darner_api::pulls::totals::{NamedTotal, TotalKind, TrafficSums, summed};
 use darner_proto::pulls::HOUR_MS;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
-use super::query::{DAILY_RETENTION_HOURS, DAY_HOURS, HOURLY_RETENTION_HOURS, TotalsPeriod};
-use super::totals::{NamedTotal, TotalKind, TrafficSums, summed};
 use crate::database::batch::for_rows;
 use crate::database::conditions::{SqlValue, fetch};
 use crate::images::Visibility;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_api::pulls::totals::NamedTotal;
 use darner_proto::pulls::{MAX_REPORT, PullsReport};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
@@ -16,7 +17,6 @@ use super::disk_rows::{self, member_text};
 use super::metrics::PullReportMetrics;
 use super::record_rows::{self, MAX_RECORD_BYTES, NewRecords};
 use super::total_rows;
-use super::totals::NamedTotal;
 use crate::database::batch::for_rows;
 use crate::database::conditions::fetch;
 use crate::database::{DatabaseError, ManagerDatabase};

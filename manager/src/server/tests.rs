@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_api::clusters::{ClusterSettings, MemberRule, NodeRules};
 use darner_proto::PROTOCOL;
 use darner_proto::id::{Host, Role};
 use darner_proto::wire::manager_client::ManagerClient;
@@ -26,7 +27,6 @@ use tokio::time::timeout;
 use super::{ManagerInstance, ManagerStartError};
 use crate::clusters::Clusters;
 use crate::clusters::passwords::RegistryPasswords;
-use crate::clusters::settings::{ClusterSettings, MemberRule, NodeRules};
 use crate::database::named::NamedChange;
 
 /// A timeout for every step: members report within ten seconds.

@@ -1,26 +1,13 @@
 //! Accounts in the database.
 
-use serde::Serialize;
+use darner_api::name::Name;
+use darner_api::users::{Account, UserRole};
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
-use super::{Name, UserRole, audit};
+use super::audit;
 use crate::database::conditions::SqlConditions;
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
-
-/// An account of the API.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct Account {
-    /// The name to log in with.
-    pub name: String,
-    /// Its role.
-    pub role: UserRole,
-    /// Unix time in ms.
-    pub created_ms: i64,
-    /// Counts changes; the ETag is made of it.
-    pub version: i64,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccountOutcome {

@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
+use darner_api::name::Name;
+use darner_api::users::{TokenInfo, UserRole};
 use darner_service::secret::Secret;
-use serde::Serialize;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Row as _};
 
 use super::accounts::{self, decode};
-use super::{INVITATION, Name, SESSION, TOKEN_PREFIX, UserRole, audit, hash_of, milliseconds, now};
+use super::{INVITATION, SESSION, TOKEN_PREFIX, audit, hash_of, milliseconds, now};
 use crate::database::{DatabaseError, ManagerDatabase};
 use crate::random;
 
@@ -32,24 +33,6 @@ pub enum ApiCredential {
     Token(String),
     /// A session. Requests that change something need its CSRF token in a header.
     Session { csrf: String },
-}
-
-/// A token as shown in lists, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct TokenInfo {
-    /// The id to revoke it by.
-    pub id: String,
-    /// The account that it belongs to.
-    pub user: String,
-    /// What it is for.
-    pub label: String,
-    /// The highest role that it gives.
-    pub role: UserRole,
-    /// Unix time in ms.
-    pub created_ms: i64,
-    /// Unix time in ms.
-    pub expires_ms: i64,
 }
 
 /// A new session with its secrets.

@@ -4,12 +4,14 @@
 //! alone: a login is refused if the name belongs to a local account or another user. It has no
 //! password here.
 
+use darner_api::name::Name;
+use darner_api::users::UserRole;
 use serde::{Deserialize, Serialize};
 use sqlx::{AnyConnection, Row as _};
 
 use super::accounts::{NO_PASSWORD, decode};
 use super::credentials::{NewSession, insert_session};
-use super::{Name, UserRole, audit, hash_of, milliseconds, now};
+use super::{audit, hash_of, milliseconds, now};
 use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
 
 /// Maximum number of logins in progress; beyond it the oldest are dropped.

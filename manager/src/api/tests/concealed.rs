@@ -1,12 +1,12 @@
 //! No route and no page shows a viewer the name or the digest of private content.
 
+use darner_api::jobs::{ItemState, Job, JobItem, LayerProgress};
 use darner_proto::figures::Figures;
 use futures_util::StreamExt as _;
 
 use super::*;
 use crate::api::concealed::HIDDEN;
 use crate::images::tests::{digest, facts, full_report, held, node};
-use crate::jobs::job::{ItemState, Job, JobItem, LayerProgress};
 
 /// It is a part of every private name.
 const CANARY: &str = "canary";

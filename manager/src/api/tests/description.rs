@@ -1,5 +1,6 @@
 //! Derives the OpenAPI description from the handlers, and compares it with the one that the API serves.
 
+use darner_api::problem::ProblemDocument;
 use utoipa::openapi::security::{
     ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme,
 };
@@ -7,7 +8,6 @@ use utoipa::openapi::{Content, Ref, ResponseBuilder};
 use utoipa::{Modify, OpenApi};
 use utoipa_axum::router::OpenApiRouter;
 
-use super::super::problem::ProblemDocument;
 use super::*;
 
 #[derive(OpenApi)]

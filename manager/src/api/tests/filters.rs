@@ -1,11 +1,12 @@
 //! Filtered lists.
 
+use darner_api::tasks::TaskQuery;
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::swarms::TaskView;
 
 use super::*;
-use crate::api::tasks::{self, TaskQuery};
+use crate::api::tasks;
 use crate::swarms::view::{RunningTask, SwarmsView};
 
 /// Reads a list page by page and returns the values at `key`; each page but the last is full.
@@ -338,7 +339,7 @@ async fn tasks_are_filtered_by_source() {
         (json!({ "kind": "file", "registry": "quay.io" }), &[]),
     ] {
         let task_query: TaskQuery = serde_json::from_value(query.clone()).unwrap();
-        let filter = task_query.filter().unwrap();
+        let filter = tasks::task_filter(&task_query).unwrap();
         let (mut found, mut from) = (Vec::new(), Some(0));
         while let Some(at) = from {
             let list = tasks::listed(&seen, &filter, at, 2);
@@ -350,7 +351,7 @@ async fn tasks_are_filtered_by_source() {
     }
     let past = tasks::listed(
         &seen,
-        &TaskQuery::default().filter().unwrap(),
+        &tasks::task_filter(&TaskQuery::default()).unwrap(),
         usize::MAX,
         1000,
     );

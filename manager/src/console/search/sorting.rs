@@ -1,12 +1,12 @@
 //! Sorts a whole list by a column: `?order=size`, or `?order=-size` for the largest first. `after` then counts rows.
 
 use axum::http::Uri;
+use darner_api::page::List;
 use maud::Markup;
 use serde::de::DeserializeOwned;
 
 use super::{ListQuery, address, is_filter};
 use crate::api::body::Query;
-use crate::api::page::List;
 use crate::api::problem::Problem;
 use crate::console::layout::{ConsoleColumn, ROWS, SortLink, sortable_table};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::jobs::job::{ItemState, JobItem};
+use darner_api::jobs::{ItemState, JobItem};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ItemIndex {

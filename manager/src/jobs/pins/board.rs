@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
+use darner_api::jobs::{ItemState, JobItem, UnpackStage};
 use darner_proto::id::Role;
 use darner_proto::name::Reference;
 use darner_proto::preheat::{Order, OrderId, OrderReport};
 
 use crate::jobs::board::ABSENT_MS;
-use crate::jobs::job::{ItemState, JobItem};
 use crate::jobs::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
-use crate::jobs::unpack::{UnpackStage, WithoutUnpacker};
-use crate::jobs::{JobRequest, TargetNodes};
+use crate::jobs::unpack::WithoutUnpacker;
+use crate::jobs::{JobRequest, TargetNodes, unpack};
 use crate::membership::MemberKey;
 
 pub(crate) const REFRESH_MS: u64 = 60 * 60 * 1000;
@@ -174,7 +174,7 @@ impl PinBoard {
         if let Ok(id) = pull.node.parse()
             && let Some(pin) = self.pins.get_mut(&pull.id.job)
             && let Some((image, tag)) = pin.image(&MemberKey { role, id }, &pull.id)
-            && image.item.kubelet_ended(now, pull.id.attempt, outcome)
+            && unpack::kubelet_ended(&mut image.item, now, pull.id.attempt, outcome)
         {
             if let (None, KubeletOutcome::Unpacked { digest }) = (&image.found, outcome) {
                 image.found.clone_from(digest);
@@ -253,7 +253,7 @@ impl BoardPin {
             return;
         };
         image.found = report.progress.manifest.map(|digest| digest.to_string());
-        image.item.node_reported(now, report, without);
+        unpack::node_reported(&mut image.item, now, report, without);
         let is_unchanged = image.found.is_some() && image.found == image.digest;
         if image.is_check && is_unchanged && image.item.is_with_kubelet() {
             image.item.finish(UnpackStage::Unpacked);

@@ -1,8 +1,9 @@
 //! Schedules over each kind of database.
 
+use darner_api::plan::JobPlan;
+
 use super::*;
 use crate::database::named::{ChangeOutcome, NamedChange};
-use crate::jobs::plan::JobPlan;
 use crate::jobs::schedules::{ScheduleSettings, Schedules};
 
 fn change(name: &Name) -> NamedChange<'_> {

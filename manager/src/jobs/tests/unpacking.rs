@@ -1,8 +1,9 @@
 //! Jobs that unpack.
 
+use darner_api::jobs::UnpackStage;
+
 use super::*;
 use crate::jobs::kubelet::KubeletOutcome;
-use crate::jobs::unpack::UnpackStage;
 
 fn unpacking(nodes: &[(&str, bool)]) -> JobBoard {
     let mut job = Job {

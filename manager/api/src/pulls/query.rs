@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::views::PullView;
 
-pub(super) const DAY_HOURS: u64 = 24;
+pub const DAY_HOURS: u64 = 24;
 /// How long totals of single hours are kept: a week is exact to the hour.
-pub(super) const HOURLY_RETENTION_HOURS: u64 = 8 * DAY_HOURS;
+pub const HOURLY_RETENTION_HOURS: u64 = 8 * DAY_HOURS;
 /// How long totals of days are kept.
-pub(super) const DAILY_RETENTION_HOURS: u64 = 400 * DAY_HOURS;
+pub const DAILY_RETENTION_HOURS: u64 = 400 * DAY_HOURS;
 pub const DEFAULT_SINCE: &str = "7d";
 const MAX_NAME: usize = 512;
 /// A smaller number is no Unix time in ms, but one in seconds or an age without its unit.
@@ -24,20 +24,20 @@ const MIN_UNIX_MS: u64 = 100_000_000_000;
 /// Filters, order and paging of pulls.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+#[cfg_attr(feature = "schema", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub struct PullQuery {
     /// Maximum number of items.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
+    #[cfg_attr(feature = "schema", param(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
     /// `next` of the previous page.
     pub after: Option<String>,
     /// Only pulls with this text in the name of their image or model.
-    #[cfg_attr(test, param(max_length = 512))]
+    #[cfg_attr(feature = "schema", param(max_length = 512))]
     pub name: Option<String>,
     /// Only pulls on this node.
     pub node: Option<String>,
     /// Only pulls with this outcome.
-    #[cfg_attr(test, param(inline))]
+    #[cfg_attr(feature = "schema", param(inline))]
     pub outcome: Option<PullOutcome>,
     /// Only pulls that started at this time or later: an age such as `2h`, a date or time in RFC 3339 (UTC if there is no
     /// offset), or Unix time in ms.
@@ -45,14 +45,14 @@ pub struct PullQuery {
     /// Only pulls that started before this time, in the same format.
     pub until: Option<String>,
     /// The order; `started` by default.
-    #[cfg_attr(test, param(inline))]
+    #[cfg_attr(feature = "schema", param(inline))]
     pub sort: Option<PullOrder>,
 }
 
 /// The latest, the longest or the largest pull first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub enum PullOrder {
     #[default]
     Started,
@@ -63,22 +63,22 @@ pub enum PullOrder {
 #[derive(Debug, Clone, Default)]
 pub struct PullFilter {
     /// Parts of a name in lower case, of which one must match: as typed, and in its normal form.
-    pub(super) names: Option<[String; 2]>,
-    pub(super) node: Option<HostId>,
-    pub(super) outcome: Option<PullOutcome>,
-    pub(super) since_ms: Option<u64>,
-    pub(super) until_ms: Option<u64>,
-    pub(super) order: PullOrder,
-    pub(super) after: Option<(u64, PullId)>,
+    pub names: Option<[String; 2]>,
+    pub node: Option<HostId>,
+    pub outcome: Option<PullOutcome>,
+    pub since_ms: Option<u64>,
+    pub until_ms: Option<u64>,
+    pub order: PullOrder,
+    pub after: Option<(u64, PullId)>,
 }
 
 /// Selects a period.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+#[cfg_attr(feature = "schema", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 pub struct PeriodQuery {
     /// Maximum number of items. The sums include all.
-    #[cfg_attr(test, param(minimum = 1, maximum = 1000))]
+    #[cfg_attr(feature = "schema", param(minimum = 1, maximum = 1000))]
     pub limit: Option<usize>,
     /// The start: an age such as `7d` (the default), a date or time in RFC 3339 (UTC if there is no offset), or Unix time
     /// in ms. The period is widened to whole hours, or to whole days if it starts more than eight days ago.
@@ -90,13 +90,13 @@ pub struct PeriodQuery {
 /// Whole hours or days, as Unix time in hours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TotalsPeriod {
-    pub(super) first_hour: u64,
+    pub first_hour: u64,
     /// The first hour after the period.
-    pub(super) end_hour: u64,
+    pub end_hour: u64,
     /// The length of the totals that it is made of.
-    pub(super) unit_hours: u64,
+    pub unit_hours: u64,
     /// Whether it includes the present.
-    pub(super) is_open: bool,
+    pub is_open: bool,
 }
 
 impl PullQuery {

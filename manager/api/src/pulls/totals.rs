@@ -26,18 +26,18 @@ pub enum TotalKind {
 /// The traffic of a repository, or the bypassing pulls of a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedTotal {
-    pub(super) kind: TotalKind,
+    pub kind: TotalKind,
     /// Unix time in hours; 0 for the sum of a period.
-    pub(super) hour: u64,
+    pub hour: u64,
     /// Empty for files, and for names beyond a limit.
-    pub(super) name: String,
-    pub(super) private: bool,
-    pub(super) sums: TrafficSums,
+    pub name: String,
+    pub private: bool,
+    pub sums: TrafficSums,
 }
 
 /// Traffic of layers and files, summed over nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TrafficSums {
     /// Clients' pulls that got bytes of a layer.
     pub pulls: u64,
@@ -57,7 +57,7 @@ pub struct TrafficSums {
 
 /// The traffic that was saved in a period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Savings {
     /// The answer in one line, for people.
     pub summary: String,
@@ -79,7 +79,7 @@ pub struct Savings {
 
 /// The traffic of all tags of an image, or of a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RepositorySavings {
     /// `registry/repository`, or `hf://…` for a model.
     pub name: String,
@@ -91,7 +91,7 @@ pub struct RepositorySavings {
 
 /// The traffic of an hour or a day, as far as that is in the period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct SavingsStep {
     /// Its start, as Unix time in ms.
     pub start_ms: u64,
@@ -101,7 +101,7 @@ pub struct SavingsStep {
 
 /// The pulls that mirrors left to registries in a period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct BypassList {
     /// The answer in one line, for people.
     pub summary: String,
@@ -113,7 +113,7 @@ pub struct BypassList {
 
 /// The pulls from one registry that bypassed the mirror for one reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RegistryBypass {
     /// Null for the registries beyond the limit of names.
     pub registry: Option<String>,
@@ -128,7 +128,7 @@ pub struct RegistryBypass {
 }
 
 impl TotalKind {
-    pub(super) fn bypasses() -> Vec<Self> {
+    pub fn bypasses() -> Vec<Self> {
         PullProblem::ALL
             .iter()
             .copied()
@@ -140,7 +140,7 @@ impl TotalKind {
         (problem.outcome() == PullOutcome::Bypassed).then_some(Self::Bypass(problem))
     }
 
-    pub(super) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Traffic => "traffic",
             Self::Bypass(problem) => problem.as_str(),
@@ -149,7 +149,7 @@ impl TotalKind {
 }
 
 impl NamedTotal {
-    pub(super) fn of_traffic(total: &TrafficTotal) -> Self {
+    pub fn of_traffic(total: &TrafficTotal) -> Self {
         let name = total
             .repository
             .as_ref()
@@ -171,7 +171,7 @@ impl NamedTotal {
     }
 
     /// `None` if the problem is no bypass.
-    pub(super) fn of_problem(total: &ProblemTotal) -> Option<Self> {
+    pub fn of_problem(total: &ProblemTotal) -> Option<Self> {
         let name = total.registry.as_ref().map(ToString::to_string);
         Some(Self {
             kind: TotalKind::of_problem(total.problem)?,
@@ -184,7 +184,7 @@ impl NamedTotal {
 }
 
 /// Sums the totals of each kind and name for which `bucket` gives the same hour.
-pub(super) fn summed(totals: &[NamedTotal], bucket: impl Fn(u64) -> u64) -> Vec<NamedTotal> {
+pub fn summed(totals: &[NamedTotal], bucket: impl Fn(u64) -> u64) -> Vec<NamedTotal> {
     let mut sums = BTreeMap::new();
     for total in totals {
         let hour = bucket(total.hour);
@@ -203,7 +203,7 @@ pub(super) fn summed(totals: &[NamedTotal], bucket: impl Fn(u64) -> u64) -> Vec<
 }
 
 impl TrafficSums {
-    pub(super) fn new(
+    pub fn new(
         [
             pulls,
             served_bytes,
@@ -227,23 +227,23 @@ impl TrafficSums {
     }
 
     /// The saving by the nodes' counters, which know neither pulls nor zones.
-    pub(crate) fn of_bytes(served_bytes: u64, upstream_bytes: u64) -> Self {
+    pub fn of_bytes(served_bytes: u64, upstream_bytes: u64) -> Self {
         Self::new([0, served_bytes, upstream_bytes, 0, 0])
     }
 
     /// The saving, or 0 if it is negative.
-    pub(crate) fn saved_or_zero(self) -> u64 {
+    pub fn saved_or_zero(self) -> u64 {
         self.saved_bytes.try_into().unwrap_or(0)
     }
 
     /// The saved part of what clients got, 0 to 1; `None` if they got nothing.
     #[allow(clippy::cast_precision_loss, reason = "a ratio for people")]
-    pub(crate) fn hit_ratio(self) -> Option<f64> {
+    pub fn hit_ratio(self) -> Option<f64> {
         (self.served_bytes > 0).then(|| self.saved_or_zero() as f64 / self.served_bytes as f64)
     }
 
     /// What [`Self::new`] takes.
-    pub(super) fn counts(self) -> [u64; 5] {
+    pub fn counts(self) -> [u64; 5] {
         [
             self.pulls,
             self.served_bytes,
@@ -253,7 +253,7 @@ impl TrafficSums {
         ]
     }
 
-    pub(super) fn plus(self, other: Self) -> Self {
+    pub fn plus(self, other: Self) -> Self {
         self.combined(other, u64::saturating_add)
     }
 
@@ -291,7 +291,7 @@ impl Savings {
     }
 
     /// `by_hour` has all traffic of the period; `by_name` may lack names.
-    pub(super) fn new(
+    pub fn new(
         period: TotalsPeriod,
         by_hour: &[NamedTotal],
         mut by_name: Vec<NamedTotal>,
@@ -379,7 +379,7 @@ impl BypassList {
         Self::new(period, summed(&totals, |_| 0), limit, place)
     }
 
-    pub(super) fn new(
+    pub fn new(
         period: TotalsPeriod,
         mut by_name: Vec<NamedTotal>,
         limit: usize,

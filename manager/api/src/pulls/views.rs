@@ -3,14 +3,15 @@
 
 use bytesize::ByteSize;
 use chrono::DateTime;
+use darner_proto::digest::Digest;
 use darner_proto::pulls::{
-    ByteSource, DiskItem, DiskUsage, PullOutcome, PullProblem, PullRecord, PulledLayer, WaitCause,
+    ByteSource, DiskUsage, PullOutcome, PullProblem, PullRecord, PulledLayer, WaitCause,
 };
 use serde::{Deserialize, Serialize};
 
 /// A pull on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct PullView {
     /// The node.
     pub node: String,
@@ -30,7 +31,7 @@ pub struct PullView {
 
 /// What fills a node's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct DiskView {
     /// The node.
     pub node: String,
@@ -66,14 +67,14 @@ impl PullView {
         self.record.layers_left_off += layers.len() as u64;
         self
     }
+}
 
-    /// The offset and the length of a layer's bar in a timeline of `width` units. Each bar has at least one.
-    pub fn bar_of(&self, layer: &PulledLayer, width: u64) -> (u64, u64) {
-        let position = |ms: u64| ms.saturating_mul(width) / self.record.duration_ms.max(1);
-        let start = position(layer.start_ms).min(width - 1);
-        let end = position(layer.start_ms.saturating_add(layer.duration_ms));
-        (start, end.clamp(start + 1, width) - start)
-    }
+/// The offset and the length of a layer's bar in a timeline of `width` units. Each bar has at least one.
+pub fn bar_of(layer: &PulledLayer, pull_duration_ms: u64, width: u64) -> (u64, u64) {
+    let position = |ms: u64| ms.saturating_mul(width) / pull_duration_ms.max(1);
+    let start = position(layer.start_ms).min(width - 1);
+    let end = position(layer.start_ms.saturating_add(layer.duration_ms));
+    (start, end.clamp(start + 1, width) - start)
 }
 
 fn explanation(record: &PullRecord) -> String {
@@ -141,10 +142,13 @@ impl DiskView {
         let parts: Vec<_> = parts
             .map(|(bytes, kind)| format!("{} of {kind}", size_text(*bytes)))
             .collect();
-        let largest = usage
-            .items
-            .first()
-            .map(|item| format!("; {} takes {}", item_name(item), size_text(item.size_bytes)));
+        let largest = usage.items.first().map(|item| {
+            format!(
+                "; {} takes {}",
+                item_name(&item.name, item.digest),
+                size_text(item.size_bytes)
+            )
+        });
         let summary = match total_bytes {
             0 => format!("{node} stores nothing."),
             _ => format!(
@@ -164,8 +168,8 @@ impl DiskView {
 }
 
 /// The name of an item, else its digest.
-pub fn item_name(item: &DiskItem) -> String {
-    match (item.name.as_str(), item.digest) {
+pub fn item_name(name: &str, digest: Option<Digest>) -> String {
+    match (name, digest) {
         ("", Some(digest)) => digest.to_string(),
         ("", None) => "content without a name".to_owned(),
         (name, _) => name.to_owned(),
@@ -180,7 +184,7 @@ pub fn layer_name(layer: &PulledLayer) -> String {
     }
 }
 
-pub(super) fn problem_text(problem: PullProblem) -> &'static str {
+pub fn problem_text(problem: PullProblem) -> &'static str {
     match problem {
         PullProblem::NotMirrored => "the mirror does not serve this registry",
         PullProblem::NoCredentials => "the client sent no credentials",

@@ -14,7 +14,7 @@ use darner_proto::oci::ImageName;
 use darner_proto::preheat::{BlobInTransfer, OrderProgress, OrderTarget};
 use serde::{Deserialize, Serialize};
 
-use super::unpack::{PullPodSettings, UnpackStage};
+use crate::plan::PullPodSettings;
 
 /// The highest setting for concurrent mirrors; more would load all of a large cluster.
 pub const MAX_AT_ONCE: u32 = 1000;
@@ -28,7 +28,7 @@ pub const BACKOFF_MS: u64 = 1000;
 
 /// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Job {
     /// Its id; later jobs have greater ones.
     pub id: String,
@@ -65,19 +65,19 @@ pub struct Job {
 /// Limits on a job's load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Limits))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Limits))]
 pub struct JobLimits {
     /// Mirrors that load at the same time; by default 64.
-    #[cfg_attr(test, schema(minimum = 1, maximum = 1000))]
+    #[cfg_attr(feature = "schema", schema(minimum = 1, maximum = 1000))]
     pub at_once: Option<u32>,
     /// Bytes per second that each node downloads for it; by default unlimited.
-    #[cfg_attr(test, schema(minimum = 1048576))]
+    #[cfg_attr(feature = "schema", schema(minimum = 1048576))]
     pub bytes_per_second: Option<u64>,
 }
 
 /// An image or file on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Item))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Item))]
 pub struct JobItem {
     /// Index of the image in the job, from 0; its files come after the images.
     pub image: u32,
@@ -94,7 +94,7 @@ pub struct JobItem {
     pub held: HeldContent,
     /// The layers that are being downloaded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schema(max_items = 3))]
+    #[cfg_attr(feature = "schema", schema(max_items = 3))]
     pub coming: Vec<LayerProgress>,
     /// Missing unless the image is to be unpacked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,7 +109,7 @@ pub struct JobItem {
 
 /// What a node holds of an image, verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Held))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Held))]
 pub struct HeldContent {
     /// Bytes held.
     pub bytes: u64,
@@ -123,7 +123,7 @@ pub struct HeldContent {
 
 /// A layer that a node is downloading.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Layer))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Layer))]
 pub struct LayerProgress {
     /// The digest of the layer, or the task id of a file.
     pub digest: String,
@@ -136,7 +136,7 @@ pub struct LayerProgress {
 /// The state of an item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = State))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = State))]
 pub enum ItemState {
     /// Waiting for its first or next attempt.
     Waiting {
@@ -163,7 +163,7 @@ pub enum ItemState {
 /// The phase of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Phase))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Phase))]
 pub enum JobPhase {
     /// Some items have not ended.
     Running,
@@ -177,7 +177,7 @@ pub enum JobPhase {
 
 /// A summary of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = Summary))]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = Summary))]
 pub struct JobSummary {
     /// Its id; later jobs have greater ones.
     pub id: String,
@@ -324,7 +324,7 @@ impl JobItem {
     }
 
     /// Ends the attempt, and the item unless a retry may help.
-    pub(super) fn fail(&mut self, now: u64, why: String, for_good: bool) {
+    pub fn fail(&mut self, now: u64, why: String, for_good: bool) {
         self.coming.clear();
         if for_good || self.attempt >= self.last_attempt {
             self.state = ItemState::Failed { why, for_good };
@@ -339,7 +339,7 @@ impl JobItem {
         };
     }
 
-    pub(super) fn fail_absent(&mut self) {
+    pub fn fail_absent(&mut self) {
         self.coming.clear();
         self.state = ItemState::Failed {
             why: "the node is not up".to_owned(),
@@ -348,7 +348,7 @@ impl JobItem {
     }
 
     /// Whether its next attempt may start.
-    pub(super) fn is_due(&self, now: u64) -> bool {
+    pub fn is_due(&self, now: u64) -> bool {
         matches!(self.state, ItemState::Waiting { not_before_ms, .. } if not_before_ms <= now)
     }
 
@@ -361,7 +361,7 @@ impl JobItem {
     }
 
     /// Resets the item for a new series of attempts.
-    pub(super) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.unpack = self.unpack.and(Some(UnpackStage::Pending));
         self.attempt += 1;
         self.last_attempt = self.attempt + ATTEMPTS - 1;
@@ -371,6 +371,33 @@ impl JobItem {
             not_before_ms: 0,
             why: None,
         };
+    }
+
+    /// Whether the node's own download has ended well, or was left to its runtime.
+    pub fn is_past_download(&self) -> bool {
+        self.state == ItemState::Done || self.unpack > Some(UnpackStage::Pending)
+    }
+
+    /// Whether the node's store or its runtime has all of the content.
+    pub fn is_downloaded(&self) -> bool {
+        match self.unpack {
+            None | Some(UnpackStage::Unpacked) => self.state == ItemState::Done,
+            Some(_) => self.held.blobs > 0 && self.held.blobs == self.held.total_blobs,
+        }
+    }
+
+    pub fn is_with_kubelet(&self) -> bool {
+        self.state == ItemState::Running && self.unpack == Some(UnpackStage::Kubelet)
+    }
+
+    /// Whether the node has an order for it.
+    pub fn is_with_node(&self) -> bool {
+        self.state == ItemState::Running && !self.is_with_kubelet()
+    }
+
+    pub fn finish(&mut self, stage: UnpackStage) {
+        self.state = ItemState::Done;
+        self.unpack = self.unpack.and(Some(stage));
     }
 }
 
@@ -475,7 +502,7 @@ impl Job {
     }
 
     /// Cancels the unfinished items of nodes that have left for good. Returns whether there were any.
-    pub(super) fn release(&mut self, has_left: impl Fn(&str) -> bool) -> bool {
+    pub fn release(&mut self, has_left: impl Fn(&str) -> bool) -> bool {
         let mut any = false;
         for item in &mut self.items {
             if !matches!(item.state, ItemState::Done | ItemState::Cancelled) && has_left(&item.node)
@@ -539,6 +566,57 @@ impl Job {
             bytes: self.items.iter().map(|item| item.held.bytes).sum(),
             total_bytes: self.items.iter().map(|item| item.held.total_bytes).sum(),
             why,
+        }
+    }
+}
+
+/// How far unpacking is: `pending` until the download ends, then with the `unpacker` or the `kubelet`, then `unpacked`.
+/// A seed without an unpacker has `skipped` it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub enum UnpackStage {
+    Pending,
+    Skipped,
+    Unpacker,
+    Kubelet,
+    Unpacked,
+}
+
+/// A job with its phase.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct ShownJob {
+    /// Its phase.
+    pub phase: JobPhase,
+    #[serde(flatten)]
+    pub job: Job,
+}
+
+/// Filters and paging of jobs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+pub struct JobQuery {
+    /// Maximum number of items.
+    #[cfg_attr(feature = "schema", param(minimum = 1, maximum = 1000))]
+    pub limit: Option<usize>,
+    /// `next` of the previous page.
+    pub after: Option<String>,
+    /// Only jobs in this phase.
+    #[cfg_attr(feature = "schema", param(inline))]
+    pub phase: Option<JobPhase>,
+    /// Only jobs created by this account, itself or with a token, or by another actor as shown in
+    /// `by`.
+    #[cfg_attr(feature = "schema", param(min_length = 1, max_length = 512))]
+    pub by: Option<String>,
+}
+
+impl From<Job> for ShownJob {
+    fn from(job: Job) -> Self {
+        Self {
+            phase: job.phase(),
+            job: job.without_secrets(),
         }
     }
 }

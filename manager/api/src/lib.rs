@@ -1,0 +1,26 @@
+//! The requests and responses that the manager and the commands share, with the methods that need nothing but these
+//! types. Pure.
+//!
+//! The commands write requests, and the manager parses them strictly. The manager writes responses, and the commands
+//! read them through [`ApiJson`], because that manager may be of an earlier or a later version.
+//!
+//! The doc comments of the types are the descriptions in `docs/reference/openapi.json`.
+
+pub mod clusters;
+pub mod images;
+pub mod imports;
+pub mod jobs;
+mod json;
+pub mod members;
+pub mod name;
+pub mod overview;
+pub mod page;
+pub mod pins;
+pub mod plan;
+pub mod problem;
+pub mod pulls;
+pub mod tasks;
+pub mod triggers;
+pub mod users;
+
+pub use json::ApiJson;
