@@ -91,7 +91,7 @@ impl Clusters {
         }
     }
 
-    /// Lists at most `most` clusters by name, starting behind `after`.
+    /// Lists at most `limit` clusters by name, starting behind `after`.
     ///
     /// # Errors
     /// The database cannot be read.

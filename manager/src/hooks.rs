@@ -128,7 +128,7 @@ impl Hooks {
         }
     }
 
-    /// Lists at most `most` webhooks by name, starting behind `after`.
+    /// Lists at most `limit` webhooks by name, starting behind `after`.
     ///
     /// # Errors
     /// The database cannot be read.

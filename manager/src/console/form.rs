@@ -67,7 +67,7 @@ impl ConsoleForm {
         self
     }
 
-    /// The form, with what was `filled` in before.
+    /// The form, with what was `submitted` before.
     pub(super) fn show(&self, visit: &PageVisit, submitted: &SubmittedForm) -> Markup {
         html! {
             form.fields method="post" action=(self.action) {

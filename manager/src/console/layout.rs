@@ -145,7 +145,7 @@ impl PageVisit {
         document(Some(self), &page, false, problem.status())
     }
 
-    /// Serves a live page: calls `make` with `of` again and again.
+    /// Serves a live page: calls `render` with `of` again and again.
     pub(super) async fn live<W, F>(
         self,
         api: &Api,

@@ -77,7 +77,7 @@ impl SqlConditions {
         self
     }
 
-    /// Runs `SELECT … FROM …` with these conditions, ordered by `ORDER BY …`, for at most `most`
+    /// Runs `SELECT … FROM …` with these conditions, ordered by `ORDER BY …`, for at most `limit`
     /// rows.
     pub(crate) async fn rows(
         mut self,

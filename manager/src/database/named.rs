@@ -38,7 +38,7 @@ pub struct NamedChange<'a> {
 }
 
 impl NamedTable {
-    /// Lists at most `most` rows by name, starting behind `after`.
+    /// Lists at most `limit` rows by name, starting behind `after`.
     pub(crate) async fn list<T>(
         self,
         database: &ManagerDatabase,

@@ -8,7 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{DatabaseError, ManagerDatabase};
 
-/// Calls `look` every `step` until the process drains. `trouble` is logged when it starts to fail,
+/// Calls `poll` every `period` until the process drains. `error_message` is logged when it starts to fail,
 /// not on every failure.
 pub(crate) async fn poll_every<Polled, Failed>(
     database: &ManagerDatabase,

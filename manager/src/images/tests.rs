@@ -31,7 +31,7 @@ pub(crate) fn repository(repository: &str) -> Repository {
     }
 }
 
-/// `image`, called `repository:latest` since `checked_ms`.
+/// `image`, with the tag `latest` in the repository `name`.
 pub(crate) fn held(image: &str, name: &str, private: bool, blobs: &[bool]) -> Arc<HeldImage> {
     Arc::new(HeldImage {
         key: ImageKey {

@@ -103,7 +103,7 @@ impl Visibility {
 }
 
 impl Catalog {
-    /// Lists at most `most` images that match `filter`, by name, starting behind `after`.
+    /// Lists at most `limit` images that match `filter`, by name, starting behind `after`.
     pub fn list(
         &self,
         visibility: Visibility,

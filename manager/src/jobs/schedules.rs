@@ -58,7 +58,7 @@ impl Schedules {
         Self { database, jobs }
     }
 
-    /// Lists at most `most` schedules by name, starting behind `after`, without secrets.
+    /// Lists at most `limit` schedules by name, starting behind `after`, without secrets.
     ///
     /// # Errors
     /// The database cannot be read.

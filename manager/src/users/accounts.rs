@@ -78,7 +78,7 @@ pub(super) async fn count(connection: &mut AnyConnection) -> Result<i64, sqlx::E
         .await
 }
 
-/// Lists at most `most` accounts by name, starting behind `after`; of one role if given.
+/// Lists at most `limit` accounts by name, starting behind `after`; of one role if given.
 ///
 /// # Errors
 /// The database cannot be read.

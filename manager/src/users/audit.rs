@@ -71,7 +71,7 @@ pub(crate) async fn add(
     Ok(())
 }
 
-/// Lists at most `most` selected lines, newest first, starting behind `before`.
+/// Lists at most `limit` selected lines, newest first, starting behind `before`.
 ///
 /// # Errors
 /// The database cannot be read.
