@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use axum::body::Body;
@@ -63,6 +63,7 @@ pub struct BlobDelivery {
 
 #[derive(Debug, Clone)]
 pub struct RegistryLogEntry {
+    pub time: Instant,
     pub sender: String,
     /// For the token service, the repository of the scope.
     pub repository: String,
@@ -291,6 +292,7 @@ impl SharedRegistry {
                 .and_then(|scope| scope.split(':').nth(1).map(str::to_owned)),
         };
         let mut entry = RegistryLogEntry {
+            time: Instant::now(),
             sender: header_text(&parts, SENDER).unwrap_or_else(|| prefix.to_owned()),
             repository: repository.unwrap_or_default(),
             request,

@@ -1,13 +1,16 @@
 //! A random comparison with the direct pull. A seed draws a registry and a history ([`history`]). Each pull of the history
-//! runs without Darner and through it, and [`judge`] compares the answers and the registry's requests.
+//! runs without Darner and through it, and [`judge`] compares the answers and the registry's requests. [`exceptions`]
+//! bounds how often the judge excuses a difference.
 //!
 //! `DARNER_RANDOM_RUNS` is the number of seeds. `DARNER_RANDOM_SEED` runs one seed alone, and prints all of its pulls.
 
+mod exceptions;
 mod history;
 mod judge;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::comparison::image::{SimulatedImage, layer};
@@ -21,8 +24,9 @@ use darner_e2e::{machine, wait};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::Method;
 
+use exceptions::{ExceptionCounts, RuleException};
 use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STABLE};
-use judge::{ComparedPull, ComparedStep, PullCost, PullJudge, Violation};
+use judge::{ComparedPull, ComparedStep, DELIVERY, GRANT_LIFETIME, PullJudge, Violation};
 
 const DEFAULT_RUNS: u64 = 24;
 /// Each seed belongs to one of these, by its remainder.
@@ -54,6 +58,24 @@ fn mirrors_without_a_seed_give_what_the_direct_pull_gives() -> Result<()> {
     compare(2)
 }
 
+/// A history lasts seconds, so only this test sees nodes at the end of a lifetime.
+#[test]
+#[ignore = "./test all: waits for five minutes"]
+fn nodes_use_no_expired_exception_five_minutes_after_a_history() {
+    std::thread::scope(|scope| {
+        for (remainder, shape) in SHAPES.into_iter().enumerate() {
+            let test = async move |scene: &Scene| {
+                let seeds: Vec<_> = (remainder as u64..2 * DEFAULT_RUNS)
+                    .step_by(SHAPES.len())
+                    .collect();
+                let runs = run_seeds(scene, shape, &seeds, Some(GRANT_LIFETIME + DELIVERY)).await?;
+                report(scene, &runs, false)
+            };
+            scope.spawn(move || scene::run(&format!("comparison_later_{remainder}"), test));
+        }
+    });
+}
+
 fn number_setting(name: &str) -> Result<Option<u64>> {
     let number = machine::setting(name).map(|text| text.parse()).transpose();
     number.with_context(|| format!("{name} must be a whole number"))
@@ -66,21 +88,38 @@ fn compare(remainder: usize) -> Result<()> {
     seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);
     // A long run goes on after a failure, so that it shows all of them.
     let mut failed = Vec::new();
+    let mut counts = ExceptionCounts::default();
     for seeds in seeds.chunks(SEEDS_PER_SCENE) {
         let name = format!("comparison_from_seed_{}", seeds[0]);
         let outcome = std::panic::catch_unwind(|| {
             scene::run(&name, async |scene| {
-                let runs = run_seeds(scene, SHAPES[remainder], seeds).await?;
+                let runs = run_seeds(scene, SHAPES[remainder], seeds, None).await?;
                 report(scene, &runs, replayed.is_some())
-            });
+            })
         });
-        failed.extend(outcome.err().map(|_| name));
+        match outcome {
+            Ok(of_scene) => counts.add(&of_scene),
+            Err(_) => failed.push(name),
+        }
     }
+    // Unlike `eprintln!`, this shows for a test that passes.
+    let table = format!("{:?}: {counts}", SHAPES[remainder]);
+    std::io::stderr().write_all(table.as_bytes())?;
     ensure!(failed.is_empty(), "these scenes have failed: {failed:?}");
+    // A single history may consist of one exception.
+    if replayed.is_none() {
+        counts.check()?;
+    }
     Ok(())
 }
 
-async fn run_seeds(scene: &Scene, shape: NodesShape, seeds: &[u64]) -> Result<Vec<SeedRun>> {
+/// With `repeat_after`, all pulls run again that long after the histories.
+async fn run_seeds(
+    scene: &Scene,
+    shape: NodesShape,
+    seeds: &[u64],
+    repeat_after: Option<Duration>,
+) -> Result<Vec<SeedRun>> {
     let mut runs = Vec::new();
     for seed in seeds {
         runs.push(SeedRun::start(*seed, shape).await?);
@@ -98,6 +137,14 @@ async fn run_seeds(scene: &Scene, shape: NodesShape, seeds: &[u64]) -> Result<Ve
         }
         let played = stream::iter(&mut runs).map(|run| run.play(part, nodes.mirrors()));
         let () = played
+            .buffer_unordered(CONCURRENT_SEEDS)
+            .try_collect()
+            .await?;
+    }
+    if let Some(pause) = repeat_after {
+        tokio::time::sleep(pause).await;
+        let repeated = stream::iter(&mut runs).map(|run| run.repeat_pulls(pause, nodes.mirrors()));
+        let () = repeated
             .buffer_unordered(CONCURRENT_SEEDS)
             .try_collect()
             .await?;
@@ -124,7 +171,8 @@ struct SeedRun {
     registry: SimulatedRegistry,
     judge: PullJudge,
     played: Vec<PlayedEvent>,
-    costs: Vec<PullCost>,
+    pulls: Vec<DrawnPull>,
+    counts: ExceptionCounts,
 }
 
 impl SeedRun {
@@ -139,7 +187,8 @@ impl SeedRun {
             registry,
             judge: PullJudge::default(),
             played: Vec::new(),
-            costs: Vec::new(),
+            pulls: Vec::new(),
+            counts: ExceptionCounts::default(),
         })
     }
 
@@ -152,12 +201,8 @@ impl SeedRun {
         for event in std::mem::take(&mut self.history.parts[part]) {
             match event {
                 HistoryEvent::Pull(pull) => {
-                    let mirror = &mirrors[pull.mirror];
-                    let cost = self.compare_pull(&pull, mirror, false).await?;
-                    if cost == PullCost::AboveRule {
-                        self.compare_pull(&pull, mirror, true).await?;
-                    }
-                    self.costs.push(cost);
+                    self.play_pull(&pull, mirrors).await?;
+                    self.pulls.push(pull);
                 }
                 HistoryEvent::Change(change) => {
                     change.apply(&mut self.registry.state());
@@ -171,12 +216,31 @@ impl SeedRun {
         Ok(())
     }
 
+    async fn repeat_pulls(&mut self, pause: Duration, mirrors: &[Darner]) -> Result<()> {
+        self.played
+            .push(PlayedEvent::plain(format!("{pause:?} pass")));
+        for pull in std::mem::take(&mut self.pulls).iter().rev() {
+            self.play_pull(pull, mirrors).await?;
+        }
+        Ok(())
+    }
+
+    async fn play_pull(&mut self, pull: &DrawnPull, mirrors: &[Darner]) -> Result<()> {
+        let mirror = &mirrors[pull.mirror];
+        let exceptions = self.compare_pull(pull, mirror, false).await?;
+        if exceptions.contains(&RuleException::Learning) {
+            self.compare_pull(pull, mirror, true).await?;
+        }
+        self.counts.add_pull(&exceptions);
+        Ok(())
+    }
+
     async fn compare_pull(
         &mut self,
         pull: &DrawnPull,
         mirror: &Darner,
         is_repeated: bool,
-    ) -> Result<PullCost> {
+    ) -> Result<BTreeSet<RuleException>> {
         let registry = &self.registry;
         let direct_as = |account| {
             let runtime = SimulatedRuntime::direct(registry, account);
@@ -186,6 +250,7 @@ impl SeedRun {
         let direct_steps = steps_of(pull, direct_as(pull.account)?).await?;
         let start = registry.request_count();
         let runtime = SimulatedRuntime::through(mirror, registry, pull.account)?;
+        let began = Instant::now();
         let through = steps_of(pull, runtime.with_style(pull.style)).await?;
         registry.quiet(QUIET).await;
         let log = registry.requests_after(0);
@@ -219,12 +284,16 @@ impl SeedRun {
             steps: &steps,
             log: &log,
             start,
+            began,
             direct: &log[direct_start..start],
         };
-        let (violations, cost) = self.judge.judge(&compared);
-        self.played
-            .push(PlayedEvent::of_pull(pull, &compared, violations));
-        Ok(cost)
+        let judgement = self.judge.judge(&compared);
+        let mut event = PlayedEvent::of_pull(pull, &compared, judgement.violations);
+        if !judgement.exceptions.is_empty() {
+            event.summary += &format!(" {:?}", judgement.exceptions);
+        }
+        self.played.push(event);
+        Ok(judgement.exceptions)
     }
 
     /// The judge excuses a node that backs off. So each must come back and see a push.
@@ -329,7 +398,8 @@ impl PlayedEvent {
 }
 
 /// Prints the shortest history of each kind of violation, and fails with their list.
-fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<()> {
+fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<ExceptionCounts> {
+    let mut counts = ExceptionCounts::default();
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
     for run in runs {
         for (number, event) in run.played.iter().enumerate() {
@@ -340,6 +410,7 @@ fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<()> {
                     .push((number, run));
             }
         }
+        counts.add(&run.counts);
         let whole = run.describe(0, run.played.len());
         std::fs::write(scene.path(format!("seed-{}.txt", run.history.seed)), &whole)?;
         if is_replay {
@@ -355,12 +426,10 @@ fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<()> {
         let seeds: BTreeSet<_> = found.iter().map(|(_, run)| run.history.seed).collect();
         summary += &format!("\n  {kind}: {} seeds {seeds:?}", seeds.len());
     }
-    let costs = || runs.iter().flat_map(|run| &run.costs);
-    let count = |wanted| costs().filter(|cost| **cost == wanted).count();
-    let (pulls, learning) = (costs().count(), count(PullCost::AboveRule));
-    let counted = count(PullCost::WithinRule) + learning;
+    let pulls = counts.pulls();
+    let counted = pulls - counts.uses(RuleException::UncountedRequests);
     let totals = format!(
-        "{} seeds, {pulls} pulls, requests counted for {counted}, of which {learning} had to learn",
+        "{} seeds, {pulls} pulls, requests counted for {counted}",
         runs.len()
     );
     ensure!(
@@ -372,6 +441,5 @@ fn report(scene: &Scene, runs: &[SeedRun], is_replay: bool) -> Result<()> {
         is_replay || counted * 4 >= pulls,
         "too few pulls were comparable: {totals}"
     );
-    eprintln!("{totals}");
-    Ok(())
+    Ok(counts)
 }

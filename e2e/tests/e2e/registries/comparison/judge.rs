@@ -1,5 +1,5 @@
-//! Decides whether a pull through Darner was right. Pure: it reads the registry's state and log, and no clock. A history
-//! lasts seconds, so whatever may be served for some minutes may be served until its end.
+//! Decides whether a pull through Darner was right. Pure: it reads the registry's state and log, and the times in
+//! them. It names each [`RuleException`] that a pull needs, and allows none beyond the lifetime that the docs promise.
 //!
 //! - **Answers.** While the registry answers, a client gets what the registry gives that client for that request: the same
 //!   digest, or the same refusal with its reason. Only silence, 5xx and 429 are outages.
@@ -8,7 +8,10 @@
 //!   [`unavoidable_requests`] come on top.
 //!   A pull may exceed that by [`LEARNING_REQUESTS`] if the same pull keeps to it when it is repeated.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use darner_e2e::comparison::registry::RegistryLogEntry;
 use darner_e2e::comparison::runtime::{DIRECT, HostAnswer, HostReply, RUNTIME, RuntimeStep};
@@ -18,19 +21,24 @@ use darner_e2e::comparison::state::{
 use darner_proto::digest::Digest;
 use http::Method;
 
+use super::exceptions::RuleException;
+
+/// Of a grant, and of the confirmation of a public manifest.
+pub(super) const GRANT_LIFETIME: Duration = Duration::from_secs(5 * 60);
+/// Counted from the last public content that the registry has sent from the blob's repository.
+const PUBLIC_BLOB_LIFETIME: Duration = Duration::from_secs(10 * 60);
+const OUTAGE_GRANT_LIFETIME: Duration = Duration::from_secs(3600);
+/// The default of `tag_stale`.
+const OUTAGE_PUBLIC_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// A lifetime begins when a node has the response, which is later than the registry's log says.
+pub(super) const DELIVERY: Duration = Duration::from_secs(10);
+
 /// What a node and the repository's owner may spend to learn its challenge and the anonymous answer, after a start or a change.
 const LEARNING_REQUESTS: usize = 10;
 
 /// What nodes may ask anonymously about a refused name that could be public: three requests, and a token for the node and the owner.
 const ANONYMOUS_CHECKS: usize = 5;
-
-/// How the requests of a pull compare with those of the direct pull.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PullCost {
-    NotComparable,
-    WithinRule,
-    AboveRule,
-}
 
 /// A request through the mirror, and the registry's answers to the same request.
 #[derive(Debug)]
@@ -58,6 +66,8 @@ pub(super) struct ComparedPull<'a> {
     pub(super) log: &'a [RegistryLogEntry],
     /// The position in `log` at which the pull through the mirror began.
     pub(super) start: usize,
+    /// The time at which it began.
+    pub(super) began: Instant,
     /// The requests of the direct pull.
     pub(super) direct: &'a [RegistryLogEntry],
 }
@@ -67,6 +77,12 @@ pub(super) struct ComparedPull<'a> {
 pub(super) struct Violation {
     pub(super) kind: String,
     pub(super) detail: String,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Judgement {
+    pub(super) violations: Vec<Violation>,
+    pub(super) exceptions: BTreeSet<RuleException>,
 }
 
 /// What earlier pulls allow or demand.
@@ -123,14 +139,21 @@ impl ComparedPull<'_> {
         (!request.wanted.is_blob()).then_some(refusal.status)
     }
 
+    /// Whether a lifetime that began with `entry` had not ended when this pull began.
+    fn is_within(&self, lifetime: Duration, entry: &RegistryLogEntry) -> bool {
+        self.began < entry.time + lifetime + DELIVERY
+    }
+
     fn window(&self) -> &[RegistryLogEntry] {
         &self.log[self.start..]
     }
 
-    /// The failures that any node has met, and whose end this node has not seen before this pull. It may back off for them.
+    /// The recent failures of any node whose end this node has not seen before this pull. It may back off for them.
     fn open_failures(&self) -> impl Iterator<Item = &RegistryLogEntry> {
         let entries = self.log.iter().enumerate();
-        let failures = entries.filter(|(_, entry)| is_of_node(entry) && entry.is_outage());
+        let failures = entries.filter(|(_, entry)| {
+            is_of_node(entry) && entry.is_outage() && self.is_within(MAX_BACKOFF, entry)
+        });
         let open = failures.filter(|(at, failure)| {
             let mut later = self.log.get(*at..self.start).unwrap_or_default().iter();
             !later.any(|later| later.sender == self.node && ends(later, failure))
@@ -138,11 +161,11 @@ impl ComparedPull<'_> {
         open.map(|(_, failure)| failure)
     }
 
-    /// Whether an open failure concerns this client. A 429 says nothing about another client or another owner.
-    fn may_back_off(&self) -> bool {
+    /// Whether an open failure concerns `requester`. A 429 says nothing about another client or another owner.
+    fn may_back_off(&self, requester: Requester) -> bool {
         self.open_failures().any(|failure| {
             failure.status != Some(429)
-                || is_same_client(failure.requester, self.requester())
+                || is_same_client(failure.requester, requester)
                     && owner(&failure.repository) == owner(self.repository)
         })
     }
@@ -164,10 +187,15 @@ impl ComparedPull<'_> {
         })
     }
 
-    /// What the registry has given to the credential of this step, in its repository.
-    fn given<'a>(&'a self, step: &'a RuntimeStep) -> impl Iterator<Item = &'a RegistryLogEntry> {
-        self.log.iter().filter(|entry| {
+    /// What the registry has given to the credential of this step within `lifetime`, in its repository.
+    fn given<'a>(
+        &'a self,
+        step: &'a RuntimeStep,
+        lifetime: Duration,
+    ) -> impl Iterator<Item = &'a RegistryLogEntry> {
+        self.log.iter().filter(move |entry| {
             entry.digest.is_some()
+                && self.is_within(lifetime, entry)
                 && entry.sender != DIRECT
                 && entry.repository == self.repository
                 && self.has_credential_of(entry, step)
@@ -212,40 +240,57 @@ impl PullJudge {
         self.held.clear();
     }
 
-    pub(super) fn judge(&mut self, pull: &ComparedPull<'_>) -> (Vec<Violation>, PullCost) {
+    pub(super) fn judge(&mut self, pull: &ComparedPull<'_>) -> Judgement {
         let mut violations = Vec::new();
+        let mut exceptions = BTreeSet::new();
         for compared in pull.steps {
-            if let Err(kind) = self.check_answer(pull, compared) {
-                violations.push(Violation {
+            match self.check_answer(pull, compared) {
+                Ok(exception) => exceptions.extend(exception),
+                Err(kind) => violations.push(Violation {
                     kind: format!("answer: {kind}"),
                     detail: compared.step.request.to_string(),
-                });
+                }),
             }
         }
-        violations.extend(self.check_availability(pull));
+        match self.check_availability(pull) {
+            Some(_) if has_other_view(pull) => exceptions.extend([RuleException::WithheldInOutage]),
+            violation => violations.extend(violation),
+        }
         let was_public = self
             .public
             .keys()
             .any(|(repository, _)| repository == pull.repository);
-        let counted = self
-            .count_requests(pull)
-            .saturating_sub(unavoidable_requests(pull, was_public));
-        let cost = if !violations.is_empty() || !is_comparable(pull) {
-            PullCost::NotComparable
-        } else if check_cost(pull, counted, false).is_empty() {
-            PullCost::WithinRule
+        let mut counted = self.count_requests(pull);
+        if violations.is_empty() && is_comparable(pull) {
+            let is_above_rule = |counted| !check_cost(pull, counted, false).is_empty();
+            for (exception, requests) in unavoidable_requests(pull, was_public) {
+                if requests > 0 && is_above_rule(counted) {
+                    exceptions.insert(exception);
+                    counted = counted.saturating_sub(requests);
+                }
+            }
+            if is_above_rule(counted) {
+                exceptions.insert(RuleException::Learning);
+                violations.extend(check_cost(pull, counted, !pull.is_repeated));
+            }
         } else {
-            violations.extend(check_cost(pull, counted, !pull.is_repeated));
-            PullCost::AboveRule
-        };
+            exceptions.insert(RuleException::UncountedRequests);
+        }
         for digest in pull.state.public_digests(pull.repository) {
             let key = (pull.repository.to_owned(), digest);
             self.public.insert(key, pull.log.len());
         }
-        (violations, cost)
+        Judgement {
+            violations,
+            exceptions,
+        }
     }
 
-    fn check_answer(&self, pull: &ComparedPull<'_>, compared: &ComparedStep) -> Result<(), String> {
+    fn check_answer(
+        &self,
+        pull: &ComparedPull<'_>,
+        compared: &ComparedStep,
+    ) -> Result<Option<RuleException>, String> {
         let ComparedStep { step, direct, .. } = compared;
         let (request, reply) = (&step.request, &step.reply);
         // A runtime sends its credentials only after a challenge. It must get one for a `HEAD` of a manifest, unless the
@@ -266,15 +311,22 @@ impl PullJudge {
                 {
                     Err(format!("a {got} lacks the registry's reason"))
                 }
-                _ => Ok(()),
+                _ => Ok(None),
             },
-            (got, given) if got == given || is_anonymous_view => Ok(()),
+            (got, given) if got == given => Ok(None),
+            _ if is_anonymous_view => Ok(Some(RuleException::AnonymousView)),
             (HostAnswer::Content(digest), given) => {
-                let is_outage = matches!(given, HostAnswer::Outage(_)) || pull.may_back_off();
+                let is_down = matches!(given, HostAnswer::Outage(_));
+                let is_outage = is_down || pull.may_back_off(pull.requester());
                 match (&request.wanted, verdict) {
                     (Wanted::Tag(_), verdict) if is_outage => {
                         let current = verdict.ok().map(|(digest, _)| digest);
-                        check_tag_in_outage(pull, step, *digest, current)
+                        check_tag_in_outage(pull, step, *digest, current)?;
+                        Ok(if is_down {
+                            (current != Some(*digest)).then_some(RuleException::StaleTagInOutage)
+                        } else {
+                            Some(RuleException::StaleTagInBackoff)
+                        })
                     }
                     (Wanted::Tag(_), Ok(_)) => {
                         let which = pull.circumstance(*digest, request);
@@ -282,26 +334,28 @@ impl PullJudge {
                             "a tag has another digest than at the registry: {which}"
                         ))
                     }
-                    (Wanted::Tag(_), Err(_)) if self.may_serve_named(pull, step, *digest) => Ok(()),
+                    (Wanted::Tag(_), Err(_)) if self.may_serve_named(pull, step, *digest) => {
+                        Ok(Some(RuleException::FormerlyPublic))
+                    }
                     (Wanted::Tag(_), Err(refusal)) => {
                         Err(format!("a refused tag is served: {}", refusal.reason))
                     }
-                    (_, Ok(_)) => Ok(()),
-                    _ if self.may_serve_refused(pull, step, *digest, is_outage) => Ok(()),
-                    (_, Err(refusal)) => {
-                        Err(format!("a refused digest is served: {}", refusal.reason))
-                    }
+                    (_, Ok(_)) => Ok(None),
+                    (_, Err(refusal)) => self
+                        .exception_for_refused(pull, step, *digest, is_outage)
+                        .map(Some)
+                        .ok_or_else(|| format!("a refused digest is served: {}", refusal.reason)),
                 }
             }
             // A node reads the manifest to answer a `HEAD`. The client's own `GET` would get the same refusal.
             (HostAnswer::Refusal(got), HostAnswer::Content(_))
                 if pull.refusal_of_get(request) == Some(*got) =>
             {
-                Ok(())
+                Ok(Some(RuleException::RefusalOfGet))
             }
             // After an error the runtime asks the registry, so an outage excuses any error.
-            (_, HostAnswer::Outage(_)) => Ok(()),
-            _ if pull.open_failures().next().is_some() => Ok(()),
+            (_, HostAnswer::Outage(_)) => Ok(Some(RuleException::OtherErrorInOutage)),
+            _ if pull.open_failures().next().is_some() => Ok(Some(RuleException::ErrorInBackoff)),
             (got, given) => {
                 let what = if request.wanted.is_blob() {
                     "blob"
@@ -322,39 +376,68 @@ impl PullJudge {
             at >= pull.start && entry.requester.is_anonymous() && entry.digest == Some(digest)
         });
         let by_digest = ContentRequest::new(Method::GET, pull.repository, Wanted::Manifest(digest));
-        step.request.method == Method::GET && is_named && self.was_public(pull, &by_digest, digest)
+        step.request.method == Method::GET
+            && is_named
+            && self.was_public(pull, &by_digest, digest, false)
     }
 
-    /// Whether content that the registry refuses now may be served by its digest.
-    fn may_serve_refused(
+    /// The exception under which content that the registry refuses now may be served by its digest.
+    fn exception_for_refused(
         &self,
         pull: &ComparedPull<'_>,
         step: &RuntimeStep,
         digest: Digest,
         is_outage: bool,
-    ) -> bool {
+    ) -> Option<RuleException> {
         let request = &step.request;
         let has_content = |entry: &RegistryLogEntry| {
             entry.digest == Some(digest)
                 && (request.method == Method::HEAD || method(entry) == Some(&Method::GET))
         };
-        let has_grant = pull.given(step).any(has_content);
+        let lifetime = if is_outage {
+            OUTAGE_GRANT_LIFETIME
+        } else {
+            GRANT_LIFETIME
+        };
+        let has_grant = pull.given(step, lifetime).any(has_content);
         // In an outage, a grant covers all that nodes have got from its repository.
         let has_outage_grant = is_outage
-            && pull.given(step).next().is_some()
+            && pull.given(step, lifetime).next().is_some()
             && pull.verdicts(request).any(|(_, entry)| has_content(entry));
-        has_grant || has_outage_grant || self.was_public(pull, request, digest)
+        if self.was_public(pull, request, digest, is_outage) {
+            Some(RuleException::FormerlyPublic)
+        } else if has_grant {
+            Some(RuleException::Grant)
+        } else {
+            has_outage_grant.then_some(RuleException::OutageGrant)
+        }
     }
 
-    /// Whether the content was public, and this node has not been refused it since.
+    /// Whether the content was public recently, and this node has not been refused it since.
     fn was_public(
         &self,
         pull: &ComparedPull<'_>,
         request: &ContentRequest,
         digest: Digest,
+        is_outage: bool,
     ) -> bool {
+        let lifetime = match request.wanted {
+            // Nodes confirm public content anonymously, whatever account the client has.
+            _ if is_outage || pull.may_back_off(Requester::AnonymousToken) => {
+                OUTAGE_PUBLIC_LIFETIME
+            }
+            Wanted::Blob(_) => PUBLIC_BLOB_LIFETIME,
+            _ => GRANT_LIFETIME,
+        };
+        let is_confirmed = pull.log.iter().any(|entry| {
+            is_of_node(entry)
+                && entry.is_public
+                && entry.repository == request.repository
+                && (request.wanted.is_blob() || entry.digest == Some(digest))
+                && pull.is_within(lifetime, entry)
+        });
         let since = self.public.get(&(request.repository.clone(), digest));
-        since.is_some_and(|since| {
+        since.filter(|_| is_confirmed).is_some_and(|since| {
             !pull.verdicts(request).any(|(at, entry)| {
                 // A refusal of this pull's `GET` comes after its `HEAD`.
                 let is_earlier = at < pull.start || method(entry) == Some(&request.method);
@@ -400,11 +483,7 @@ impl PullJudge {
         let is_down =
             pull.state.outage.is_some() && matches!(failed.direct.answer, HostAnswer::Outage(_));
         let is_of_image = is_whole_pull || failed.step.request == first.request;
-        // The public image may not be the one that this client would get.
-        let has_other_view = pull.verdicts(&first.request).any(|(_, entry)| {
-            entry.sender == pull.node && entry.digest.is_some() && !entry.is_public
-        });
-        (is_down && is_of_image && !has_other_view && self.held.contains(&key)).then(|| Violation {
+        (is_down && is_of_image && self.held.contains(&key)).then(|| Violation {
             kind: "answer: a held public image is not served in an outage".to_owned(),
             detail: failed.step.request.to_string(),
         })
@@ -422,6 +501,13 @@ impl PullJudge {
             .filter(|entry| !(is_of_node(entry) && is_free(entry)))
             .count()
     }
+}
+
+/// Whether the node has seen a private image under the pull's name. The public one may then be wrong for this client.
+fn has_other_view(pull: &ComparedPull<'_>) -> bool {
+    let mut verdicts = pull.verdicts(&pull.steps[0].step.request);
+    verdicts
+        .any(|(_, entry)| entry.sender == pull.node && entry.digest.is_some() && !entry.is_public)
 }
 
 fn short(answer: &HostAnswer) -> String {
@@ -453,7 +539,7 @@ fn check_tag_in_outage(
         return Ok(());
     }
     // In a repository without public content, a grant covers what the registry has named to any account.
-    let has_outage_grant = pull.given(step).next().is_some()
+    let has_outage_grant = pull.given(step, OUTAGE_GRANT_LIFETIME).next().is_some()
         && !pull.log.iter().any(|entry| {
             is_of_node(entry) && entry.repository == pull.repository && entry.is_public
         });
@@ -463,6 +549,14 @@ fn check_tag_in_outage(
     let Some((known_at, known)) = known else {
         return fail("with a digest that was neither public nor given to this client");
     };
+    let is_fresh = if known.is_public {
+        pull.is_within(OUTAGE_PUBLIC_LIFETIME, known)
+    } else {
+        has_outage_grant || pull.is_within(OUTAGE_GRANT_LIFETIME, known)
+    };
+    if !is_fresh {
+        return fail("after its lifetime");
+    }
     let seen_here = || verdicts().filter(|(_, entry)| entry.sender == pull.node);
     let is_outdated = seen_here().any(|(at, entry)| {
         let concerns_client = is_own(entry) || known.is_public && entry.requester.is_anonymous();
@@ -496,13 +590,13 @@ fn is_comparable(pull: &ComparedPull<'_>) -> bool {
 }
 
 /// The requests of a refused pull that the rule about answers needs.
-fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> usize {
+fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleException, usize)> {
     let Some(last) = pull
         .steps
         .last()
         .filter(|last| last.step.digest().is_none())
     else {
-        return 0;
+        return Vec::new();
     };
     // A runtime repeats a request that gets 401, and the registry decides each time.
     let repeats = last.step.reply.statuses.len().saturating_sub(2);
@@ -515,7 +609,10 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> usize {
     } else {
         0
     };
-    repeats + checks.min(allowed)
+    vec![
+        (RuleException::RepeatsAfter401, repeats),
+        (RuleException::AnonymousChecks, checks.min(allowed)),
+    ]
 }
 
 fn check_cost(pull: &ComparedPull<'_>, counted: usize, may_learn: bool) -> Vec<Violation> {
