@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use darner_proto::pulls::{NodePulls, PULLS_PATH, TOKEN_FILE};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -284,6 +285,24 @@ impl Darner {
         let url = format!("{}{path}", self.url("admin")?);
         let response = reqwest::get(url).await?;
         Ok((response.status().as_u16(), response.text().await?))
+    }
+
+    /// The token that shows the private records of a node with the usual data directory.
+    pub fn records_token(&self) -> Result<String> {
+        let path = self
+            .directory
+            .join(format!("data-{}/{TOKEN_FILE}", self.name));
+        std::fs::read_to_string(&path).with_context(|| path.display().to_string())
+    }
+
+    /// The records of running and ended pulls, private ones included.
+    pub async fn pulls(&self) -> Result<NodePulls> {
+        let http = reqwest::Client::builder().no_proxy().build()?;
+        let request = http.get(self.url("registry")? + PULLS_PATH);
+        let response = request.bearer_auth(self.records_token()?).send().await?;
+        Ok(serde_json::from_slice(
+            &response.error_for_status()?.bytes().await?,
+        )?)
     }
 
     pub async fn metrics(&self) -> Result<ScrapedMetrics> {

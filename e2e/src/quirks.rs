@@ -4,6 +4,7 @@
 //! [`LIST`] has all quirks. Each is a function from a request and the normal answer to the answer
 //! that is sent. A registry can turn private; [`GATES`] has the ways in which it then refuses strangers.
 
+mod busy_time;
 pub mod cluster;
 mod content;
 mod gates;
@@ -26,7 +27,7 @@ use parking_lot::Mutex;
 pub use gates::{ACCOUNT, ACCOUNT_TOKEN, GATES};
 pub use list::LIST;
 pub use request::QuirkRequest;
-pub use timing::{PullTimes, time_of};
+pub use timing::{PullTimes, RecordedWaits, time_of};
 
 use crate::image::TestImage;
 

@@ -106,3 +106,48 @@ async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Res
     );
     Ok(())
 }
+
+mod timed {
+    use std::time::Duration;
+
+    use darner_e2e::comparison::image::{SimulatedImage, layer};
+    use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
+    use darner_e2e::comparison::registry::{BlobDelivery, SimulatedRegistry};
+    use darner_e2e::comparison::state::RegistryState;
+    use darner_e2e::quirks::RecordedWaits;
+
+    use super::*;
+
+    /// A busy machine hides waits, so one of several pulls must show it.
+    #[test]
+    fn a_wait_of_five_seconds_is_found_in_the_pulls_record() {
+        scene::run("harness_waits", async |scene| {
+            let registry = SimulatedRegistry::start("slow.test", RegistryState::default()).await?;
+            registry.deliver(BlobDelivery {
+                latency: Duration::from_secs(5),
+                ..BlobDelivery::default()
+            });
+            let nodes = ComparedNodes::start(scene, NodesShape::Lone, &[&registry]).await?;
+            let mirror = &nodes.mirrors()[0];
+            let client = TestClient::new(mirror, &registry.name)?;
+            for attempt in 0..20 {
+                let repository = format!("team/app-{attempt}");
+                let image = SimulatedImage::new("image", &[layer(attempt, 2048)]);
+                registry.state().push_public(&repository, "v1", &image);
+                let pull = async {
+                    client.get(&format!("{repository}/manifests/v1")).await?;
+                    client
+                        .get(&format!("{repository}/blobs/{}", image.layers[0]))
+                        .await
+                };
+                let (response, waits) = RecordedWaits::during(&[mirror], &[], pull).await?;
+                ensure!(response?.status == 200);
+                if let Err(error) = waits.check(Duration::ZERO) {
+                    ensure!(error.to_string().contains("waited needlessly"), error);
+                    return Ok(());
+                }
+            }
+            anyhow::bail!("the wait was never found")
+        });
+    }
+}

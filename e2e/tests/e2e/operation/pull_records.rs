@@ -21,7 +21,7 @@ use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, Tes
 use darner_e2e::{file_commands, process, wait};
 use darner_proto::pulls::{
     ByteSource, DISK_PATH, DiskItemKind, DiskUsage, NodePulls, PULLS_PATH, PullKind, PullOutcome,
-    PullProblem, PullRecord, SourceBytes, TOKEN_FILE, WaitCause,
+    PullProblem, PullRecord, SourceBytes, WaitCause,
 };
 use reqwest::{Method, RequestBuilder};
 use rustix::process::Signal;
@@ -40,34 +40,23 @@ async fn read(node: &Darner, path: &str, token: &str) -> Result<String> {
     Ok(response.error_for_status()?.text().await?)
 }
 
-fn token(scene: &Scene, node: &Darner) -> Result<String> {
-    let path = format!("data-{}/{TOKEN_FILE}", node.name());
-    Ok(fs::read_to_string(scene.path(path))?)
-}
-
 /// The node's records, once none is running.
-async fn pulls(scene: &Scene, node: &Darner) -> Result<NodePulls> {
-    let token = token(scene, node)?;
+async fn pulls(node: &Darner) -> Result<NodePulls> {
     wait::until("all pulls to end", async || {
-        let text = read(node, PULLS_PATH, &token).await.ok()?;
-        let pulls: NodePulls = serde_json::from_str(&text).ok()?;
+        let pulls = node.pulls().await.ok()?;
         let has_ended = |pull: &PullRecord| pull.outcome != PullOutcome::Running;
         pulls.items.iter().all(has_ended).then_some(pulls)
     })
     .await
 }
 
-async fn latest(scene: &Scene, node: &Darner) -> Result<PullRecord> {
-    let pulls = pulls(scene, node).await?;
+async fn latest(node: &Darner) -> Result<PullRecord> {
+    let pulls = pulls(node).await?;
     pulls.items.into_iter().next().context("no record")
 }
 
-async fn disk_with(
-    scene: &Scene,
-    node: &Darner,
-    is_stored: impl Fn(&DiskUsage) -> bool,
-) -> Result<DiskUsage> {
-    let token = token(scene, node)?;
+async fn disk_with(node: &Darner, is_stored: impl Fn(&DiskUsage) -> bool) -> Result<DiskUsage> {
+    let token = node.records_token()?;
     wait::until("the content to be listed on the disk", async || {
         let text = read(node, DISK_PATH, &token).await.ok()?;
         serde_json::from_str(&text).ok().filter(&is_stored)
@@ -153,7 +142,7 @@ fn a_slow_registry_behind_a_seed_a_slow_seed_and_a_slow_client_are_told_apart() 
         upstream.throttle(Some(first.size / DELAY.as_secs()));
         download(layer_request(&node, "one", image, first)?).await?;
         upstream.throttle(None);
-        let pull = latest(scene, &node).await?;
+        let pull = latest(&node).await?;
         check_wait(&pull, WaitCause::Registry)?;
         check_bytes(&pull, ByteSource::SeedOtherZone, first.size)?;
 
@@ -175,7 +164,7 @@ fn a_slow_registry_behind_a_seed_a_slow_seed_and_a_slow_client_are_told_apart() 
             download(layer_request(&node, "two", image, second)?),
             resumed
         )?;
-        check_wait(&latest(scene, &node).await?, WaitCause::Peer)?;
+        check_wait(&latest(&node).await?, WaitCause::Peer)?;
 
         // Larger than the sockets' buffers.
         let (image, layer) = (&upstream.images.middle, upstream.images.middle.largest()?);
@@ -183,7 +172,7 @@ fn a_slow_registry_behind_a_seed_a_slow_seed_and_a_slow_client_are_told_apart() 
         let unread = layer_request(&seed, "four", image, layer)?.send().await?;
         sleep(DELAY).await;
         drop(unread);
-        let pull = latest(scene, &seed).await?;
+        let pull = latest(&seed).await?;
         ensure!(pull.outcome == PullOutcome::Cancelled, "{pull:?}");
         check_wait(&pull, WaitCause::Client)
     });
@@ -210,7 +199,7 @@ fn a_limit_is_named_wherever_it_is_set() {
             let (_cluster, [_seed, node]) =
                 cluster_of(scene, &upstream, ["seed", "node"], limit).await?;
             download(layer_request(&node, "one", image, layer)?).await?;
-            let pull = latest(scene, &node).await?;
+            let pull = latest(&node).await?;
             check_wait(&pull, WaitCause::Limit)?;
             let is_longest = pull.waits_ms.largest() == Some(WaitCause::Limit);
             ensure!(pull.detail.contains(name) == is_longest, "{pull:?}");
@@ -234,8 +223,8 @@ fn private_pulls_are_counted_by_zone_and_named_only_with_the_token() {
         ];
         for (node, source) in nodes.iter().zip(sources) {
             download(layer_request(node, "one", image, layer)?.basic_auth("a", Some("b"))).await?;
-            check_bytes(&latest(scene, node).await?, source, layer.size)?;
-            let disk = disk_with(scene, node, |disk| disk.layer_bytes == layer.size).await?;
+            check_bytes(&latest(node).await?, source, layer.size)?;
+            let disk = disk_with(node, |disk| disk.layer_bytes == layer.size).await?;
             ensure!(disk.items[0].name.ends_with(&image.repository), "{disk:?}");
             let metrics = node.metrics().await?;
             for name in ["darner_pulled_bytes_total", "darner_received_bytes_total"] {
@@ -274,7 +263,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
 
         upstream.rule(InjectionRule::new("/manifests/", InjectedFault::Late(2)).times(1));
         containerd.pull(&name).await?;
-        let pull = latest(scene, &node).await?;
+        let pull = latest(&node).await?;
         check_bytes(&pull, ByteSource::Registry, size)?;
         check_wait(&pull, WaitCause::Registry)?;
         ensure!(
@@ -290,7 +279,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
         wait::until_true("the line in the log", is_logged).await?;
 
         containerd.pull(&name).await?;
-        ensure!(latest(scene, &node).await?.outcome == PullOutcome::Checked);
+        ensure!(latest(&node).await?.outcome == PullOutcome::Checked);
 
         let skopeo = Skopeo::new(
             scene,
@@ -299,7 +288,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
             &node.address("registry")?.to_string(),
         )?;
         skopeo.copy(image, &name).await?;
-        let bytes = latest(scene, &node).await?.bytes;
+        let bytes = latest(&node).await?.bytes;
         ensure!(
             (bytes.store, bytes.total()) == (size, image.bytes()),
             "{bytes:?}"
@@ -307,7 +296,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
 
         containerd.fall_back("other.test", &node.url("registry")?, &upstream.url())?;
         containerd.pull(&tiny.reference("other.test")).await?;
-        let pull = latest(scene, &node).await?;
+        let pull = latest(&node).await?;
         ensure!(
             pull.name() == tiny.reference("other.test") && pull.outcome == PullOutcome::Bypassed,
             "{pull:?}"
@@ -326,18 +315,14 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
         containerd
             .pull_as(&tiny.reference(NAME), Some(("a", "b")))
             .await?;
-        check_bytes(
-            &latest(scene, &node).await?,
-            ByteSource::Registry,
-            tiny.bytes(),
-        )?;
+        check_bytes(&latest(&node).await?, ByteSource::Registry, tiny.bytes())?;
 
         let NodePulls {
             items,
             traffic,
             problems,
             ..
-        } = pulls(scene, &node).await?;
+        } = pulls(&node).await?;
         ensure!(items.len() == 5 && items[0].private, "{items:?}");
         let served: u64 = traffic.iter().map(|total| total.served.total()).sum();
         ensure!(served == size + image.bytes() + tiny.bytes(), "{traffic:?}");
@@ -350,7 +335,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
         file_commands::put(&node, &scene.path("file"), &[]).await?;
         let is_stored =
             |disk: &DiskUsage| disk.file_bytes == 5000 && disk.image_bytes > image.bytes();
-        let largest = disk_with(scene, &node, is_stored).await?.items.remove(0);
+        let largest = disk_with(&node, is_stored).await?.items.remove(0);
         let shared = largest.size_bytes - largest.unique_bytes;
         ensure!(
             largest.name == name && shared == image.largest()?.size,
@@ -385,7 +370,7 @@ fn the_parallel_ranges_of_containerd_count_once() {
 
         containerd.pull(&image.reference(NAME)).await?;
         let size = image.own_blobs()?.iter().map(|blob| blob.size).sum();
-        check_bytes(&latest(scene, &node).await?, ByteSource::Store, size)?;
+        check_bytes(&latest(&node).await?, ByteSource::Store, size)?;
         let manifests = image.manifests[0].size + image.own_manifest()?.size;
         let counted = served().await? - before;
         ensure!(counted == size + manifests, "{counted} for {size} bytes");
@@ -409,7 +394,7 @@ fn a_download_of_a_model_is_one_record() {
             let script = format!("import huggingface_hub as hub; hub.snapshot_download('{model}')");
             python.args(["-c", &script]).env("HF_TOKEN", TOKEN);
             process::run(python).await?;
-            let pull = latest(scene, &node).await?;
+            let pull = latest(&node).await?;
             check_bytes(&pull, ByteSource::Registry, hub.size())?;
             let name = format!("hf://{model}@{COMMIT}");
             ensure!(
@@ -431,9 +416,9 @@ fn a_download_of_a_model_is_one_record() {
                         && item.size_bytes >= hub.size()
                 })
             };
-            ensure!(disk_with(scene, &node, is_listed).await?.image_bytes == 0);
+            ensure!(disk_with(&node, is_listed).await?.image_bytes == 0);
         }
-        ensure!(pulls(scene, &node).await?.items.len() == 2);
+        ensure!(pulls(&node).await?.items.len() == 2);
         Ok(())
     });
 }
@@ -452,7 +437,7 @@ fn preheats_are_recorded_and_mistyped_ones_degrade_nothing() {
         .await?;
         let image = &upstream.images.tiny;
         run_json(scene, &["preheat", &image.reference(NAME), "--wait"])?;
-        let pull = latest(scene, &up).await?;
+        let pull = latest(&up).await?;
         check_bytes(&pull, ByteSource::Registry, image.bytes())?;
         ensure!(
             pull.kind == PullKind::Preheat && pull.name() == image.reference(NAME),
@@ -479,7 +464,7 @@ fn preheats_are_recorded_and_mistyped_ones_degrade_nothing() {
                 .sum("darner_upstream_errors_total", "files")
                 >= 2.0
         );
-        ensure!(latest(scene, &up).await?.problem == Some(PullProblem::NotFound));
+        ensure!(latest(&up).await?.problem == Some(PullProblem::NotFound));
         Ok(())
     });
 }

@@ -16,6 +16,7 @@ use darner_e2e::environments::site::{self, CompanyNode, CompanySite};
 use darner_e2e::environments::{
     Environment, Firewall, LoginKind, NodeFiles, Obstacle, RegistryKind, Sides, pairs,
 };
+use darner_e2e::quirks::RecordedWaits;
 use darner_e2e::system::Release;
 use darner_e2e::wait::{self, check_time};
 use darner_e2e::{machine, operator};
@@ -91,15 +92,27 @@ async fn compare_pulls(site: &CompanySite<'_>, release: Release) -> Result<()> {
     let obstacles = of_runtime
         .zip(of_darner)
         .map_or(Vec::new(), |(one, other)| vec![one, other]);
+    let others: Vec<_> = cluster
+        .seeds
+        .iter()
+        .chain(&cluster.mirrors)
+        .chain([&cluster.scheduler])
+        .collect();
     for (what, node, wait) in [
-        ("the first node's pull", &nodes[0], ONE_WAIT),
-        ("its second pull", &nodes[0], Duration::ZERO),
-        ("the next node's pull", &nodes[1], ONE_WAIT),
+        ("the first node's pull", 0, ONE_WAIT),
+        ("its second pull", 0, Duration::ZERO),
+        ("the next node's pull", 1, ONE_WAIT),
     ] {
-        let (outcome, time) = pull(site, node, &image).await;
+        let pull = pull(site, &nodes[node], &image);
+        let ((outcome, time), waits) =
+            RecordedWaits::during(&[&cluster.mirrors[node]], &others, pull).await?;
         eprintln!("{what} took {time:.1?}, and the direct one {direct_time:.1?}");
         check_outcome(outcome, &obstacles).context(what)?;
         check_time(time, 2 * direct_time + NO_WAIT + wait).context(what)?;
+        // Only a mirror that meets an obstacle needs its one wait. A pull from the company's cache may bypass the mirror.
+        if of_darner.is_none() && !wait.is_zero() && environment.files != NodeFiles::Cache {
+            waits.check(Duration::ZERO).context(what)?;
+        }
     }
     if obstacles.is_empty() {
         check_refusals(site, &nodes[1], &image).await?;

@@ -8,7 +8,7 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::quirks::network::{HOST, NETWORKS, NetworkQuirk, PLAIN, PORT, QuirkyNetwork};
-use darner_e2e::quirks::{self, NOWHERE, PullTimes, QuirkyRegistry, time_of};
+use darner_e2e::quirks::{self, NOWHERE, PullTimes, QuirkyRegistry, RecordedWaits, time_of};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
 use darner_e2e::system::System;
@@ -75,13 +75,20 @@ impl NetworkFixture<'_> {
         let no_fallback = format!("{registry}/{NOWHERE}");
         let table =
             format!("[[registry.mirror]]\nlocation = \"{address}/{NAME}\"\ninsecure = true");
-        let (direct, mirrored) = tokio::try_join!(
+        let mirrors = [&mirror];
+        let (direct, (mirrored, waits)) = tokio::try_join!(
             self.time_of_pull("direct", &registry, ""),
-            self.time_of_pull("mirrored", &no_fallback, &table),
+            RecordedWaits::during(
+                &mirrors,
+                &[],
+                self.time_of_pull("mirrored", &no_fallback, &table)
+            ),
         )?;
+        let mirrored = mirrored?;
         let NetworkQuirk { name, delay, .. } = self.network.quirk;
         eprintln!("{name}: {direct:.1?} directly, {mirrored:.1?} through the mirror");
         ensure!(direct >= delay, "the quirk has no effect");
+        waits.check(delay)?;
         PullTimes { direct, mirrored }.check(Duration::ZERO)
     }
 }

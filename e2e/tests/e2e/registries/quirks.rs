@@ -23,7 +23,9 @@ use darner_e2e::docker::Dockerd;
 use darner_e2e::image::TestImage;
 use darner_e2e::machine;
 use darner_e2e::podman::{Podman, Program};
-use darner_e2e::quirks::{self, FIRST, NOWHERE, PullTimes, Quirk, QuirkyRegistry, time_of};
+use darner_e2e::quirks::{
+    self, FIRST, NOWHERE, PullTimes, Quirk, QuirkyRegistry, RecordedWaits, time_of,
+};
 use darner_e2e::runtime::{ContainerdClient, ImagePull, LoginFiles, PullUser, TestRuntime};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::skopeo::Skopeo;
@@ -36,7 +38,7 @@ const LIMIT: Duration = Duration::from_secs(230);
 /// How many registries are tested concurrently.
 const CONCURRENCY: usize = 4;
 /// A client that times out on a slow registry retries, while the mirror keeps downloading.
-const SLOW_REGISTRY_ATTEMPTS: usize = 4;
+const SLOW_REGISTRY_ATTEMPTS: u32 = 4;
 
 /// How clients get to the registries.
 struct QuirkPullRoute {
@@ -69,8 +71,25 @@ struct QuirksFixture<'a> {
     logins: LoginFiles,
     /// The first route is the direct one.
     routes: Vec<QuirkPullRoute>,
+    /// The mirror of each further route, and the other processes that work for it.
+    nodes: Vec<(&'a Darner, Vec<&'a Darner>)>,
     /// Started only with `DARNER_EVERY_QUIRK`.
     docker: Option<Arc<Dockerd>>,
+}
+
+fn attempts(quirk: &Quirk) -> u32 {
+    if quirk.is_slow {
+        SLOW_REGISTRY_ATTEMPTS
+    } else {
+        1
+    }
+}
+
+/// How long a mirror may keep a client waiting, in all attempts together.
+fn needed_wait(quirk: &Quirk, direct: Duration) -> Duration {
+    // After a 429 for a blob, a mirror pauses for longer than skopeo does.
+    let backoff = Duration::from_secs(if quirk.name == "limited-once" { 3 } else { 0 });
+    direct * 3 / 2 * attempts(quirk) + backoff
 }
 
 fn with_upstreams(settings: TestSettings, registries: &[QuirkyRegistry]) -> TestSettings {
@@ -168,13 +187,8 @@ impl QuirksFixture<'_> {
             by_digest: false,
             user: PullUser::Anonymous,
         };
-        let tries = if quirk.is_slow {
-            SLOW_REGISTRY_ATTEMPTS
-        } else {
-            1
-        };
         let mut pulled = Ok(Duration::ZERO);
-        for _ in 0..tries {
+        for _ in 0..attempts(quirk) {
             pulled = time_of(client.runtime.pull(&wanted, &self.logins)).await;
             if pulled.is_ok() {
                 client.runtime.check(&wanted).await?;
@@ -207,18 +221,22 @@ impl QuirksFixture<'_> {
                 ensure!(pulled.is_ok() || !is_plain, "{} never pulls", client.name);
                 times.push(pulled.ok());
             }
-            for (route, clients) in self.routes.iter().zip(&clients).skip(1) {
+            let routes = self.routes.iter().zip(&clients).skip(1);
+            for ((route, clients), (mirror, others)) in routes.zip(&self.nodes) {
                 let expected_to_work = clients.iter().zip(&times);
                 for (client, direct) in
                     expected_to_work.filter_map(|(client, time)| Some((client, (*time)?)))
                 {
-                    let pulled = self.pull(client, &registry.quirk, image).await;
+                    let pull = self.pull(client, &registry.quirk, image);
+                    let (pulled, waits) = RecordedWaits::during(&[mirror], others, pull).await?;
+                    let waits = waits.of_registry(&registry.name());
                     let times = pulled
                         .as_ref()
                         .map(|&mirrored| PullTimes { direct, mirrored });
-                    let delay = times
-                        .ok()
-                        .and_then(|times| times.check(Duration::ZERO).err());
+                    let needed = needed_wait(&registry.quirk, direct);
+                    let delay = times.ok().and_then(|times| {
+                        times.check(Duration::ZERO).and(waits.check(needed)).err()
+                    });
                     late.entry((client.name, route.name))
                         .or_default()
                         .push(delay);
@@ -307,6 +325,7 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
             scene,
             logins: LoginFiles::write(&scene.path(""), &[])?,
             routes: Vec::new(),
+            nodes: vec![(&up, Vec::new())],
             docker: None,
         };
         if full_run {
@@ -320,6 +339,9 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
         let mut cluster = Vec::new();
         if full_run {
             cluster = start_cluster(scene, &registries).await?;
+            fixture
+                .nodes
+                .push((&cluster[1], vec![&cluster[0], &cluster[2]]));
             mirrors.push(("seeded", Some(cluster[1].address("registry")?)));
         }
         for (name, mirror) in mirrors {

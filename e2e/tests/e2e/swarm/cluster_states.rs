@@ -11,18 +11,18 @@ use darner_e2e::quirks::cluster::{
     BreakableCluster, ClosedPorts, ClusterFault, ClusterLayout, ContentKind, Origin, Packets,
     SchedulerLie, SeedsWay,
 };
-use darner_e2e::quirks::{PullTimes, time_of};
+use darner_e2e::quirks::{PullTimes, RecordedWaits, time_of};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{operator, process, wait};
 use futures_util::future::try_join_all;
 
-/// Pulls directly, then through all mirrors at once. Returns the times, and the copies that the mirrors have read.
+/// Pulls directly, then through all mirrors at once. Returns the times, the waits, and the copies that the mirrors have read.
 async fn compare(
     scene: &Scene,
     layout: ClusterLayout,
     fault: ClusterFault,
     kind: ContentKind,
-) -> Result<(PullTimes, f64)> {
+) -> Result<(PullTimes, RecordedWaits, f64)> {
     let origin = Origin::start(kind)?;
     let mut cluster = BreakableCluster::start(scene, layout, &origin).await?;
     if !matches!(layout, ClusterLayout::Lying(_)) {
@@ -33,11 +33,15 @@ async fn compare(
     let direct = time_of(try_join_all(mirrors.map(|_| origin.pull(&image, None)))).await?;
     origin.take_blob_bytes();
     cluster.inject(fault, &origin).await?;
-    let pulls = cluster.mirrors.iter();
-    let mirrored = time_of(try_join_all(pulls.map(|it| origin.pull(&image, Some(it))))).await?;
+    let mirrors: Vec<_> = cluster.mirrors.iter().collect();
+    let scheduler = cluster.servers.iter().map(|(_, scheduler)| scheduler);
+    let others: Vec<_> = cluster.seeds.iter().chain(scheduler).collect();
+    let pulls = try_join_all(mirrors.iter().map(|it| origin.pull(&image, Some(it))));
+    let (mirrored, waits) = RecordedWaits::during(&mirrors, &others, time_of(pulls)).await?;
+    let mirrored = mirrored?;
     let copies = origin.take_blob_bytes() as f64 / image.bytes() as f64;
     println!("{layout:?} {fault:?} {kind:?}: {mirrored:.1?} for {direct:.1?}, {copies:.2} copies");
-    Ok((PullTimes { direct, mirrored }, copies))
+    Ok((PullTimes { direct, mirrored }, waits, copies))
 }
 
 #[test]
@@ -48,9 +52,9 @@ fn a_healthy_cluster_reads_one_copy() {
         ("no_room", ClusterLayout::Seeds(1), ContentKind::WithoutRoom),
     ] {
         scene::run(&format!("state_healthy_{name}"), async |scene| {
-            let (_, copies) = compare(scene, layout, ClusterFault::None, kind).await?;
+            let (times, waits, copies) = compare(scene, layout, ClusterFault::None, kind).await?;
             ensure!(copies == 1.0, "{copies} copies");
-            Ok(())
+            waits.check(times.direct)
         });
     }
 }
@@ -136,8 +140,13 @@ mod timed {
             #[test]
             fn $name() {
                 scene::run(concat!("state_", stringify!($name)), async |scene| {
-                    let (times, _) = compare(scene, $layout, $fault, $kind).await?;
-                    times.check(Duration::from_secs($detection))
+                    let (times, waits, _) = compare(scene, $layout, $fault, $kind).await?;
+                    let detection = Duration::from_secs($detection);
+                    // Files have no records. A long detection is a chain of timers, each of which ends a little late.
+                    if $kind != Files {
+                        waits.check(times.direct + detection * 5 / 4)?;
+                    }
+                    times.check(detection)
                 });
             }
         )*};
