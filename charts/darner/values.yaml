@@ -1,5 +1,8 @@
 # All values with their defaults. values.schema.json lists the allowed values.
 
+global:
+  # Replaces the registry in `image` and `test.image`; their paths, tags and digests stay. It may end in a path.
+  imageRegistry: ""
 image:
   repository: darner
   # Default: the digest of the image that was pushed to this repository with the chart, or else the chart's appVersion.
@@ -18,6 +21,8 @@ commonLabels: {}
 commonAnnotations: {}
 # More objects for the release, such as an ExternalSecret. They may contain templates.
 extraObjects: []
+# The servers' pods name no user or group, so that OpenShift can assign them. Mirrors keep the user that owns mirror.hostPath.
+platformAssignsUsers: false
 
 # Registries that need settings, such as an account or a certificate authority:
 # - name: registry.example.com
@@ -129,7 +134,7 @@ test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 #   settings:                            # see docs/reference/settings.md; these override the chart's
 #     log.filter: info,darner_mirror=debug
 #     limits.upload: 50MB/s
-#     node.labels.pool: gpu
+#     node: { labels: { pool: gpu } }    # a nested key overrides a dotted one
 #   env:                                 # as in a pod; these override the variables of `proxy`
 #     - { name: AWS_REGION, value: eu-west-1 }
 #   envFrom: []

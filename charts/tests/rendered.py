@@ -175,7 +175,7 @@ def check_workload(document, settings):
     for container in pod.get("initContainers", []) + pod["containers"]:
         where = f"{name_of(document)}: {container['name']}"
         own = container["securityContext"].get("runAsUser")
-        user = pod["securityContext"]["runAsUser"] if own is None else own
+        user = pod["securityContext"].get("runAsUser", image_user()) if own is None else own
         check_container(where, container, volumes, settings, user)
 
 

@@ -15,6 +15,13 @@ CHART = HERE.parent / "darner"
 USUAL = f"--values={HERE}/usual.yaml"
 MIRROR = "DaemonSet/darner-mirror"
 SEED = "StatefulSet/darner-seed"
+ROLES = {
+    "mirror": "DaemonSet",
+    "seed": "StatefulSet",
+    "manager": "Deployment",
+    "scheduler": "Deployment",
+    "controller": "Deployment",
+}
 
 
 def render(*flags: str, chart: Path = CHART) -> dict[str, dict]:
@@ -85,6 +92,11 @@ def a_pushed_chart_names_its_image_unless_values_name_another() -> None:
         for chart, value, expected in [
             (CHART, "tag=", f"darner:{version}"),
             (copy, "tag=", f"{repository}@{pushed}"),
+            (CHART, "tag=,global.imageRegistry=near.example/", f"near.example/darner:{version}"),
+            (CHART, "repository=team/darner,global.imageRegistry=near:1", f"near:1/team/darner:{version}"),
+            (CHART, "repository=localhost/darner,global.imageRegistry=near:1", f"near:1/darner:{version}"),
+            (copy, "tag=,global.imageRegistry=near.example/cache", f"near.example/cache/team/darner@{pushed}"),
+            (copy, "tag=,global.imageRegistry=registry.example:5000/team", f"{repository}@{pushed}"),
             (copy, "tag=mine", f"{repository}:mine"),
             (copy, f"digest={other}", f"{repository}@{other}"),
             (copy, "repository=registry.example:5000/team", f"registry.example:5000/team:{version}"),
@@ -127,6 +139,64 @@ def mirrors_report_events_with_any_runtime() -> None:
     assert {"apiGroups": [""], "resources": ["events"], "verbs": ["create"]} in role["rules"]
 
 
+def pod_of(workload: dict) -> dict:
+    return workload["spec"]["template"]["spec"]
+
+
+def nested_keys_equal_dotted_keys() -> None:
+    def with_dot(dot: str) -> dict[str, dict]:
+        values = [f"{role}.settings.{it.replace('.', dot)}" for role in ROLES for it in typed]
+        for setting in ("postgres_url_file", "seal_key_file"):
+            values += [f"manager.files.manager{dot}{setting}.{it}" for it in ("secret=s", "key=k")]
+        return render("--set=startupTaint.enabled=true,manager.replicas=2", f"--set={','.join(values)}")
+
+    scalars = ["a.b.c=50MB/s", "a.empty=", "a.large=9007199254740993", "a.off=false", "a.zero=0"]
+    typed = [*scalars, "b.numbers={1,2}", "b.texts={x,y}"]
+    expected = [f"--set={it}" for it in (*scalars, 'b.numbers=["1","2"]', 'b.texts=["x","y"]')]
+    nested = with_dot(".")
+    assert nested == with_dot(r"\.")
+    for role, kind in ROLES.items():
+        arguments = pod_of(nested[f"{kind}/darner-{role}"])["containers"][0]["args"]
+        assert [it for it in arguments[3:] if "_file=" not in it] == expected, arguments
+
+
+def nested_keys_override_dotted_keys() -> None:
+    for value, expected in {"2MB/s": ["--set=limits.upload=2MB/s"], "null": []}.items():
+        objects = render(rf"--set=mirror.settings.limits\.upload=1MB/s,mirror.settings.limits.upload={value}")
+        assert pod_of(objects[MIRROR])["containers"][0]["args"][3:] == expected, value
+
+
+def a_parent_chart_sets_the_registry_of_every_image() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        parent = Path(directory)
+        dependency = {"name": "darner", "version": "*", "condition": "darner.enabled"}
+        description = {"apiVersion": "v2", "name": "parent", "version": "1.0.0", "dependencies": [dependency]}
+        (parent / "Chart.yaml").write_text(flow(description))
+        # Without a cluster, `lookup` finds no node for the pods of `helm test`.
+        test = shutil.copytree(CHART, parent / "charts/darner") / "templates/test.yaml"
+        nodes = 'list (dict "metadata" (dict "name" "a" "labels" .Values.mirror.nodeSelector))'
+        test.write_text(test.read_text().replace('(lookup "v1" "Node" "" "").items', nodes))
+        values = "global.imageRegistry=near.example,darner.enabled=true,darner.image.tag=1"
+        objects = render(f"--set={values},darner.mirror.settings.limits.upload=50MB/s", chart=parent)
+    assert set(re.findall("'image': '(.*?)'", str(objects))) == {"near.example/darner:1"}
+    assert "'near.example/pause:" in str(objects["Pod/darner-test-a"])
+    assert "--set=limits.upload=50MB/s" in str(objects[MIRROR])
+
+
+def openshift_assigns_the_users_of_servers() -> None:
+    objects = render(f"--values={CHART}/platforms/openshift.yaml", "--set=startupTaint.enabled=true")
+    fixed = [name for name, it in objects.items() if re.search("'(runAsUser|runAsGroup|fsGroup)'", str(it))]
+    assert fixed == [MIRROR], fixed
+    assert pod_of(objects[MIRROR])["securityContext"]["seLinuxOptions"] == {"type": "spc_t"}
+    assert "--owner=65532:65532" in str(objects[MIRROR])
+
+
+def platforms_need_no_directory_in_etc() -> None:
+    for platform in ("bottlerocket", "gke", "microk8s", "openshift", "talos"):
+        volumes = pod_of(render(f"--values={CHART}/platforms/{platform}.yaml")[MIRROR])["volumes"]
+        assert "/etc/" not in str(volumes), platform
+
+
 def flow(value: dict) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
 
@@ -140,3 +210,8 @@ a_pushed_chart_names_its_image_unless_values_name_another()
 the_relay_is_one_seed_and_all_nodes_of_a_site_use_it()
 one_proxy_serves_mirrors_and_seeds()
 mirrors_report_events_with_any_runtime()
+nested_keys_equal_dotted_keys()
+nested_keys_override_dotted_keys()
+a_parent_chart_sets_the_registry_of_every_image()
+openshift_assigns_the_users_of_servers()
+platforms_need_no_directory_in_etc()

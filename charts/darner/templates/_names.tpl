@@ -32,7 +32,22 @@
 {{ (index . 0).Release.Namespace }}-{{ include "darner.name" (index . 0) }}-{{ index . 1 }}
 {{- end }}
 
+{{/* An image, with global.imageRegistry in place of its own registry. Call with (list . "image"). */}}
+{{- define "darner.inRegistry" -}}
+{{- $registry := ((index . 0).Values.global).imageRegistry | default "" | trimSuffix "/" -}}
+{{- $image := index . 1 -}}
+{{- if and $registry (not (hasPrefix (print $registry "/") $image)) -}}
+{{ $registry }}/{{ regexReplaceAll "^(localhost|[^/]*[.:][^/]*)/" $image "" }}
+{{- else -}}
+{{ $image }}
+{{- end -}}
+{{- end }}
+
 {{- define "darner.image" -}}
+{{ include "darner.inRegistry" (list . (include "darner.selectedImage" .)) }}
+{{- end }}
+
+{{- define "darner.selectedImage" -}}
 {{- $image := .Values.image }}
 {{- $pushed := index .Chart.Annotations "darner/image" }}
 {{- $tag := $image.tag }}

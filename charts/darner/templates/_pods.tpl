@@ -11,6 +11,9 @@ annotations: {{- merge $checksum ($values.podAnnotations | default dict) ($root.
 
 {{- define "darner.podSecurity" -}}
 {{- $default := dict "runAsNonRoot" true "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 "fsGroupChangePolicy" "OnRootMismatch" -}}
+{{- if and (index . 0).Values.platformAssignsUsers (ne (index . 1) "mirror") -}}
+{{- $default = omit $default "runAsUser" "runAsGroup" "fsGroup" -}}
+{{- end -}}
 {{ mergeOverwrite $default ((index (index . 0).Values (index . 1)).podSecurityContext | default dict) | toYaml }}
 {{- end }}
 
@@ -67,10 +70,12 @@ args:
   - {{ eq $role "seed" | ternary "mirror" $role }}
   - --config
   - /etc/darner/{{ $role }}.toml
-  {{- range $setting, $value := $values.settings }}
-  - {{ printf "--set=%s=%s" $setting (kindIs "string" $value | ternary $value (toJson $value)) | toJson }}
+  {{- range $setting, $text := include "darner.dottedSettings" $values.settings | fromJson }}
+  {{- if kindIs "string" $text }}
+  - {{ printf "--set=%s=%s" $setting $text | toJson }}
   {{- end }}
-  {{- range $setting, $_ := $values.files }}
+  {{- end }}
+  {{- range $setting, $_ := include "darner.dottedFiles" $values.files | fromJson }}
   - --set={{ $setting }}=/etc/darner-files/{{ $setting }}
   {{- end }}
 startupProbe:
@@ -147,7 +152,7 @@ seccompProfile: { type: RuntimeDefault }
 - name: darner-console
   secret: { secretName: {{ $root.Values.console.tlsSecret | quote }} }
 {{- end }}
-{{- with $values.files }}
+{{- with include "darner.dottedFiles" $values.files | fromJson }}
 - name: darner-files
   projected:
     sources:

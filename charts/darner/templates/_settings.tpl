@@ -134,6 +134,38 @@ address = {{ quote . }}
 {{- end }}
 {{- end }}
 
+{{/* A role's `settings` by their dotted names, in JSON: each is a text for --set, or null. A nested key overrides a dotted
+     one, since `helm --set` makes nested keys and must override a file of values. */}}
+{{- define "darner.dottedSettings" -}}
+{{- $dotted := dict -}}
+{{- range $key := keys (. | default dict) | sortAlpha | reverse -}}
+{{- $value := index $ $key -}}
+{{- if kindIs "map" $value -}}
+{{- range $rest, $text := include "darner.dottedSettings" $value | fromJson -}}
+{{- $_ := set $dotted (print $key "." $rest) $text -}}
+{{- end -}}
+{{- else if kindIs "slice" $value -}}
+{{- /* Darner's lists hold only texts, but Helm reads an item such as 1001 as a number. */ -}}
+{{- $texts := list -}}
+{{- range $value }}{{ $texts = append $texts (kindIs "string" . | ternary . (toJson .)) }}{{ end -}}
+{{- $_ := set $dotted $key (toJson $texts) -}}
+{{- else -}}
+{{- $_ := set $dotted $key (has (kindOf $value) (list "string" "invalid") | ternary $value (toJson $value)) -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $dotted }}
+{{- end }}
+
+{{/* A role's `files` by the dotted names of their settings, in JSON. Here too a nested key overrides a dotted one. */}}
+{{- define "darner.dottedFiles" -}}
+{{- $files := dict -}}
+{{- range $path, $text := include "darner.dottedSettings" . | fromJson -}}
+{{- $field := splitList "." $path | last -}}
+{{- $_ := merge $files (dict (trimSuffix (print "." $field) $path) (dict $field $text)) -}}
+{{- end -}}
+{{ toJson $files }}
+{{- end }}
+
 {{- define "darner.pins" -}}
 {{- range .Values.pins }}
 {{- if and .unpack (not (has (.namespace | default $.Release.Namespace) (include "darner.unpackNamespaces" $ | fromJsonArray))) }}

@@ -29,7 +29,7 @@ spec:
   {{ $key }}:
     - name: {{ $name }}
       image: {{ include "darner.image" $ | quote }}
-      args: [verify, "--via=http://127.0.0.1:{{ $.Values.mirror.registryPort }}", {{ $.Values.test.image | quote }}]
+      args: [verify, "--via=http://127.0.0.1:{{ $.Values.mirror.registryPort }}", {{ include "darner.inRegistry" (list $ $.Values.test.image) | quote }}]
       env: [{ name: TMPDIR, value: /scratch }]
       resources: {{- toYaml $.Values.mirror.setupResources | nindent 8 }}
       securityContext: {{- include "darner.containerSecurity" $ | nindent 8 }}

@@ -1,4 +1,4 @@
-# refused: at '/seed/settings/limits'
+# refused: --set limits.uplaod: no such setting; did you mean
 seed:
   settings:
-    limits: { upload: 50MiB }
+    limits: { uplaod: 50MiB }

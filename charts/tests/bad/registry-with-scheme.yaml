@@ -1,0 +1,3 @@
+# refused: at '/global/imageRegistry'
+global:
+  imageRegistry: https://registry.example.com
