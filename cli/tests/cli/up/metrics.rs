@@ -29,7 +29,7 @@ Share of bytes served without reading them from a registry:
 1 - sum(rate(darner_upstream_bytes_total[5m])) / sum(rate(darner_served_bytes_total[5m]))
 ```
 ";
-/// Crates, and the headings of their metrics.
+/// Folders of crates, and the headings of their metrics.
 const PARTS: [(&str, &str); 4] = [
     ("mirror", "Mirrors and seeds"),
     ("scheduler", "Schedulers"),
@@ -53,16 +53,16 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The metrics that a crate's code registers.
+/// The metrics that the crates in a folder register.
 fn registered(part: &str) -> Metrics {
     let mut metrics = Metrics::new();
-    let mut directories = vec![workspace().join(part).join("src")];
+    let mut directories = vec![workspace().join(part)];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 directories.push(path);
-            } else {
+            } else if path.extension().is_some_and(|it| it == "rs") {
                 let text = fs::read_to_string(&path).unwrap();
                 // Skip metrics that only tests register.
                 let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
