@@ -29,6 +29,8 @@ pub(crate) struct RolloutTarget {
     meaning: Option<TagMeaning>,
     /// Whether any node holds an image of the repository.
     is_repository_held: bool,
+    /// The tag may then have moved back, which a node that never saw it move does not report.
+    has_tag_moved: bool,
 }
 
 /// The nodes that have pulled an image, by the records of pulls.
@@ -83,6 +85,10 @@ impl RolloutTarget {
         let manifests = rows.iter().map(|row| row.digest()).collect();
         Ok(Self {
             is_repository_held: catalog.holds_any_of(visibility, &name.repository),
+            has_tag_moved: match &name.reference {
+                Reference::Tag(tag) => catalog.has_moved(visibility, &name.repository, tag),
+                Reference::Digest(_) => false,
+            },
             name,
             model,
             manifests,
@@ -168,7 +174,7 @@ impl RolloutTarget {
             }
             (Some(TagMeaning::Unknown(why)), _) => {
                 rollout.tag = Some(RolloutTag::Unconfirmed);
-                rollout.certain &= !std::mem::take(&mut rollout.done);
+                rollout.certain &= !std::mem::take(&mut rollout.done) && !self.has_tag_moved;
                 let advice = if self.is_repository_held {
                     "name its digest instead"
                 } else {

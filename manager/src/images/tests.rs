@@ -11,7 +11,9 @@ use darner_proto::name::Repository;
 use proptest::prelude::*;
 
 use super::catalog::Catalog;
+use super::rollout::{RolloutPulls, RolloutTarget};
 use super::*;
+use crate::jobs::tag_checks::TagMeaning;
 
 pub(crate) fn node(id: &str) -> MemberKey {
     MemberKey {
@@ -274,6 +276,24 @@ fn a_tag_is_shown_where_upstream_has_it_now() {
         ["latest"],
         "nobody knows better any more"
     );
+}
+
+#[test]
+fn the_rollout_of_a_moved_tag_is_uncertain_without_the_registry() {
+    let is_certain = |catalog: &Catalog| {
+        let meaning = TagMeaning::Unknown("upstream is unavailable".to_owned());
+        let name = "team/a:latest".parse().unwrap();
+        let target = RolloutTarget::find(catalog, Visibility::All, name, Some(meaning)).unwrap();
+        let pulls = RolloutPulls::default();
+        let rollout = target.rollout(catalog, Visibility::All, &[], &BTreeSet::new(), &pulls);
+        rollout.certain
+    };
+    let report = |image| full_report(vec![held(image, "team/a", false, &[])], Vec::new());
+    let mut catalog = Catalog::default();
+    catalog.apply(&node("n-1"), report("old"));
+    assert!(is_certain(&catalog));
+    catalog.apply(&node("n-2"), report("new"));
+    assert!(!is_certain(&catalog));
 }
 
 #[test]

@@ -159,6 +159,20 @@ impl Catalog {
         self.digests_in(visibility, repository).next().is_some()
     }
 
+    /// Whether nodes hold an image that the tag meant earlier.
+    pub(super) fn has_moved(
+        &self,
+        visibility: Visibility,
+        repository: &Repository,
+        tag: &Tag,
+    ) -> bool {
+        self.images
+            .values()
+            .filter(|image| visibility.includes(image))
+            .filter_map(|image| image.names.get(repository)?.get(tag))
+            .any(|target| !self.is_current(repository, tag, target))
+    }
+
     /// Finds an image by the digest of its manifest.
     pub fn image(&self, visibility: Visibility, digest: &Digest) -> Option<CatalogImageView> {
         let images = self.visible_entries(visibility, digest);
