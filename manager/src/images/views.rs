@@ -9,7 +9,7 @@ use darner_proto::blocked::{Blocked, RepositorySpellings};
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{HeldBlobMask, HeldImageBlob, ImageFacts, ImageKey};
 use darner_proto::id::{HostId, Role};
-use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName};
+use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Tag};
 use darner_proto::oci::ImageName;
 use darner_proto::pulls::display_name;
 
