@@ -1,26 +1,54 @@
-//! Reads an OCI image layout for `darner import`: [`layout`] finds its files, and [`plan`] its images.
+//! Reads the files of `darner import`. `docs/reference/import.md` lists their forms. All of this blocks.
+//!
+//! | module | does |
+//! |---|---|
+//! | [`compression`], [`archive`] | decompress a tar archive, and find its entries |
+//! | [`files`] | opens a file by its path in a folder or an archive |
+//! | [`layout`] | finds the layouts in all paths, and their blobs |
+//! | [`docker`] | makes the manifests that Docker's archive lacks |
+//! | [`names`] | reads the names of entries, as each tool writes them |
+//! | [`contents`] | lists the manifests and blobs below an entry |
+//! | [`plan`] | decides which images are imported, and under which names |
 
+pub(crate) mod archive;
+pub(crate) mod compression;
+pub(crate) mod contents;
+pub(crate) mod docker;
+pub(crate) mod files;
 pub(crate) mod layout;
+pub(crate) mod names;
 pub(crate) mod plan;
 #[cfg(test)]
 mod tests;
 
 use std::io;
+use std::sync::Arc;
 
-use darner_proto::digest::Digest;
+use bytesize::ByteSize;
 use darner_proto::invalid::Invalid;
 
 const COPY_AGAIN: &str = "copy or export it again";
+const MORE_ROOM: &str = "set TMPDIR to a folder with more room, or unpack it yourself";
 
-/// What is wrong with a layout. The text follows its path.
+#[derive(Debug, thiserror::Error)]
+#[error("{path} {cause}")]
+pub(crate) struct BundleError {
+    /// As the operator has typed it.
+    path: Arc<str>,
+    cause: LayoutError,
+}
+
+/// What is wrong with a folder or an archive. The text follows its path.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LayoutError {
     #[error("cannot be read: {0}")]
     Unreadable(#[from] io::Error),
-    #[error(
-        "cannot be unpacked to {directory}: {cause}; unpack it yourself, and import the folder"
-    )]
+    #[error("cannot be unpacked to {directory}: {cause}; {MORE_ROOM}")]
     NoSpool { directory: String, cause: io::Error },
+    #[error(
+        "unpacks to more than {limit}, which is half of the free space in {directory}; {MORE_ROOM}"
+    )]
+    TooLarge { directory: String, limit: ByteSize },
     #[error("is no tar archive, or a damaged one: {0:?}; {COPY_AGAIN}")]
     Damaged(String),
     #[error("is cut off; {COPY_AGAIN}")]
@@ -29,25 +57,28 @@ pub(crate) enum LayoutError {
     Compressed(&'static str),
     #[error("has the entry {0:?}, which leads out of it; do not trust this archive")]
     Escapes(String),
-    #[error("has {0:?} as a link or a special file, where an ordinary file belongs; {COPY_AGAIN}")]
-    NotAFile(String),
-    #[error("has more than {0} blobs; divide it")]
-    TooManyBlobs(usize),
     #[error(
-        "has Docker's old format, which lacks the digests; convert it: skopeo copy docker-archive:FILE oci:FOLDER:REGISTRY/NAME:TAG"
+        "has {0:?} as a special file or a loop of links, where an ordinary file belongs; {COPY_AGAIN}"
     )]
-    OldDockerFormat,
-    #[error("is no OCI image layout: it has no index.json")]
+    NotAFile(String),
+    #[error("exceeds the limit of {0} {1}; import fewer at a time")]
+    TooMany(usize, &'static str),
+    #[error(
+        "is no OCI image layout and no Docker archive: it has neither index.json nor manifest.json"
+    )]
     NoIndex,
+    #[error(
+        "has Skopeo's form dir:, which names no image; convert it: skopeo copy --all dir:FOLDER oci:NEW:REGISTRY/NAME:TAG"
+    )]
+    SkopeoDirectory,
     #[error("has an invalid {name}: {cause}")]
     Invalid { name: String, cause: Invalid },
-    #[error("lacks {missing}, which {needed_by} needs; {COPY_AGAIN}")]
-    Missing {
-        missing: Box<Digest>,
-        needed_by: String,
-    },
+    #[error(
+        "lacks {missing}, which {needed_by} needs; {COPY_AGAIN}, or import the earlier bundle first"
+    )]
+    Missing { missing: String, needed_by: String },
     #[error("is damaged: the content of {0} does not have that digest and size; {COPY_AGAIN}")]
-    WrongDigest(Box<Digest>),
+    WrongDigest(String),
     #[error(
         "does not say in which repository {0} is; give its name, such as --name registry.example/team/app:1"
     )]
@@ -58,4 +89,38 @@ pub(crate) enum LayoutError {
     SameName(String),
     #[error("has no images")]
     NoImages,
+}
+
+impl LayoutError {
+    pub(crate) fn at(self, path: &Arc<str>) -> BundleError {
+        BundleError {
+            path: path.clone(),
+            cause: self,
+        }
+    }
+
+    fn invalid(name: impl ToString, cause: Invalid) -> Self {
+        Self::Invalid {
+            name: name.to_string(),
+            cause,
+        }
+    }
+
+    /// For the error of a decoder or of the tar reader, which may carry one of these.
+    fn of_stream(error: io::Error) -> Self {
+        match error.downcast::<Self>() {
+            Ok(own) => own,
+            Err(error) if error.raw_os_error().is_some() => Self::Unreadable(error),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Self::Cut,
+            Err(error) if error.to_string().contains(compression::WINDOW_TOO_LARGE) => {
+                Self::Compressed("zstd --long=31")
+            }
+            Err(error) => Self::Damaged(error.to_string().chars().take(60).collect()),
+        }
+    }
+}
+
+/// The beginning of a path or name from a bundle, for a message.
+fn excerpt(text: &str) -> String {
+    text.chars().take(200).collect()
 }

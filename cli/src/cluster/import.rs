@@ -1,18 +1,21 @@
-//! `darner import`: sends the content of a layout to a mirror, then gives it its names, then waits for its copies.
+//! `darner import`: sends the content of a bundle to a mirror, then gives it its names, then waits for its copies.
 
+mod preparation;
 mod upload;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use darner_api::ApiJson;
 use darner_proto::imports::{
-    COPIES_PATH, CountedImports, IMPORTS_PATH, ImportCopies, ImportRow, NodeImports, some_names,
+    COPIES_PATH, CountedImports, IMPORTS_PATH, ImportCopies, ImportRow, NodeImports, TagChange,
+    some_names,
 };
-use reqwest::{Method, StatusCode};
+use reqwest::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -20,11 +23,12 @@ use super::ClusterFlags;
 use super::client::ClientError;
 use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::{MirrorClient, MirrorFlags};
-use crate::import::LayoutError;
-use crate::import::layout::Layout;
-use crate::import::plan::{self, GivenName};
+use crate::import::archive::SpoolRoom;
+use crate::import::layout::Bundle;
+use crate::import::names::GivenName;
 use crate::run::say;
 use crate::transfer::blocking;
+use preparation::ImportPreparation;
 use upload::{ImportUpload, UploadFailure};
 
 /// How long the mirror may take to get the names from the manager.
@@ -34,9 +38,10 @@ const TOO_FEW_COPIES: u8 = 3;
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
-    /// An OCI image layout: a folder, a tar archive, or - for an archive on standard input
-    path: PathBuf,
-    /// The repository for its images, in place of the one that the layout names; with a tag, their tag too
+    /// OCI image layouts or Docker archives: folders, tar archives (also with gzip or zstd), or - for standard input
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<PathBuf>,
+    /// The repository for a single image, or for those of several that have none; with a tag, their tag too
     #[arg(long, value_name = "NAME")]
     name: Option<GivenName>,
     /// Move a tag to its new image even if that lacks a platform of the old one
@@ -53,32 +58,29 @@ impl ImportArgs {
         let register = || ImportRegister::of_mirror(&mirror, flags.login_file.as_deref());
         // A lack of rights shows before the upload.
         register().await?.add(Vec::new(), false).await?;
-        let (path, name, spool) = (
-            self.path.clone(),
-            self.name.clone(),
-            mirror.spool_directory(),
-        );
-        let read = blocking(move || {
-            let layout = Layout::open(&path, &spool)?;
-            Ok((plan::images(&layout, name.as_ref())?, layout))
-        });
-        let (images, layout) = read.await.map_err(|cause| self.fault(cause))?;
+        let (paths, spool) = (self.paths, mirror.spool_directory());
+        let bundle = blocking(move || Bundle::open(&paths, SpoolRoom::in_directory(spool))).await;
+        let preparation = ImportPreparation {
+            mirror: mirror.clone(),
+            bundle: Arc::new(bundle.map_err(UploadFailure::from)?),
+            name: self.name,
+            tags: if self.replace {
+                TagChange::Replace
+            } else {
+                TagChange::KeepPlatforms
+            },
+        };
         let NodeImports { takes_uploads, .. } = mirror.get(IMPORTS_PATH).await?;
         let upload = ImportUpload::new(&mirror, takes_uploads, self.replace);
         let import = async {
+            let (plan, lacking) = preparation.run(&upload).await?;
             upload
-                .send(&layout, &images)
-                .await
-                .map_err(|failure| match failure {
-                    UploadFailure::Layout(cause) => self.fault(cause),
-                    UploadFailure::Mirror(ClientError::Refused { status, detail })
-                        if status != StatusCode::FORBIDDEN =>
-                    {
-                        ClientError::Failed(format!("{detail}. Nothing was imported"))
-                    }
-                    UploadFailure::Mirror(error) => error,
-                })?;
-            let mut imported = register().await?.add(images, self.replace).await?;
+                .send(&preparation.bundle, &plan.images, lacking)
+                .await?;
+            let mut imported = register().await?.add(plan.images, self.replace).await?;
+            for warning in plan.warnings {
+                say(format_args!("warning: {warning}"));
+            }
             wait_for_names(&mirror, &imported.items).await?;
             let needed = wait_for_copies(&mirror, takes_uploads, &mut imported.items).await?;
             Ok::<_, ClientError>((imported, needed))
@@ -113,13 +115,6 @@ impl ImportArgs {
             "warning: too few nodes have room for {rare}, so the loss of a node may lose it; raise [store] capacity, or free disk space"
         ));
         Ok(ExitCode::from(TOO_FEW_COPIES))
-    }
-
-    fn fault(&self, cause: LayoutError) -> ClientError {
-        ClientError::Failed(format!(
-            "{} {cause}. Nothing was imported",
-            self.path.display()
-        ))
     }
 }
 

@@ -1,225 +1,218 @@
-//! The files of an OCI image layout, in a folder or a tar archive. Nothing is unpacked: an archive is indexed, and read in place.
+//! The layouts in all paths of the command. They share their blobs, so one may leave out what another has.
 
-use std::cell::Cell;
 use std::collections::HashMap;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::FileExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use darner_proto::digest::Digest;
-use darner_proto::imports::MAX_CONTENTS;
-use flate2::read::MultiGzDecoder;
-use tar::{Archive, EntryType};
+use darner_proto::imports::MAX_IMAGES;
+use darner_proto::oci::MAX_MANIFEST;
+use serde::{Deserialize, Deserializer};
 
-use super::LayoutError;
+use super::archive::SpoolRoom;
+use super::docker::{self, DockerBlob};
+use super::files::{DOCKER_LIST, FileTree, INDEX, LayoutFile, MAX_LAYOUTS, MAX_LIST, joined};
+use super::names::IndexEntry;
+use super::{BundleError, LayoutError};
 
-const INDEX: &str = "index.json";
-/// What Docker's old format has in place of the index.
-const DOCKER_MANIFEST: &str = "manifest.json";
-/// An archive may have blobs that no image lists.
-const MAX_BLOBS: usize = 2 * MAX_CONTENTS;
-/// The headers of one entry, with long names and attributes. The library keeps them in memory.
-const MAX_HEADER_BYTES: u64 = 1 << 20;
-const GZIP: &[u8] = b"\x1f\x8b";
-const OTHER_COMPRESSIONS: [(&[u8], &str); 3] = [
-    (b"\x28\xb5\x2f\xfd", "zstd"),
-    (b"\xfd7zXZ", "xz"),
-    (b"BZh", "bzip2"),
-];
+/// Beside one of these files, an invalid list is damaged. Elsewhere it may be another program's file of the same name.
+const MARKERS: [&str; 2] = ["oci-layout", "repositories"];
 
+#[derive(Debug, Default)]
+pub(crate) struct Bundle {
+    pub(super) layouts: Vec<Layout>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// An OCI image layout, or Docker's archive with the manifests that Darner has made for it.
 #[derive(Debug)]
-pub(crate) enum Layout {
-    Folder(PathBuf),
-    Archive(HashMap<LayoutName, LayoutFile>),
+pub(super) struct Layout {
+    pub(super) path: Arc<str>,
+    pub(super) entries: Vec<IndexEntry>,
+    files: Arc<FileTree>,
+    folder: String,
+    /// `None` for an OCI layout.
+    docker_blobs: Option<HashMap<Digest, DockerBlob>>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum LayoutName {
-    Index,
-    DockerManifest,
-    Blob(Digest),
+#[derive(Deserialize)]
+struct IndexJson {
+    #[serde(deserialize_with = "null_as_empty")]
+    manifests: Vec<IndexEntry>,
 }
 
-/// A range of an open file.
-#[derive(Debug, Clone)]
-pub(crate) struct LayoutFile {
-    file: Arc<File>,
-    start: u64,
-    pub(crate) size: u64,
+/// Go writes an empty list or map as `null`.
+pub(super) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    json: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(json).map(Option::unwrap_or_default)
 }
 
-/// Fails a read beyond `budget`. Seeking is free.
-struct HeaderReader<'a> {
-    file: &'a File,
-    budget: &'a Cell<u64>,
+impl Bundle {
+    pub(crate) fn open(paths: &[PathBuf], mut room: SpoolRoom) -> Result<Self, BundleError> {
+        let mut bundle = Self::default();
+        for path in paths {
+            let shown = path.to_string_lossy().into();
+            bundle
+                .add(path, &shown, &mut room)
+                .map_err(|cause| cause.at(&shown))?;
+        }
+        Ok(bundle)
+    }
+
+    fn add(
+        &mut self,
+        path: &Path,
+        shown: &Arc<str>,
+        room: &mut SpoolRoom,
+    ) -> Result<(), LayoutError> {
+        let files = Arc::new(FileTree::open(path, room)?);
+        let (before, mut skipped) = (self.layouts.len(), Vec::new());
+        for folder in files.folders_with_lists() {
+            let is_marked = MARKERS.iter().any(|name| files.has(&folder, name));
+            match Layout::read(shown, &files, &folder)? {
+                Ok(layout) => self.push(layout)?,
+                Err(error) if is_marked => return Err(error),
+                Err(error) => skipped.push(error),
+            }
+            // A layout at the top is all that the path means.
+            if folder.is_empty() && self.layouts.len() > before {
+                break;
+            }
+        }
+        match &self.layouts[before..] {
+            [] => Err(skipped.into_iter().next().unwrap_or(LayoutError::NoIndex)),
+            added if added.iter().all(|it| it.entries.is_empty()) => Err(LayoutError::NoImages),
+            _ => {
+                self.warnings.extend(
+                    skipped
+                        .iter()
+                        .map(|it| format!("{shown} {it}. That folder is left out")),
+                );
+                Ok(())
+            }
+        }
+    }
+
+    fn push(&mut self, mut layout: Layout) -> Result<(), LayoutError> {
+        layout.expand_entries(&mut self.warnings)?;
+        self.layouts.push(layout);
+        if self.layouts.len() > MAX_LAYOUTS {
+            return Err(LayoutError::TooMany(MAX_LAYOUTS, "layouts"));
+        }
+        if self
+            .layouts
+            .iter()
+            .map(|it| it.entries.len())
+            .sum::<usize>()
+            > MAX_IMAGES
+        {
+            return Err(LayoutError::TooMany(MAX_IMAGES, "images"));
+        }
+        Ok(())
+    }
+
+    /// A blob's file, and the path that has it.
+    pub(crate) fn blob(
+        &self,
+        digest: &Digest,
+    ) -> Result<Option<(LayoutFile, &Arc<str>)>, BundleError> {
+        let in_oci_layout = blob_path(digest);
+        for Layout {
+            path,
+            files,
+            folder,
+            docker_blobs,
+            ..
+        } in &self.layouts
+        {
+            let name = match docker_blobs.as_ref().map(|blobs| blobs.get(digest)) {
+                None => &in_oci_layout,
+                Some(Some(DockerBlob::File(name))) => name,
+                Some(Some(DockerBlob::Manifest(file))) => return Ok(Some((file.clone(), path))),
+                Some(None) => continue,
+            };
+            if let Some(file) = files.file(folder, name).map_err(|cause| cause.at(path))? {
+                return Ok(Some((file, path)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn blob_path(digest: &Digest) -> String {
+    format!("blobs/{}/{}", digest.algorithm(), digest.hex())
 }
 
 impl Layout {
-    /// `-` is standard input. That and a compressed archive are first copied to a file in `spool`. Blocks, as all methods do.
-    pub(crate) fn open(path: &Path, spool: &Path) -> Result<Self, LayoutError> {
-        if path.is_dir() {
-            return Ok(Self::Folder(path.canonicalize()?));
-        }
-        let mut file = if path.as_os_str() == "-" {
-            File::from(io::stdin().as_fd().try_clone_to_owned()?)
-        } else {
-            File::open(path)?
+    /// The inner error says why the folder has no list of images. The index comes first, since it has the registry's digests.
+    fn read(
+        path: &Arc<str>,
+        files: &Arc<FileTree>,
+        folder: &str,
+    ) -> Result<Result<Self, LayoutError>, LayoutError> {
+        let layout = |entries, docker_blobs| Self {
+            path: path.clone(),
+            entries,
+            files: files.clone(),
+            folder: folder.to_owned(),
+            docker_blobs,
         };
-        let mut start = Vec::new();
-        (&mut file).take(8).read_to_end(&mut start)?;
-        if let Some((_, program)) = OTHER_COMPRESSIONS
-            .iter()
-            .find(|(mark, _)| start.starts_with(mark))
-        {
-            return Err(LayoutError::Compressed(program));
+        if let Some(index) = files.file(folder, INDEX)? {
+            match index.json::<IndexJson>(&joined(folder, INDEX)?, MAX_LIST) {
+                Ok(index) if index.manifests.is_empty() && files.has(folder, DOCKER_LIST) => {}
+                index => return Ok(index.map(|it| layout(it.manifests, None))),
+            }
         }
-        if start.starts_with(GZIP) {
-            file = spooled(MultiGzDecoder::new(start.chain(file)), spool)?;
-        } else if !file.metadata()?.is_file() {
-            file = spooled(start.chain(file), spool)?;
+        let Some(list) = files.file(folder, DOCKER_LIST)? else {
+            return Ok(Err(LayoutError::NoIndex));
+        };
+        match list.json(&joined(folder, DOCKER_LIST)?, MAX_LIST) {
+            Ok(images) => docker::convert(files, folder, images)
+                .map(|(entries, blobs)| Ok(layout(entries, Some(blobs)))),
+            Err(_) if files.has(folder, "version") => Ok(Err(LayoutError::SkopeoDirectory)),
+            Err(error) => Ok(Err(error)),
         }
-        Self::of_archive(file)
     }
 
-    pub(super) fn of_archive(mut file: File) -> Result<Self, LayoutError> {
-        file.rewind()?;
-        let (length, file) = (file.metadata()?.len(), Arc::new(file));
-        let (budget, mut files) = (Cell::new(MAX_HEADER_BYTES), HashMap::new());
-        let mut archive = Archive::new(HeaderReader {
-            file: &file,
-            budget: &budget,
-        });
-        let damaged =
-            |error: io::Error| LayoutError::Damaged(error.to_string().chars().take(60).collect());
-        for entry in archive.entries_with_seek().map_err(damaged)? {
-            budget.set(MAX_HEADER_BYTES);
-            let entry = entry.map_err(damaged)?;
-            let (start, size) = (entry.raw_file_position(), entry.size());
-            if start.saturating_add(size) > length {
-                return Err(LayoutError::Cut);
-            }
-            let path = entry.path().map_err(damaged)?;
-            let Some(name) = LayoutName::of(&path)? else {
+    /// Replaces each entry that has an [`IndexEntry::import_index`]. A tool that copies the entry leaves that index behind.
+    fn expand_entries(&mut self, warnings: &mut Vec<String>) -> Result<(), LayoutError> {
+        let mut bytes = 0;
+        for entry in std::mem::take(&mut self.entries) {
+            let Some(index) = entry.import_index() else {
+                self.entries.push(entry);
                 continue;
             };
-            if !matches!(
-                entry.header().entry_type(),
-                EntryType::Regular | EntryType::Continuous
-            ) {
-                return Err(LayoutError::NotAFile(name.path()));
+            let name = blob_path(&index);
+            let Some(file) = self.files.file(&self.folder, &name)? else {
+                warnings.push(format!(
+                    "{} lacks {name}, so {} is imported without its index and signatures",
+                    self.path, entry.digest
+                ));
+                self.entries.push(entry);
+                continue;
+            };
+            if !index.matches(&file.read_at(0, MAX_MANIFEST)?) {
+                return Err(LayoutError::WrongDigest(index.to_string()));
             }
-            let file = file.clone();
-            files.insert(name, LayoutFile { file, start, size });
-            if files.len() > MAX_BLOBS {
-                return Err(LayoutError::TooManyBlobs(MAX_BLOBS));
+            bytes += file.size;
+            if bytes > MAX_LIST as u64 {
+                return Err(LayoutError::TooMany(
+                    MAX_LIST >> 20,
+                    "MiB for lists of images",
+                ));
             }
+            self.entries
+                .extend(file.json::<IndexJson>(&name, MAX_MANIFEST)?.manifests);
         }
-        // A whole archive ends with a block of zeros.
-        let mut end = [1; 512];
-        let has_end = length >= 512 && file.read_exact_at(&mut end, length - 512).is_ok();
-        if !has_end || end != [0; 512] {
-            return Err(LayoutError::Cut);
-        }
-        Ok(Self::Archive(files))
+        Ok(())
     }
 
-    /// `None` if the layout has no such file.
-    pub(crate) fn file(&self, name: LayoutName) -> Result<Option<LayoutFile>, LayoutError> {
-        let root = match self {
-            Self::Archive(files) => return Ok(files.get(&name).cloned()),
-            Self::Folder(root) => root,
-        };
-        let path = match root.join(name.path()).canonicalize() {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            path => path?,
-        };
-        if !path.starts_with(root) {
-            return Err(LayoutError::Escapes(name.path()));
-        }
-        // Opening a pipe would never end.
-        if !fs::metadata(&path)?.is_file() {
-            return Err(LayoutError::NotAFile(name.path()));
-        }
-        let file = File::open(path)?;
-        Ok(Some(LayoutFile {
-            size: file.metadata()?.len(),
-            file: Arc::new(file),
-            start: 0,
-        }))
-    }
-}
-
-fn spooled(mut input: impl Read, directory: &Path) -> Result<File, LayoutError> {
-    let no_spool = |cause| LayoutError::NoSpool {
-        directory: directory.display().to_string(),
-        cause,
-    };
-    let mut copy = tempfile::tempfile_in(directory).map_err(no_spool)?;
-    io::copy(&mut input, &mut copy).map_err(|error| match error.kind() {
-        ErrorKind::UnexpectedEof => LayoutError::Cut,
-        ErrorKind::InvalidInput | ErrorKind::InvalidData => LayoutError::Damaged(error.to_string()),
-        _ => no_spool(error),
-    })?;
-    Ok(copy)
-}
-
-impl LayoutName {
-    /// `None` for the other entries of an archive.
-    fn of(path: &Path) -> Result<Option<Self>, LayoutError> {
-        let mut parts = Vec::new();
-        for component in path.components() {
-            match component {
-                Component::CurDir => {}
-                Component::Normal(part) => parts.push(part.to_str().unwrap_or_default()),
-                _ => {
-                    return Err(LayoutError::Escapes(
-                        path.to_string_lossy().chars().take(200).collect(),
-                    ));
-                }
-            }
-        }
-        Ok(match parts[..] {
-            [INDEX] => Some(Self::Index),
-            [DOCKER_MANIFEST] => Some(Self::DockerManifest),
-            ["blobs", algorithm, hex] => Digest::from_hex(algorithm, hex).ok().map(Self::Blob),
-            _ => None,
-        })
+    pub(super) fn has_made_manifests(&self) -> bool {
+        self.docker_blobs.is_some()
     }
 
-    fn path(self) -> String {
-        match self {
-            Self::Index => INDEX.to_owned(),
-            Self::DockerManifest => DOCKER_MANIFEST.to_owned(),
-            Self::Blob(digest) => format!("blobs/{}/{}", digest.algorithm(), digest.hex()),
-        }
-    }
-}
-
-impl LayoutFile {
-    /// Up to `limit` bytes from `offset` on.
-    pub(crate) fn read(&self, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
-        let left = usize::try_from(self.size.saturating_sub(offset));
-        let mut bytes = vec![0; left.map_or(limit, |left| left.min(limit))];
-        self.file.read_exact_at(&mut bytes, self.start + offset)?;
-        Ok(bytes)
-    }
-}
-
-impl Read for HeaderReader<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read(buffer)?;
-        let left = self.budget.get().checked_sub(read as u64);
-        self.budget
-            .set(left.ok_or_else(|| io::Error::other("a header is longer than 1 MiB"))?);
-        Ok(read)
-    }
-}
-
-impl Seek for HeaderReader<'_> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.file.seek(to)
+    pub(super) fn is_of_zarf(&self) -> bool {
+        self.files.has(&self.folder, "../zarf.yaml")
     }
 }

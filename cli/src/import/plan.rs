@@ -1,283 +1,311 @@
-//! Finds the images of a layout, with their names, platforms and referrers, and checks that each is whole.
+//! Decides which entries of a bundle become images, and under which names.
+//!
+//! Many entries only belong to another one: its platforms, its referrers, its signatures, or the index that it is from. They
+//! need no name. Any other entry without a name is reported, and fails the import only if no entry has one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use darner_proto::digest::Digest;
 use darner_proto::imports::{
-    ImportLists, ImportedContent, ImportedImage, MAX_IMAGE_CONTENTS, MAX_IMAGES, TagChange,
-    platform_of_config,
+    ImportLists, ImportedContent, ImportedImage, MAX_CONTENTS, TagChange, some_names,
 };
-use darner_proto::invalid::Invalid;
 use darner_proto::name::{Repository, Tag};
-use darner_proto::oci::{ImageName, MAX_MANIFEST, Manifest, ManifestShape};
-use serde::Deserialize;
 
-use super::LayoutError;
-use super::layout::{Layout, LayoutName};
+use super::contents::{ContentSources, ContentTree};
+use super::layout::Layout;
+use super::names::{self, EntryName, GivenName};
+use super::{BundleError, LayoutError};
 
-/// Has the whole name, in the layouts of Docker and containerd.
-const FULL_NAME: &str = "io.containerd.image.name";
-/// Has a tag or the whole name.
-const REF_NAME: &str = "org.opencontainers.image.ref.name";
-/// `cosign save` names its entries only by their kind. In a registry they have tags with these endings.
-const COSIGN_KINDS: [(&str, &str); 2] = [
-    ("dev.cosignproject.cosign/sigs", "sig"),
-    ("dev.cosignproject.cosign/atts", "att"),
-];
-
-/// The value of `--name`: a repository, and a tag if one was written.
-#[derive(Debug, Clone)]
-pub(crate) struct GivenName(Repository, Option<Tag>);
-
-#[derive(Deserialize)]
-struct IndexJson {
-    manifests: Option<Vec<IndexEntryJson>>,
+#[derive(Debug, Default)]
+pub(crate) struct ImportPlan {
+    pub(crate) images: Vec<ImportedImage>,
+    pub(crate) warnings: Vec<String>,
 }
 
-#[derive(Deserialize)]
-struct IndexEntryJson {
+struct PlannedEntry<'a> {
+    layout: &'a Layout,
     digest: Digest,
-    #[serde(default)]
-    annotations: BTreeMap<String, String>,
+    name: EntryName,
+    is_renamed: bool,
 }
 
-#[derive(Deserialize)]
-struct SubjectJson {
-    subject: Option<DigestJson>,
+struct ImportPlanner<'a> {
+    sources: &'a ContentSources<'a>,
+    tags: TagChange,
+    /// By the digests of the entries.
+    trees: BTreeMap<Digest, ContentTree>,
+    /// The entries that refer to each manifest.
+    referrers: BTreeMap<Digest, Vec<Digest>>,
+    /// By name, each with whether `--name` has given it.
+    images: BTreeMap<String, (ImportedImage, bool)>,
+    /// The repositories in which `images` have each manifest.
+    repositories: BTreeMap<Digest, BTreeSet<Repository>>,
+    /// The contents of `trees` and `images`.
+    contents: usize,
+    warnings: Vec<String>,
 }
 
-#[derive(Deserialize)]
-struct DigestJson {
-    digest: Digest,
-}
-
-/// The manifests and blobs below one entry of the index.
-type ContentTree = BTreeMap<Digest, ImportedContent>;
-
-impl std::str::FromStr for GivenName {
-    type Err = Invalid;
-
-    fn from_str(text: &str) -> Result<Self, Invalid> {
-        let name: ImageName = text.parse()?;
-        let last = text.split('@').next().and_then(|it| it.rsplit('/').next());
-        let tag = last.and_then(|it| it.split_once(':')?.1.parse().ok());
-        Ok(Self(name.repository, tag))
-    }
-}
-
-/// `given` replaces the repository of every image, and the tag too if it has one. Blocks.
-pub(crate) fn images(
-    layout: &Layout,
+pub(crate) fn plan(
+    sources: &ContentSources<'_>,
     given: Option<&GivenName>,
-) -> Result<Vec<ImportedImage>, LayoutError> {
-    let entries = index(layout)?;
-    let mut trees = BTreeMap::new();
-    for IndexEntryJson { digest, .. } in &entries {
-        if !trees.contains_key(digest) {
-            trees.insert(*digest, tree(layout, digest)?);
-        }
-    }
-    // Some programs also list the platforms and referrers of an image, without names.
-    let below = |(root, tree): (&Digest, &ContentTree)| {
-        Vec::from_iter(tree.keys().copied().filter(|it| it != root))
+    tags: TagChange,
+) -> Result<ImportPlan, BundleError> {
+    let mut planner = ImportPlanner {
+        sources,
+        tags,
+        trees: BTreeMap::new(),
+        referrers: BTreeMap::new(),
+        images: BTreeMap::new(),
+        repositories: BTreeMap::new(),
+        contents: 0,
+        warnings: sources.bundle.warnings.clone(),
     };
-    let listed: BTreeSet<_> = trees.iter().flat_map(below).collect();
-    let mut referrers: BTreeMap<Digest, Vec<&ContentTree>> = BTreeMap::new();
-    for (root, tree) in &trees {
-        if let Some(subject) = tree[root].subject {
-            referrers.entry(subject).or_default().push(tree);
+    let mut entries = planner.read_entries(given.is_some())?;
+    if let Some(given) = given {
+        planner.rename(&mut entries, given);
+    }
+    // The last entry gets the tag. A pinned name may be of an image that the tag has meant long ago.
+    entries.sort_by_key(|it| it.name.pinned.is_none());
+    for entry in &entries {
+        if let Some(repository) = &entry.name.repository
+            && (entry.name.tag.is_some() || entry.name.pinned.is_some() || entry.is_renamed)
+        {
+            planner.add(entry, repository.clone(), entry.name.tag.clone())?;
         }
     }
-    let mut images: BTreeMap<String, ImportedImage> = BTreeMap::new();
+    // Signatures come last, since their subjects may be among the others.
+    entries.sort_by_key(|it| (it.name.subject().is_some(), it.name.pulled_from.is_none()));
     for entry in &entries {
-        let (digest, tree) = (entry.digest, &trees[&entry.digest]);
-        let is_part = |digest: &Digest| listed.contains(digest) || trees.contains_key(digest);
-        let belongs_to_another =
-            listed.contains(&digest) || tree[&digest].subject.is_some_and(|it| is_part(&it));
-        if belongs_to_another && entry.written_name().is_none() {
-            continue;
+        planner.add_by_relation(entry)?;
+    }
+    planner.finish(&entries)
+}
+
+impl<'a> ImportPlanner<'a> {
+    /// An entry that is not whole fails the import if it has a name. Otherwise it gets no tree.
+    fn read_entries(&mut self, has_given_name: bool) -> Result<Vec<PlannedEntry<'a>>, BundleError> {
+        let mut entries = Vec::new();
+        for layout in &self.sources.bundle.layouts {
+            let path = &layout.path;
+            for (entry, name) in layout
+                .entries
+                .iter()
+                .zip(names::of_entries(&layout.entries, layout.is_of_zarf()))
+            {
+                let digest = entry.digest;
+                if let Some(missing) = self.read_tree(digest, path)?
+                    && (name.repository.is_some() || name.tag.is_some() || has_given_name)
+                {
+                    return Err(LayoutError::Missing {
+                        missing: missing.to_string(),
+                        needed_by: name.label,
+                    }
+                    .at(path));
+                }
+                entries.push(PlannedEntry {
+                    layout,
+                    digest,
+                    name,
+                    is_renamed: false,
+                });
+            }
         }
-        let GivenName(repository, tag) = entry.name(given, &entries[0].digest)?;
+        Ok(entries)
+    }
+
+    /// Returns the digest that is missing for it.
+    fn read_tree(&mut self, root: Digest, path: &Arc<str>) -> Result<Option<Digest>, BundleError> {
+        if self.trees.contains_key(&root) {
+            return Ok(None);
+        }
+        let tree = match self.sources.tree(&root, path)? {
+            Ok(tree) => tree,
+            Err(missing) => return Ok(Some(missing)),
+        };
+        self.count(tree.len(), path)?;
+        if let Some(subject) = tree[&root].subject {
+            self.referrers.entry(subject).or_default().push(root);
+        }
+        self.trees.insert(root, tree);
+        Ok(None)
+    }
+
+    /// Bounds the memory. A content may be in the tree of its platform, in that of its index, and in an image.
+    fn count(&mut self, contents: usize, path: &Arc<str>) -> Result<(), BundleError> {
+        self.contents += contents;
+        if self.contents > 3 * MAX_CONTENTS {
+            return Err(LayoutError::TooMany(MAX_CONTENTS, "manifests and blobs").at(path));
+        }
+        Ok(())
+    }
+
+    /// Gives the name to the only image. Of several images, it gives it to those without a repository.
+    fn rename(&mut self, entries: &mut [PlannedEntry<'_>], GivenName(repository, tag): &GivenName) {
+        let below = self
+            .trees
+            .iter()
+            .flat_map(|(root, tree)| tree.keys().filter(move |it| *it != root));
+        let below: BTreeSet<_> = below.collect();
+        let is_attached = |entry: &PlannedEntry<'_>| {
+            let refers_to = self
+                .trees
+                .get(&entry.digest)
+                .and_then(|tree| tree[&entry.digest].subject);
+            entry.name.subject().is_some()
+                || refers_to.is_some_and(|it| below.contains(&it) || self.trees.contains_key(&it))
+        };
+        let is_image =
+            |entry: &PlannedEntry<'_>| !is_attached(entry) && !below.contains(&entry.digest);
+        let is_alone =
+            BTreeSet::from_iter(entries.iter().filter(|it| is_image(it)).map(|it| it.digest)).len()
+                <= 1;
+        for entry in entries.iter_mut() {
+            let is_named = entry.name.tag.is_some() || entry.name.pinned.is_some();
+            // Among several images, a signature follows its subject.
+            let is_open =
+                is_alone || (entry.name.repository.is_none() && entry.name.subject().is_none());
+            if is_open && (is_named || is_image(entry)) {
+                entry.is_renamed = true;
+                entry.name.repository = Some(repository.clone());
+                if tag.is_some() && is_image(entry) {
+                    entry.name.tag.clone_from(tag);
+                }
+            }
+        }
+        if !entries.iter().any(|it| it.is_renamed) {
+            self.warnings.push(
+                "--name is not used: there are several images, and each has a name of its own"
+                    .to_owned(),
+            );
+        }
+    }
+
+    /// Puts a signature where its subject is, and an index where its platforms are.
+    fn add_by_relation(&mut self, entry: &PlannedEntry<'_>) -> Result<(), BundleError> {
+        let (name, Some(tree)) = (&entry.name, self.trees.get(&entry.digest)) else {
+            return Ok(());
+        };
+        let of = |digest: &Digest| self.repositories.get(digest).cloned().unwrap_or_default();
+        let repositories = match (
+            name.subject(),
+            name.repository.as_ref().or(name.pulled_from.as_ref()),
+        ) {
+            (Some(subject), None) => of(&subject),
+            _ if name.tag.is_some() || self.repositories.contains_key(&entry.digest) => {
+                return Ok(());
+            }
+            (_, Some(own)) => BTreeSet::from([own.clone()]),
+            (None, None) => tree.keys().flat_map(of).collect(),
+        };
+        repositories
+            .into_iter()
+            .try_for_each(|it| self.add(entry, it, name.tag.clone()))
+    }
+
+    fn add(
+        &mut self,
+        entry: &PlannedEntry<'_>,
+        repository: Repository,
+        tag: Option<Tag>,
+    ) -> Result<(), BundleError> {
+        let (path, digest) = (&entry.layout.path, entry.digest);
+        let contents = self.with_referrers(&digest);
+        self.count(contents.len(), path)?;
+        for manifest in contents.iter().filter(|it| it.is_manifest()) {
+            self.repositories
+                .entry(manifest.digest)
+                .or_default()
+                .insert(repository.clone());
+        }
         let image = ImportedImage {
             repository,
             tag,
             digest,
             changed_ms: 0,
             removed_ms: None,
-            contents: with_referrers(tree, &referrers),
+            contents,
         };
         let name = image.to_string();
-        if images
-            .insert(name.clone(), image)
-            .is_some_and(|other| other.digest != digest)
+        if let Some((mut earlier, was_renamed)) =
+            self.images.remove(&name).filter(|it| it.0.digest != digest)
         {
-            return Err(LayoutError::SameName(name));
-        }
-    }
-    let images = Vec::from_iter(images.into_values());
-    // The limits are known before any byte is sent.
-    ImportLists::default()
-        .add(images.clone(), TagChange::Replace, 0)
-        .map_err(invalid("image"))?;
-    if images.is_empty() {
-        return Err(LayoutError::NoImages);
-    }
-    Ok(images)
-}
-
-fn index(layout: &Layout) -> Result<Vec<IndexEntryJson>, LayoutError> {
-    let Some(file) = layout.file(LayoutName::Index)? else {
-        return Err(match layout.file(LayoutName::DockerManifest)? {
-            Some(_) => LayoutError::OldDockerFormat,
-            None => LayoutError::NoIndex,
-        });
-    };
-    let wrong = |why: String| invalid("index.json")(Invalid::new("index", why));
-    let parsed = serde_json::from_slice::<IndexJson>(&file.read(0, 2 * MAX_MANIFEST)?);
-    let entries = parsed.map_err(|error| {
-        wrong(format!(
-            "it is no index at line {}, column {}",
-            error.line(),
-            error.column()
-        ))
-    })?;
-    match entries.manifests.unwrap_or_default() {
-        entries if entries.len() > MAX_IMAGES => {
-            Err(wrong(format!("it has more than {MAX_IMAGES} entries")))
-        }
-        entries => Ok(entries),
-    }
-}
-
-fn invalid(name: impl ToString) -> impl FnOnce(Invalid) -> LayoutError {
-    move |cause| LayoutError::Invalid {
-        name: name.to_string(),
-        cause,
-    }
-}
-
-impl IndexEntryJson {
-    fn written_name(&self) -> Option<&str> {
-        let name = self.annotations.get(FULL_NAME);
-        name.or(self.annotations.get(REF_NAME)).map(String::as_str)
-    }
-
-    fn name(&self, given: Option<&GivenName>, first: &Digest) -> Result<GivenName, LayoutError> {
-        let written = self.written_name();
-        let own = written
-            .filter(|it| it.contains(['/', ':']))
-            .map(str::parse::<GivenName>);
-        let own = own.transpose().map_err(invalid("name of an image"))?;
-        let own_tag = own
-            .as_ref()
-            .map_or_else(|| written?.parse().ok(), |it| it.1.clone());
-        let kind = COSIGN_KINDS
-            .iter()
-            .find(|(kind, _)| self.annotations.get("kind").is_some_and(|it| it == kind));
-        let cosign_tag =
-            kind.and_then(|(_, end)| format!("sha256-{}.{end}", first.hex()).parse().ok());
-        let signature_tag = cosign_tag.or(own_tag
-            .clone()
-            .filter(|it: &Tag| it.as_str().starts_with("sha256-")));
-        let unnamed = || {
-            LayoutError::Unnamed(
-                written.map_or(self.digest.to_string(), |it| format!("the image {it:?}")),
-            )
-        };
-        let GivenName(repository, tag) = given.cloned().or(own).ok_or_else(unnamed)?;
-        Ok(GivenName(repository, signature_tag.or(tag).or(own_tag)))
-    }
-}
-
-/// An index may list platforms that the layout lacks, as the export of a node's images does. It must have one.
-fn tree(layout: &Layout, root: &Digest) -> Result<ContentTree, LayoutError> {
-    let missing = |missing: &Digest, needed_by: &Digest| LayoutError::Missing {
-        missing: Box::new(*missing),
-        needed_by: needed_by.to_string(),
-    };
-    let (mut tree, mut pending, mut seen) = (ContentTree::new(), vec![*root], BTreeSet::new());
-    let (mut has_image, mut absent) = (false, None);
-    while let Some(digest) = pending.pop() {
-        // Too many are refused later, with the image's name.
-        if !seen.insert(digest) || tree.len() > MAX_IMAGE_CONTENTS {
-            continue;
-        }
-        let Some((mut content, manifest)) = read_manifest(layout, &digest)? else {
-            absent = Some(missing(&digest, root));
-            continue;
-        };
-        if let Some(config) = manifest.config() {
-            let Some(file) = layout.file(LayoutName::Blob(config.digest))? else {
-                absent = Some(missing(&config.digest, &digest));
-                continue;
-            };
-            content.platform = platform_of_config(&file.read(0, MAX_MANIFEST)?);
-        }
-        for blob in manifest.blobs() {
-            let file = layout.file(LayoutName::Blob(blob.digest))?;
-            if file.ok_or_else(|| missing(&blob.digest, &digest))?.size != blob.size {
-                return Err(LayoutError::WrongDigest(Box::new(blob.digest)));
+            if was_renamed || entry.is_renamed {
+                return Err(LayoutError::SameName(name).at(path));
             }
-            tree.entry(blob.digest).or_insert(ImportedContent {
-                digest: blob.digest,
-                size: blob.size,
-                media_type: None,
-                subject: None,
-                platform: None,
-            });
+            if self.tags == TagChange::KeepPlatforms {
+                earlier
+                    .check_successor(&image)
+                    .map_err(|cause| LayoutError::invalid("image", cause).at(path))?;
+            }
+            earlier.tag = None;
+            self.warnings.push(format!("two images are named {name}. The tag means {digest}, and the other is imported as {earlier}"));
+            self.images.insert(earlier.to_string(), (earlier, false));
         }
-        has_image |= manifest.manifests().next().is_none();
-        pending.extend(manifest.manifests().map(|entry| entry.digest));
-        tree.insert(digest, content);
+        self.images.insert(name, (image, entry.is_renamed));
+        Ok(())
     }
-    match absent {
-        Some(error) if !has_image => Err(error),
-        _ => Ok(tree),
-    }
-}
 
-fn read_manifest(
-    layout: &Layout,
-    digest: &Digest,
-) -> Result<Option<(ImportedContent, Manifest)>, LayoutError> {
-    let Some(file) = layout.file(LayoutName::Blob(*digest))? else {
-        return Ok(None);
-    };
-    let bytes = file.read(0, MAX_MANIFEST + 1)?;
-    if bytes.len() <= MAX_MANIFEST && !digest.matches(&bytes) {
-        return Err(LayoutError::WrongDigest(Box::new(*digest)));
-    }
-    let name = format!("manifest {digest}");
-    let mut manifest = Manifest::parse(&bytes).map_err(invalid(&name))?;
-    if let Some(left_out) = manifest.left_out.take() {
-        return Err(invalid(name)(left_out));
-    }
-    let shape = ManifestShape::of(&bytes);
-    let media_type = shape.as_ref().and_then(ManifestShape::media_type);
-    let untyped = || invalid(name)(Invalid::new("media type", "is missing"));
-    let subject = serde_json::from_slice::<SubjectJson>(&bytes).ok();
-    let content = ImportedContent {
-        digest: *digest,
-        size: file.size,
-        media_type: Some(media_type.ok_or_else(untyped)?.to_owned()),
-        subject: subject.and_then(|it| Some(it.subject?.digest)),
-        platform: None,
-    };
-    Ok(Some((content, manifest)))
-}
-
-/// A referrer may have referrers of its own, such as the signature of a bill of materials.
-fn with_referrers(
-    tree: &ContentTree,
-    referrers: &BTreeMap<Digest, Vec<&ContentTree>>,
-) -> Vec<ImportedContent> {
-    let (mut all, mut pending) = (BTreeMap::new(), vec![tree]);
-    while let Some(tree) = pending.pop() {
-        for (digest, content) in tree {
-            if all.insert(digest, content).is_none() {
-                pending.extend(referrers.get(digest).into_iter().flatten());
+    /// A referrer may have referrers of its own, such as the signature of a bill of materials.
+    fn with_referrers(&self, root: &Digest) -> Vec<ImportedContent> {
+        let (mut all, mut pending) = (BTreeMap::new(), vec![root]);
+        while let Some(root) = pending.pop() {
+            for (digest, content) in self.trees.get(root).into_iter().flatten() {
+                if all.insert(digest, content).is_none() {
+                    pending.extend(self.referrers.get(digest).into_iter().flatten());
+                }
             }
         }
+        all.into_values().cloned().collect()
     }
-    all.into_values().cloned().collect()
+
+    fn finish(mut self, entries: &[PlannedEntry<'_>]) -> Result<ImportPlan, BundleError> {
+        let images = Vec::from_iter(self.images.into_values().map(|it| it.0));
+        for PlannedEntry {
+            layout,
+            digest,
+            name,
+            ..
+        } in entries
+        {
+            if name
+                .pinned
+                .is_some_and(|it| !self.repositories.contains_key(&it))
+            {
+                self.warnings.push(format!(
+                    "{} has {} only as {digest}, so a pull by the pinned digest will fail",
+                    layout.path, name.label
+                ));
+            }
+            let has_lost_tag =
+                name.repository.is_none() && name.tag.is_some() && name.subject().is_none();
+            if has_lost_tag || !self.repositories.contains_key(digest) {
+                let unnamed = LayoutError::Unnamed(name.label.clone()).at(&layout.path);
+                if images.is_empty() {
+                    return Err(unnamed);
+                }
+                self.warnings
+                    .push(format!("{unnamed}. That entry is left out"));
+            }
+        }
+        let made = BTreeSet::from_iter(
+            entries
+                .iter()
+                .filter(|it| it.layout.has_made_manifests())
+                .map(|it| it.digest),
+        );
+        let made = some_names(images.iter().filter(|it| made.contains(&it.digest)));
+        if !made.is_empty() {
+            self.warnings.push(format!("Docker's archive has no manifest for {made}, so Darner has made one. Pinned digests and signatures do not match it: its digest is not the registry's"));
+        }
+        // The limits are known before any byte is sent.
+        if let Err(cause) = ImportLists::default().add(images.clone(), TagChange::Replace, 0) {
+            let paths = BTreeSet::from_iter(entries.iter().map(|it| &it.layout.path));
+            return Err(LayoutError::invalid("image", cause).at(&some_names(paths).into()));
+        }
+        Ok(ImportPlan {
+            images,
+            warnings: self.warnings,
+        })
+    }
 }

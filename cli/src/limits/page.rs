@@ -9,6 +9,8 @@ use darner_proto::id::Role;
 use darner_proto::{geometry, imports, oci, preheat, pulls};
 use darner_service::config;
 
+use crate::import;
+
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/limits.md");
 const HEAD: &str = "# Fixed limits
 
@@ -57,6 +59,11 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("imported images", count(imports::MAX_IMAGES), "`darner import` refuses further ones"),
         ("manifests and blobs of an imported image", count(imports::MAX_IMAGE_CONTENTS), "the same"),
         ("manifests and blobs of all imported images", count(imports::MAX_CONTENTS), "the same"),
+        ("layouts in one import", count(import::files::MAX_LAYOUTS), "`darner import` refuses it; see [the other limits of archives](import.md#limits)"),
+        ("files in an imported archive", count(import::archive::MAX_ENTRIES), "the same"),
+        ("size of its `index.json` or `manifest.json`", size(import::files::MAX_LIST), "the same"),
+        ("window of its zstd compression", size(import::compression::MAX_ZSTD_WINDOW), "the same"),
+        ("compression ratio of a layer in Docker's archive", count(import::docker::MAX_LAYER_RATIO), "the same, unless the layer's file is named by its digest"),
         ("tags that `darner rollout` checks at a time", count(manager::jobs::tag_checks::MAX_TAG_CHECKS), "the answer is never `done`"),
         ("absent nodes", count(manager::membership::MAX_MIRRORS), "the manager forgets those that went first"),
         ("records of pulls in the manager", size(manager::pulls::MAX_RECORD_BYTES), "the oldest are removed, as after 30 days; checks and refusals never displace served pulls"),

@@ -1,4 +1,4 @@
-//! Sends the content of a layout to a mirror, which finds nodes with room for it.
+//! Sends the content of a bundle to a mirror, which finds nodes with room for it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,8 +16,9 @@ use serde_json::json;
 
 use crate::cluster::client::ClientError;
 use crate::cluster::mirror_client::MirrorClient;
-use crate::import::LayoutError;
-use crate::import::layout::{Layout, LayoutFile, LayoutName};
+use crate::import::files::LayoutFile;
+use crate::import::layout::Bundle;
+use crate::import::{BundleError, LayoutError};
 use crate::transfer::progress::Progress;
 use crate::transfer::{TransferEvent, blocking};
 
@@ -37,9 +38,28 @@ pub(super) struct ImportUpload<'a> {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UploadFailure {
     #[error(transparent)]
-    Layout(#[from] LayoutError),
+    Bundle(#[from] BundleError),
+    #[error(
+        "the bundle lacks {0}, which the cluster does not hold either; import the earlier bundle first, or bring a whole one"
+    )]
+    Missing(String),
     #[error(transparent)]
     Mirror(#[from] ClientError),
+}
+
+impl From<UploadFailure> for ClientError {
+    fn from(failure: UploadFailure) -> Self {
+        let why = match failure {
+            UploadFailure::Mirror(Self::Refused { status, detail })
+                if status != StatusCode::FORBIDDEN =>
+            {
+                detail
+            }
+            UploadFailure::Mirror(error) => return error,
+            failure => failure.to_string(),
+        };
+        Self::Failed(format!("{why}. Nothing was imported"))
+    }
 }
 
 impl<'a> ImportUpload<'a> {
@@ -71,15 +91,15 @@ impl<'a> ImportUpload<'a> {
     /// Skips what the cluster holds, so a repeated import goes on where it was interrupted.
     pub(super) async fn send(
         &self,
-        layout: &Layout,
+        bundle: &Bundle,
         images: &[ImportedImage],
+        mut lacking: Vec<(Digest, u64)>,
     ) -> Result<(), UploadFailure> {
         let mut failure = ClientError::Failed(
             "the mirror has evicted parts again: its store is too small for these images. Raise [store] capacity, or import fewer at a time".to_owned(),
         );
-        let mut lacking = self.lacking(images).await?;
         for _ in 0..ATTEMPTS {
-            match self.send_blobs(layout, lacking).await {
+            match self.send_blobs(bundle, lacking).await {
                 Err(UploadFailure::Mirror(error)) => failure = error,
                 sent => sent?,
             }
@@ -100,7 +120,10 @@ impl<'a> ImportUpload<'a> {
     }
 
     /// Digests with their sizes, in the order in which to send them.
-    async fn lacking(&self, images: &[ImportedImage]) -> Result<Vec<(Digest, u64)>, ClientError> {
+    pub(super) async fn lacking(
+        &self,
+        images: &[ImportedImage],
+    ) -> Result<Vec<(Digest, u64)>, ClientError> {
         let contents = images.iter().flat_map(|image| &image.contents);
         let sizes: BTreeMap<_, _> = contents.map(|it| (it.digest, it.size)).collect();
         if let Some(request) = self.request(Method::POST) {
@@ -133,7 +156,7 @@ impl<'a> ImportUpload<'a> {
 
     async fn send_blobs(
         &self,
-        layout: &Layout,
+        bundle: &Bundle,
         blobs: Vec<(Digest, u64)>,
     ) -> Result<(), UploadFailure> {
         let progress = Arc::new(Progress::new());
@@ -147,7 +170,7 @@ impl<'a> ImportUpload<'a> {
             .partition(|(_, size)| *size > CHUNK as u64);
         for (blobs, at_a_time) in [(large, 1), (small, MAX_CONCURRENT)] {
             let sends =
-                stream::iter(blobs).map(|(digest, _)| self.send_blob(layout, digest, &progress));
+                stream::iter(blobs).map(|(digest, _)| self.send_blob(bundle, digest, &progress));
             sends
                 .buffer_unordered(at_a_time)
                 .try_collect::<()>()
@@ -161,12 +184,13 @@ impl<'a> ImportUpload<'a> {
 
     async fn send_blob(
         &self,
-        layout: &Layout,
+        bundle: &Bundle,
         digest: Digest,
         progress: &Arc<Progress>,
     ) -> Result<(), UploadFailure> {
-        let damaged = || LayoutError::WrongDigest(Box::new(digest));
-        let file = layout.file(LayoutName::Blob(digest))?.ok_or_else(damaged)?;
+        let (file, path) = bundle
+            .blob(&digest)?
+            .ok_or_else(|| UploadFailure::Missing(digest.to_string()))?;
         let request = match self.request(Method::PUT) {
             Some(request) => request.query(&json!({ "digest": digest })),
             None => self.mirror.request(Method::PUT, &format!("/file/{digest}")),
@@ -175,7 +199,7 @@ impl<'a> ImportUpload<'a> {
             Err(ClientError::Refused {
                 status: StatusCode::BAD_REQUEST,
                 ..
-            }) => Err(damaged().into()),
+            }) => Err(LayoutError::WrongDigest(digest.to_string()).at(path).into()),
             sent => Ok(sent?),
         }
     }
@@ -198,7 +222,7 @@ async fn send_file(
     let chunks = stream::try_unfold(0, move |offset| {
         let file = file.clone();
         async move {
-            let chunk = Bytes::from(blocking(move || file.read(offset, CHUNK)).await?);
+            let chunk = Bytes::from(blocking(move || file.read_at(offset, CHUNK)).await?);
             let next = offset + chunk.len() as u64;
             Ok::<_, std::io::Error>((next > offset).then_some((chunk, next)))
         }

@@ -271,12 +271,6 @@ fn a_faulty_archive_imports_nothing() {
         };
         skopeo_copy(&upstream, image, &target("oci", "folder", image)).await?;
         skopeo_copy(&upstream, image, &target("oci-archive", "cut.tar", image)).await?;
-        skopeo_copy(
-            &upstream,
-            image,
-            &target("docker-archive", "old.tar", image),
-        )
-        .await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "node")?)
             .set("store.capacity", "40MiB");
         let node = Darner::start(scene, "node", "mirror", &settings).await?;
@@ -304,7 +298,6 @@ fn a_faulty_archive_imports_nothing() {
         for (path, reason) in [
             ("cut.tar", "Nothing was imported"),
             ("folder", "does not have that digest"),
-            ("old.tar", "skopeo copy docker-archive:"),
             ("large", "store is too small"),
         ] {
             check_refused(&at(scene, &node, true, &["import", path]).await?, 1, reason)?;

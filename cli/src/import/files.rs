@@ -1,0 +1,201 @@
+//! The files below one path of the command, which is a folder or an archive. No path or link leads out of it.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use darner_proto::invalid::Invalid;
+use serde::de::DeserializeOwned;
+
+use super::archive::{IndexedArchive, SpoolRoom};
+use super::{LayoutError, excerpt};
+
+pub(super) const INDEX: &str = "index.json";
+pub(super) const DOCKER_LIST: &str = "manifest.json";
+/// The files that list the images of a layout.
+pub(super) const LISTS: [&str; 2] = [INDEX, DOCKER_LIST];
+/// The bytes of such a file.
+pub(crate) const MAX_LIST: usize = 20 << 20;
+pub(crate) const MAX_LAYOUTS: usize = 1000;
+/// How deep a folder is searched for layouts. It may be a whole disk.
+const MAX_SEARCH_DEPTH: usize = 2;
+const MAX_PATH: usize = 4096;
+
+#[derive(Debug)]
+pub(super) enum FileTree {
+    Folder(PathBuf),
+    Archive(IndexedArchive),
+}
+
+/// A range of an open file, or a manifest that Darner has made. Reading shortens it.
+#[derive(Debug, Clone)]
+pub(crate) struct LayoutFile {
+    bytes: FileBytes,
+    start: u64,
+    pub(crate) size: u64,
+}
+
+#[derive(Debug, Clone)]
+enum FileBytes {
+    Disk(Arc<File>),
+    Memory(Arc<[u8]>),
+}
+
+impl FileTree {
+    /// `-` is standard input.
+    pub(super) fn open(path: &Path, room: &mut SpoolRoom) -> Result<Self, LayoutError> {
+        let file = if path.as_os_str() == "-" {
+            File::from(io::stdin().as_fd().try_clone_to_owned()?)
+        } else if path.is_dir() {
+            return Ok(Self::Folder(path.canonicalize()?));
+        } else {
+            File::open(path)?
+        };
+        IndexedArchive::read(file, room).map(Self::Archive)
+    }
+
+    /// The folders with one of [`LISTS`]. The top is the empty path.
+    pub(super) fn folders_with_lists(&self) -> BTreeSet<String> {
+        match self {
+            Self::Archive(archive) => archive.folders.clone(),
+            Self::Folder(root) => {
+                let mut found = BTreeSet::new();
+                search(root, String::new(), MAX_SEARCH_DEPTH, &mut found);
+                found
+            }
+        }
+    }
+
+    pub(super) fn has(&self, folder: &str, name: &str) -> bool {
+        matches!(self.file(folder, name), Ok(Some(_)))
+    }
+
+    /// `None` if there is no such file.
+    pub(super) fn file(&self, folder: &str, name: &str) -> Result<Option<LayoutFile>, LayoutError> {
+        let relative = joined(folder, name)?;
+        let root = match self {
+            Self::Folder(root) => root,
+            Self::Archive(archive) => {
+                return Ok(archive.find(&relative)?.map(|range| LayoutFile {
+                    bytes: FileBytes::Disk(archive.file.clone()),
+                    start: range.start,
+                    size: range.end - range.start,
+                }));
+            }
+        };
+        let path = match root.join(&relative).canonicalize() {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            path => path?,
+        };
+        if !path.starts_with(root) {
+            return Err(LayoutError::Escapes(excerpt(&relative)));
+        }
+        // Opening a pipe would never end.
+        if !fs::metadata(&path)?.is_file() {
+            return Err(LayoutError::NotAFile(excerpt(&relative)));
+        }
+        let file = File::open(path)?;
+        Ok(Some(LayoutFile {
+            size: file.metadata()?.len(),
+            bytes: FileBytes::Disk(Arc::new(file)),
+            start: 0,
+        }))
+    }
+}
+
+/// Skips folders that cannot be read, such as a disk's `lost+found`.
+fn search(root: &Path, folder: String, depth: usize, found: &mut BTreeSet<String>) {
+    let path = root.join(&folder);
+    if depth > 0 {
+        let entries = fs::read_dir(&path).into_iter().flatten().flatten();
+        let folders = entries.filter(|it| it.file_type().is_ok_and(|it| it.is_dir()));
+        for below in folders.flat_map(|it| joined(&folder, &it.file_name().to_string_lossy())) {
+            search(root, below, depth - 1, found);
+        }
+    }
+    if LISTS.iter().any(|name| path.join(name).exists()) {
+        found.insert(folder);
+    }
+}
+
+/// `path` as seen from `folder`, without `.` and `..`.
+pub(super) fn joined(folder: &str, path: &str) -> Result<String, LayoutError> {
+    let escapes = || LayoutError::Escapes(excerpt(path));
+    if path.starts_with('/') {
+        return Err(escapes());
+    }
+    if path.len() > MAX_PATH {
+        return Err(LayoutError::Damaged(format!(
+            "a path is longer than {MAX_PATH} bytes"
+        )));
+    }
+    let mut parts = Vec::new();
+    for part in folder.split('/').chain(path.split('/')) {
+        match part {
+            "" | "." => {}
+            ".." => _ = parts.pop().ok_or_else(escapes)?,
+            part => parts.push(part),
+        }
+    }
+    Ok(parts.join("/"))
+}
+
+impl LayoutFile {
+    pub(super) fn in_memory(bytes: Vec<u8>) -> Self {
+        Self {
+            size: bytes.len() as u64,
+            bytes: FileBytes::Memory(bytes.into()),
+            start: 0,
+        }
+    }
+
+    /// Up to `limit` bytes from `offset` on.
+    pub(crate) fn read_at(&self, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
+        let offset = offset.min(self.size);
+        let mut bytes = vec![0; (self.size - offset).min(limit as u64) as usize];
+        self.fill(offset, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn fill(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        match &self.bytes {
+            FileBytes::Disk(file) => file.read_exact_at(buffer, self.start + offset),
+            FileBytes::Memory(bytes) => {
+                (&bytes[(self.start + offset) as usize..]).read_exact(buffer)
+            }
+        }
+    }
+
+    pub(super) fn json<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        limit: usize,
+    ) -> Result<T, LayoutError> {
+        let invalid = |why: String| LayoutError::invalid(excerpt(name), Invalid::new("JSON", why));
+        if self.size > limit as u64 {
+            return Err(invalid(format!("it is larger than {} MiB", limit >> 20)));
+        }
+        // The error's own text would repeat values of any length.
+        serde_json::from_slice(&self.read_at(0, limit)?).map_err(|error| {
+            invalid(format!(
+                "a field is missing or invalid at line {}, column {}",
+                error.line(),
+                error.column()
+            ))
+        })
+    }
+}
+
+impl Read for LayoutFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.size.min(buffer.len() as u64);
+        self.fill(0, &mut buffer[..length as usize])?;
+        self.start += length;
+        self.size -= length;
+        Ok(length as usize)
+    }
+}
