@@ -15,6 +15,7 @@ use crate::run::{self, say};
     slow=5%*0.5         5 % of the nodes send at half of the rate\n  \
     liars=20%           20 % of the nodes send wrong bytes for every piece\n  \
     boasters=5%         5 % of the nodes announce all pieces and have none\n  \
+    full=20%            20 % of the nodes have no room, and pass their layers through\n  \
     scheduler@4s        the first scheduler restarts without its state\n  \
     seed@4s             one seed falls silent\n  \
     upstream@4s         upstream becomes unreachable\n  \

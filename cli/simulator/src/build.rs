@@ -69,6 +69,8 @@ impl World {
                 zone,
                 behaviour: SimBehaviour::Honest,
                 gone: None,
+                has_room: true,
+                owners: Vec::new(),
                 is_restarting: false,
                 frozen_until: 0,
                 disk_stalled_until: 0,
@@ -116,6 +118,11 @@ impl World {
                     let up = (self.plan.up as f64 * part) as u64;
                     for host in self.some_hosts(share) {
                         self.network.set_up(host, up);
+                    }
+                }
+                SimFault::Full(share) => {
+                    for host in self.some_hosts(share) {
+                        self.nodes[host as usize].has_room = false;
                     }
                 }
                 SimFault::Liars(share) => self.set_behaviour(share, SimBehaviour::Liar),

@@ -8,9 +8,10 @@ use darner_mirror_exchange::download::DownloadEvent as TaskEvent;
 use darner_mirror_swarm::sessions::{SessionInput, SessionOutput};
 use darner_proto::id::HostId;
 use darner_proto::invalid::Invalid;
-use darner_proto::scheduler::{NodeMessage, SchedulerMessage};
+use darner_proto::scheduler::{NodeMessage, SchedulerMessage, split_owners};
 use darner_scheduler::swarm::{self, SchedulerOptions, SchedulerState, SessionId};
 
+use crate::node::ContentId;
 use crate::queue::{Time, nanos};
 use crate::world::{SimEvent, SimPendingWork, World};
 
@@ -266,12 +267,17 @@ impl World {
                 let holds = NodeMessage::Inventory { keys, listed: true };
                 self.send_to_scheduler(host, number, holds);
             }
+            SessionOutput::Found(content, found) => {
+                self.begin_window(host, content as ContentId, found)
+            }
+            SessionOutput::Owners(members) if !self.nodes[host as usize].has_room => {
+                self.nodes[host as usize].owners = split_owners(&members).0
+            }
             // The model's hosts find each other and the schedulers by themselves.
             SessionOutput::Connect(..)
             | SessionOutput::Disconnect(_)
             | SessionOutput::Owners(_)
-            | SessionOutput::Ping(..)
-            | SessionOutput::Found(..) => {}
+            | SessionOutput::Ping(..) => {}
         }
     }
 }

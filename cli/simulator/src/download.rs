@@ -10,8 +10,7 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Join, Lease, LeaseClaim, Outcome, SchedulerMessage};
 
 use crate::exchange::Exchange;
-use crate::node::{ContentId, Download, SimBehaviour, SimOffer, SimReaderNews};
-use crate::queue::Time;
+use crate::node::{ContentId, Download, SimBehaviour, SimOffer};
 use crate::world::{SimEvent, SimPendingWork, World};
 
 /// All of the model's clients share one reader id.
@@ -37,7 +36,11 @@ impl World {
         for content in next_layers {
             let downloads = &self.nodes[host as usize].downloads;
             if !downloads.contains_key(&content) {
-                self.begin_download(host, content, None, false);
+                if self.nodes[host as usize].has_room {
+                    self.begin_download(host, content, None, false);
+                } else {
+                    self.find_parents(host, content);
+                }
             }
             let downloads = &self.nodes[host as usize].downloads;
             let read = downloads
@@ -83,20 +86,7 @@ impl World {
             self.queue
                 .after(0, SimEvent::Restored(host, content, Box::new(restoring)));
         }
-        let download = Download {
-            task,
-            began: self.queue.now,
-            frozen_until: 0,
-            parents: Vec::new(),
-            exchanges: Vec::new(),
-            signers: Vec::new(),
-            cursor: None,
-            tainted: false,
-            received: 0,
-            wake: Time::MAX,
-            probe: None,
-            reader: SimReaderNews::default(),
-        };
+        let download = Download::new(task, self.queue.now);
         node.downloads.insert(content, download);
         self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
@@ -121,7 +111,10 @@ impl World {
             return;
         };
         let node = &self.nodes[host as usize];
-        if node.stored.contains(&content) {
+        if !node.has_room {
+            let declined = SessionInput::Declined(scheduler, lease);
+            self.todo.push_back(SimPendingWork::Input(host, declined));
+        } else if node.stored.contains(&content) {
             let held = SessionInput::Held(vec![lease.task]);
             self.todo.push_back(SimPendingWork::Input(host, held));
         } else if node.downloads.contains_key(&content) {
@@ -285,6 +278,9 @@ impl World {
     pub(crate) fn arrived(&mut self, host: u32, content: ContentId, index: u32, event: TaskEvent) {
         self.contents[usize::from(content)].holders.add(host, index);
         self.task_event(host, content, event);
+        if !self.nodes[host as usize].has_room {
+            self.move_window(host, content, index);
+        }
     }
 
     fn move_cursor(&mut self, host: u32, content: ContentId, piece: u32) {
@@ -313,16 +309,18 @@ impl World {
         }
         self.report_download_count(host);
         let node = &mut self.nodes[host as usize];
-        node.stored.push(content);
         let before = node.wanted.len();
         node.wanted.retain(|wanted| *wanted != content);
         let last = before > 0 && node.wanted.is_empty();
         let is_pulling = node.started.is_some() && !node.failed;
-        for input in [
-            SessionInput::Held(vec![task]),
-            SessionInput::Leave(task, Outcome::Complete),
-        ] {
-            self.todo.push_back(SimPendingWork::Input(host, input));
+        if node.has_room {
+            node.stored.push(content);
+            for input in [
+                SessionInput::Held(vec![task]),
+                SessionInput::Leave(task, Outcome::Complete),
+            ] {
+                self.todo.push_back(SimPendingWork::Input(host, input));
+            }
         }
         if last {
             self.nodes[host as usize].finished = Some(self.queue.now);

@@ -34,6 +34,8 @@ pub(crate) enum SimFault {
     Liars(f64),
     /// A share announces all pieces but has none.
     Boasters(f64),
+    /// A share has no room, and passes its layers through.
+    Full(f64),
     /// The scheduler restarts without memory.
     Scheduler(Duration),
     Seed(Duration),
@@ -115,6 +117,7 @@ impl FromStr for SimFault {
             }
             "liars" => Self::Liars(share()?),
             "boasters" => Self::Boasters(share()?),
+            "full" => Self::Full(share()?),
             "scheduler" => Self::Scheduler(parse_time(moment()?)?),
             "seed" => Self::Seed(parse_time(moment()?)?),
             "upstream" => Self::Upstream(parse_time(moment()?)?),
@@ -131,7 +134,7 @@ impl FromStr for SimFault {
             "restart" => Self::Node(SimNodeFault::Restart, hosts()?, parse_time(moment()?)?),
             _ => {
                 return Err(format!(
-                    "\"{kind}\" is none of die, leave, slow, liars, boasters, scheduler, seed, upstream, pause, route, disk, freeze, restart"
+                    "\"{kind}\" is none of die, leave, slow, liars, boasters, full, scheduler, seed, upstream, pause, route, disk, freeze, restart"
                 ));
             }
         };

@@ -26,6 +26,7 @@ mod stall;
 mod transfer;
 mod uploader;
 mod upstream;
+mod window;
 mod world;
 
 use std::time::{Duration, Instant};

@@ -131,6 +131,9 @@ pub(crate) struct SimNode {
     pub(crate) zone: u16,
     pub(crate) behaviour: SimBehaviour,
     pub(crate) gone: Option<SimDeparture>,
+    pub(crate) has_room: bool,
+    /// Kept only by a host without room.
+    pub(crate) owners: Vec<Host>,
     pub(crate) is_restarting: bool,
     pub(crate) frozen_until: Time,
     pub(crate) disk_stalled_until: Time,
@@ -244,6 +247,23 @@ impl SimNode {
 }
 
 impl Download {
+    pub(crate) fn new(task: DownloadState, began: Time) -> Self {
+        Self {
+            task,
+            began,
+            frozen_until: 0,
+            parents: Vec::new(),
+            exchanges: Vec::new(),
+            signers: Vec::new(),
+            cursor: None,
+            tainted: false,
+            received: 0,
+            wake: Time::MAX,
+            probe: None,
+            reader: SimReaderNews::default(),
+        }
+    }
+
     /// The exchange with the task's request number `number`.
     pub(crate) fn exchange(&self, number: u64) -> Option<ExchangeId> {
         let at = self.index_of(number)?;

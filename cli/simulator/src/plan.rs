@@ -105,6 +105,7 @@ impl SimPlan {
         let image = self.image_bytes() as f64;
         let (mut downloaders, mut uploaders) = (1.0, 1.0);
         let mut seeds = self.seeds as f64;
+        let mut further_copies = 0.0;
         for fault in &self.faults {
             match fault {
                 SimFault::Die(share, ..) | SimFault::Leave(share, ..) => {
@@ -114,6 +115,11 @@ impl SimPlan {
                 SimFault::Slow(share, part) => uploaders -= share * (1.0 - part),
                 SimFault::Liars(share) => uploaders -= share,
                 SimFault::Boasters(share) => uploaders -= share,
+                SimFault::Full(share) => {
+                    uploaders -= share;
+                    // Such a host may read upstream for itself.
+                    further_copies = self.upstream as f64;
+                }
                 SimFault::Seed(_) => seeds -= 1.0,
                 SimFault::Scheduler(_)
                 | SimFault::Upstream(_)
@@ -129,7 +135,7 @@ impl SimPlan {
         } else {
             (self.upstream as f64).min(peers * down)
         };
-        let capacity = seeds.max(0.0) * up + peers * uploaders.max(0.0) * up;
+        let capacity = seeds.max(0.0) * up + peers * uploaders.max(0.0) * up + further_copies;
         let source = self.bytes() as f64 / entry;
         // Without seeds the first copy comes from upstream and not from an uplink.
         let copies = if seeds > 0.0 {

@@ -3,6 +3,8 @@
 //! - While nodes and scheduler stay in contact, upstream sends one copy and a few pieces.
 //! - Every node that can reach upstream finishes.
 //!
+//! Each schedule runs twice: with room at all nodes, and with some or all of them downloading into windows.
+//!
 //! `DARNER_RANDOM_RUNS` is the number of seeds. A failure prints the flags for `darner simulate`.
 
 use std::fmt::Write as _;
@@ -25,6 +27,9 @@ struct Schedule {
     size: u64,
     layers: u64,
     faults: u64,
+    peers: u64,
+    /// The peers without room.
+    windows: u64,
     /// About how long the pull takes without faults.
     seconds: u64,
 }
@@ -49,12 +54,32 @@ impl Schedule {
             size,
             layers,
             faults: 0,
+            peers,
+            windows: 0,
             seconds,
         };
         if schedule.rng.below(5) == 0 {
             schedule.flags.push_str(" --no-ranges");
         }
         schedule
+    }
+
+    fn with_windows(seed: u64) -> Self {
+        let mut schedule = Self::new(seed);
+        let percent = [25, 50, 100, 100][schedule.rng.below(4) as usize];
+        write!(schedule.flags, " --fault full={percent}%").unwrap();
+        schedule.windows = (schedule.peers * percent + 50) / 100;
+        schedule
+    }
+
+    /// A node without room reads for itself what no seed has read: it does not learn which mirrors had a lease, and are trusted.
+    fn copies(&self) -> u64 {
+        let only_seeds_read = self.windows == self.peers && !self.flags.contains("--seeds 0");
+        if only_seeds_read {
+            1
+        } else {
+            self.peers.min(1 + self.windows)
+        }
     }
 
     /// Adds a fault that begins during the pull, and lasts up to `longest` milliseconds.
@@ -102,7 +127,8 @@ const BREAKS: [(&str, u64); 9] = [
 fn failures(check: impl Fn(Schedule) -> Result<(), String>) -> String {
     let runs =
         std::env::var("DARNER_RANDOM_RUNS").map_or(DEFAULT_RUNS, |runs| runs.parse().unwrap());
-    let failed = (1..=runs).filter_map(|seed| check(Schedule::new(seed)).err());
+    let schedules = (1..=runs).flat_map(|seed| [Schedule::new(seed), Schedule::with_windows(seed)]);
+    let failed = schedules.filter_map(|schedule| check(schedule).err());
     failed.collect::<Vec<_>>().join("\n")
 }
 
@@ -113,7 +139,9 @@ fn while_contact_holds_upstream_sends_one_copy() {
         schedule.add_some(&WAITS, count);
         let report = run(&schedule.flags);
         let piece = Geometry::of(schedule.size / schedule.layers).piece_length();
-        let extra = (number(&report, "/bytes_from/upstream") - schedule.size as f64) / piece as f64;
+        let extra = (number(&report, "/bytes_from/upstream")
+            - (schedule.size * schedule.copies()) as f64)
+            / piece as f64;
         let of_trials = if schedule.flags.contains("--no-ranges") {
             schedule.size / SPARE_SHARE_WITHOUT_RANGES / piece
         } else {
@@ -141,7 +169,8 @@ fn every_node_that_can_reach_upstream_finishes() {
         let (waits, breaks) = (schedule.rng.below(3), 1 + schedule.rng.below(3));
         schedule.add_some(&WAITS, waits);
         schedule.add_some(&BREAKS, breaks);
-        if schedule.rng.below(4) == 0 {
+        // A node without room cannot complain of a slow seed, so it would finish only after the simulation's timeout.
+        if schedule.rng.below(4) == 0 && schedule.windows == 0 {
             schedule.flags.push_str(" --fault route=20kB/s");
         }
         if run(&schedule.flags).is_complete() {

@@ -17,6 +17,7 @@
 //! - [`no_scheduler`]: which nodes to ask while there is no scheduler.
 //! - [`report`]: progress for the scheduler.
 //! - [`demand`]: the pieces that clients wait for.
+//! - [`window`]: what differs if the pieces go to memory and not to a file.
 
 mod demand;
 mod events;
@@ -24,6 +25,7 @@ mod exchange;
 mod no_scheduler;
 mod report;
 mod upstream;
+mod window;
 
 use std::time::Duration;
 
@@ -48,6 +50,8 @@ use exchange::PeerExchange;
 use no_scheduler::{FallbackStep, NoSchedulerFallback};
 use report::{ProgressReporter, ReportedStatus};
 use upstream::{OwnRead, UpstreamReader};
+use window::DownloadWindow;
+pub use window::{WindowLength, WindowPlan};
 
 /// A longer gap between two events means that this process was paused. The download's clock skips the rest: the silence of
 /// other nodes in that time is no evidence.
@@ -90,6 +94,8 @@ struct DownloadCore {
     /// Pieces that an earlier process wrote, and that are being checked.
     restoring: PieceSet,
     demand: DownloadDemand,
+    /// `None` if the pieces go to a file.
+    window: Option<DownloadWindow>,
     /// The time of the current event.
     now: Duration,
     last_number: u64,
@@ -104,7 +110,9 @@ impl DownloadCore {
     }
 
     fn report(&mut self, input: SessionInput) {
-        self.out.push(DownloadAction::Report(input));
+        if self.window.is_none() {
+            self.out.push(DownloadAction::Report(input));
+        }
     }
 }
 
@@ -125,6 +133,7 @@ impl DownloadState {
             held,
             restoring: PieceSet::empty(geometry.pieces()),
             demand: DownloadDemand::new(geometry),
+            window: None,
             now,
             last_number: 0,
             out: Vec::new(),
@@ -179,7 +188,9 @@ impl DownloadState {
     /// Whether an offer from a parent can cause no action before the next other event. The simulator delivers offers in
     /// batches then.
     pub fn is_saturated(&self) -> bool {
-        !self.upstream.has_duty() && self.exchange.is_saturated(&self.core)
+        self.core.window.is_none()
+            && !self.upstream.has_duty()
+            && self.exchange.is_saturated(&self.core)
     }
 
     pub fn held(&self) -> &PieceSet {
@@ -197,7 +208,11 @@ impl DownloadState {
     }
 
     pub fn need(&self) -> Priority {
-        self.core.demand.need()
+        if self.core.is_window_full() {
+            Priority::Background
+        } else {
+            self.core.demand.need()
+        }
     }
 
     /// Whether a client waits for all of the content, here or at a child.
@@ -231,7 +246,7 @@ impl DownloadState {
             DownloadActivity::ReadPaused
         } else if self.upstream.has_duty() && self.upstream.waits_for_children(&self.core) {
             DownloadActivity::AwaitingChildren
-        } else if self.exchange.has_requests() {
+        } else if self.exchange.has_requests() || self.core.is_window_full() {
             DownloadActivity::Fetching
         } else if self.core.demand.is_paused() {
             DownloadActivity::Paused
@@ -284,6 +299,10 @@ impl DownloadState {
                     self.wait.parent_progressed(now);
                 }
                 self.wait.reader_reported(now, &reader);
+                // No scheduler will pass the lease on to a window.
+                if core.window.is_some() && reader.found_unavailable && received_bytes == 0 {
+                    self.exchange.leave_parent(core, &parent);
+                }
                 let is_offered = || is_trusted && self.upstream.is_reading_any(core, &available);
                 let is_needless = match self.upstream.own_read() {
                     None | Some(OwnRead::Clean) => false,
@@ -366,6 +385,9 @@ impl DownloadState {
             }
             DownloadEvent::Cursor { reader, piece } => {
                 core.demand.move_cursor(&core.held, reader, piece);
+                if let Some((window, piece)) = core.window.as_mut().zip(piece) {
+                    window.end = window.length.end_at(piece);
+                }
             }
             DownloadEvent::Leeway(leeway) => core.demand.leeway = leeway,
             DownloadEvent::RunningDownloads { downloads } => core.demand.downloads = downloads,
@@ -434,7 +456,7 @@ impl DownloadState {
             self.wait.read_failed();
         }
         let no_source = self.no_source.filter(|_| has_failed && self.is_idle());
-        if let Some(reason) = ended.err().or(no_source) {
+        if let Some(reason) = ended.err().or(no_source).or(self.window_failure(result)) {
             self.end(DownloadAction::Fail(SourceFailure::NoSource(reason)));
         }
     }
@@ -442,7 +464,7 @@ impl DownloadState {
     fn as_waiting_node(&self) -> WaitingNode {
         WaitingNode {
             turn: self.exchange.turn(&self.core),
-            can_complain: self.fallback.is_none(),
+            can_complain: self.fallback.is_none() && self.core.window.is_none(),
             has_requests: self.exchange.has_requests(),
             has_read_failed: self.upstream.has_read_failed(),
         }
@@ -474,9 +496,13 @@ impl DownloadState {
         }
     }
 
-    /// Its requests are short while a parent may begin to deliver.
     fn read_upstream_itself(&mut self) {
         tracing::warn!(task = %self.core.id, "the cluster does not deliver: reading upstream without a lease from a scheduler");
+        self.begin_fallback();
+    }
+
+    /// Its requests are short while a parent may begin to deliver.
+    fn begin_fallback(&mut self) {
         self.wait.fell_back(self.core.now, self.as_waiting_node());
         let request_pieces = self.exchange.has_answering_parent().then_some(1);
         self.upstream
@@ -530,7 +556,7 @@ impl DownloadState {
     fn tick(&mut self) {
         let now = self.core.now;
         self.core.demand.tick(&self.core.held, now);
-        if self.core.demand.is_paused() {
+        if self.core.demand.is_paused() || self.core.is_window_full() {
             self.wait.received(now);
         } else if matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk)) {
             self.wait.excused(now);
@@ -554,7 +580,7 @@ impl DownloadState {
 
     /// Files have no digest that would catch wrong hashes.
     fn accept_untrusted_hashes(&mut self) {
-        if self.core.id.is_of_content() && self.is_idle() {
+        if self.core.id.is_of_content() && self.core.window.is_none() && self.is_idle() {
             self.exchange.accept_untrusted_hashes(&mut self.core);
         }
     }
@@ -615,6 +641,9 @@ impl DownloadState {
     fn advance(&mut self) -> Vec<DownloadAction> {
         if !self.ended {
             self.follow_new_parents();
+            self.find_source_for_window();
+        }
+        if !self.ended {
             let core = &mut self.core;
             self.upstream.start_reads(core);
             if !core.demand.urgent().is_empty() {

@@ -3,6 +3,8 @@
 //! [`Downloads::find_or_start`] finds the content in the store, joins a running download, or starts one. [`darner_mirror_exchange::download`] makes the
 //! decisions, `driver` carries them out, and [`shared`] exposes the progress; clients read through [`follower`]. This
 //! is the only module that connects the swarm, the upstream registries and the store.
+//!
+//! A [`pass_through`] is the same download with another [`place`] for its pieces.
 
 pub mod buffers;
 mod child_hints;
@@ -13,6 +15,7 @@ pub(crate) mod integrity;
 pub mod metrics;
 mod parent;
 pub(crate) mod pass_through;
+mod place;
 mod priority;
 pub(crate) mod read;
 mod relayed;
@@ -21,6 +24,7 @@ mod scope;
 pub mod shared;
 mod throttle;
 mod upstream_totals;
+mod window;
 mod write_queue;
 
 use std::collections::hash_map::Entry;
@@ -47,7 +51,7 @@ use darner_service::shutdown::ProcessShutdown;
 use darner_service::traces::{self, TraceParent, TraceSpan, orphans};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
-use tokio::sync::{OnceCell, Semaphore, mpsc};
+use tokio::sync::{OnceCell, mpsc};
 use tokio_util::task::TaskTracker;
 
 use crate::content::access::credentials::CredentialCache;
@@ -56,16 +60,18 @@ use crate::content::pulls::{MeteredDownload, PullRecorder};
 use crate::relay::RelayClient;
 use buffers::Buffers;
 use child_hints::ChildHints;
-use driver::{DownloadContext, DownloadStart};
+use driver::{DownloadContext, DownloadInbox, DownloadStart};
 pub use follower::DownloadFollower;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
+use place::PiecePlace;
 pub use priority::ClientActivity;
 use relayed::RelayedDownload;
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
-use shared::{SharedDownload, SharedDownloadPhase};
+use shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
 use upstream_totals::UpstreamIntake;
+use window::WindowMemory;
 
 /// How many contents with a digest mismatch are remembered.
 const MAX_MISMATCHED: usize = 256;
@@ -217,8 +223,7 @@ struct DownloadsInner {
     next_reader: AtomicU64,
     tracker: TaskTracker,
     intake: UpstreamIntake,
-    /// Limits concurrent pass-through transfers.
-    passing: Arc<Semaphore>,
+    windows: WindowMemory,
     integrity: IntegrityState,
     /// The contents whose downloads have lately ended in a digest mismatch, the newest first.
     mismatched: Mutex<VecDeque<Digest>>,
@@ -233,13 +238,6 @@ struct RunningDownload {
     trace: TraceParent,
 }
 
-type PreparedDownload = (
-    RunningDownload,
-    Arc<DownloadContext>,
-    mpsc::Receiver<DownloadEvent>,
-    mpsc::Receiver<DownloadFailure>,
-);
-
 impl Downloads {
     pub fn new(parts: DownloadDependencies) -> Self {
         Self {
@@ -249,7 +247,7 @@ impl Downloads {
                 next_reader: AtomicU64::new(1),
                 tracker: TaskTracker::new(),
                 intake: UpstreamIntake::default(),
-                passing: Arc::new(Semaphore::new(pass_through::MAX_PASS_THROUGHS)),
+                windows: WindowMemory::default(),
                 integrity: IntegrityState::default(),
                 mismatched: Mutex::default(),
             }),
@@ -260,12 +258,8 @@ impl Downloads {
         &self.inner.parts
     }
 
-    /// Begins to measure a download or a pass-through.
-    pub(crate) fn measure(
-        &self,
-        digest: Digest,
-        origin: Option<&ContentOrigin>,
-    ) -> MeteredDownload {
+    /// Begins to measure a download.
+    fn measure(&self, digest: Digest, origin: Option<&ContentOrigin>) -> MeteredDownload {
         let parts = self.parts();
         parts
             .pulls
@@ -519,7 +513,7 @@ impl Downloads {
         let scope = start.scope.clone();
         let partial = self.inner.parts.store.begin(digest, size).await?;
         let span = TraceSpan::start("download");
-        let (live, context, events, stops) = self.prepare(
+        let (live, context, inbox) = self.prepare(
             digest,
             &scope,
             start.origins.first(),
@@ -528,14 +522,13 @@ impl Downloads {
         );
         self.inner.parts.metrics.began();
         let downloads = self.clone();
+        let shared = live.shared.clone();
         let download = async move {
-            let origins = driver::run(context.clone(), start, events, stops, span).await;
+            let origins = driver::run(context.clone(), shared, start, inbox, span).await;
             let origins = retry_origins(&context.shared, origins);
             // Before another download of it can start.
             if origins.is_some() {
-                let mut mismatched = downloads.inner.mismatched.lock();
-                mismatched.truncate(MAX_MISMATCHED - 1);
-                mismatched.push_front(context.shared.digest);
+                downloads.record_mismatch(context.shared.digest);
             }
             let cell = downloads.inner.live.lock().remove(&context.shared.digest);
             drop(cell);
@@ -551,6 +544,12 @@ impl Downloads {
         Ok(live)
     }
 
+    fn record_mismatch(&self, digest: Digest) {
+        let mut mismatched = self.inner.mismatched.lock();
+        mismatched.truncate(MAX_MISMATCHED - 1);
+        mismatched.push_front(digest);
+    }
+
     /// Retries from upstream only, after a digest mismatch whose cause is unknown.
     async fn retry_from_upstream(
         &self,
@@ -563,8 +562,9 @@ impl Downloads {
             return;
         };
         let span = TraceSpan::start("download");
-        let (live, context, events, stops) =
+        let (live, context, inbox) =
             self.prepare(digest, &scope, origins.first(), partial, span.as_parent());
+        let shared = live.shared.clone();
         match self.inner.live.lock().entry(*digest) {
             // A client has already started a new download, which is as good.
             Entry::Occupied(_) => return,
@@ -577,7 +577,7 @@ impl Downloads {
             lease: None,
             clean: true,
         };
-        driver::run(context, start, events, stops, span).await;
+        driver::run(context, shared, start, inbox, span).await;
         self.inner.live.lock().remove(digest);
     }
 
@@ -589,29 +589,43 @@ impl Downloads {
         origin: Option<&ContentOrigin>,
         partial: PartialContent,
         trace: TraceParent,
-    ) -> PreparedDownload {
-        let parts = &self.inner.parts;
+    ) -> (RunningDownload, Arc<DownloadContext>, DownloadInbox) {
         let meter = self.measure(*digest, origin);
         let shared = Arc::new(SharedDownload::new(*digest, partial, meter.meter()));
         meter.received(ByteSource::Store, shared.held_bytes());
-        let follows_mismatch = self.inner.mismatched.lock().contains(digest);
+        let place = PiecePlace::File(shared.clone());
+        let (context, inbox) = self.context(scope, shared.progress.clone(), place, meter);
+        let live = RunningDownload {
+            shared,
+            events: context.events.clone(),
+            hints: Arc::default(),
+            trace,
+        };
+        (live, Arc::new(context), inbox)
+    }
+
+    fn context(
+        &self,
+        scope: &DownloadScope,
+        shared: Arc<DownloadProgress>,
+        place: PiecePlace,
+        meter: MeteredDownload,
+    ) -> (DownloadContext, DownloadInbox) {
+        let parts = &self.inner.parts;
+        let digest = shared.digest;
+        let follows_mismatch = self.inner.mismatched.lock().contains(&digest);
         shared.view().follows_mismatch = follows_mismatch;
         // Without a key, no access can be proved.
         let has_relay = !follows_mismatch && !matches!(scope, DownloadScope::Node);
         let relay = parts.relay.clone().filter(|_| has_relay);
         let (events, incoming) = mpsc::channel(driver::EVENTS);
         let (stops, stopped) = mpsc::channel(1);
-        let live = RunningDownload {
-            shared: shared.clone(),
-            events: events.clone(),
-            hints: Arc::default(),
-            trace,
-        };
         let priority = SharedPriority::default();
         let bandwidth = parts.bandwidth.with_priority(&priority);
         let unlimited = Bandwidth::default().with_priority(&priority);
         let context = DownloadContext {
             shared,
+            place,
             events,
             stops,
             // The upstream reader applies the limits itself, so that the meter shows when it is throttled.
@@ -620,7 +634,7 @@ impl Downloads {
             store: parts.store.clone(),
             swarm: parts.swarm.clone(),
             peers: scope.client(&parts.peers),
-            task: scope.task(digest),
+            task: scope.task(&digest),
             scope: scope.clone(),
             buffers: parts.buffers.clone(),
             bandwidth,
@@ -635,13 +649,17 @@ impl Downloads {
             intake: self.inner.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };
-        (live, Arc::new(context), incoming, stopped)
+        let inbox = DownloadInbox {
+            events: incoming,
+            stops: stopped,
+        };
+        (context, inbox)
     }
 }
 
 /// The sources for a retry after a digest mismatch, with those already read last; `None` if there was no mismatch.
 fn retry_origins(
-    shared: &SharedDownload,
+    shared: &DownloadProgress,
     origins: Vec<ContentOrigin>,
 ) -> Option<Vec<ContentOrigin>> {
     let view = shared.view();

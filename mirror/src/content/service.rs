@@ -23,6 +23,7 @@
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
 
 mod blocks;
+pub(crate) mod chunks;
 mod failed_names;
 pub(crate) mod files;
 mod holders;
@@ -32,7 +33,6 @@ mod no_copy;
 mod no_room;
 mod no_storage;
 mod open;
-pub(crate) mod pass_through;
 mod peek;
 mod private;
 mod referrers;
@@ -42,6 +42,7 @@ mod resolve;
 mod resolve_call;
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,7 @@ use crate::content::access::checker::AccessRequest;
 use crate::content::access::logins::ClientLogins;
 use crate::content::blocked::Blocklist;
 pub(crate) use crate::content::blocked::ContentBlocked;
+use crate::content::downloads::pass_through::{PassThrough, PassThroughReason, PassThroughRequest};
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
@@ -329,6 +331,25 @@ impl ContentService {
             digest,
             error: Box::new(error),
         })
+    }
+
+    async fn pass_through(
+        &self,
+        content: &Descriptor,
+        origin: &ContentOrigin,
+        ranges: &[Range<u64>],
+        reason: PassThroughReason,
+    ) -> PassThrough {
+        let request = PassThroughRequest {
+            reason,
+            scope: self.scope_of(content).await,
+            origin: origin.clone(),
+            digest: content.digest,
+            size: content.size,
+        };
+        self.own_downloads(content)
+            .pass_through(request, ranges)
+            .await
     }
 
     fn private_of(&self, content: &Descriptor) -> Option<&PrivateContent> {

@@ -7,7 +7,7 @@ use darner_e2e::cluster::{
 };
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use futures_util::future::try_join_all;
 use http::Method;
@@ -55,7 +55,11 @@ fn a_blob_on_a_seed_is_pulled_without_upstream() {
         let layer = image.largest()?;
         let path = image.blob_path(layer);
         let whole = client.get(&path).await?;
-        ensure!(whole.header(SOURCE)? == "seed", "{}", whole.describe());
+        ensure!(
+            ["seed", "peer"].contains(&whole.header(SOURCE)?),
+            "{}",
+            whole.describe()
+        );
         // A range that starts and ends inside pieces, then a request for two ranges.
         let part = client.range(&path, "300000-900000").await?;
         ensure!(part.status == 206, "{}", part.describe());
@@ -85,6 +89,82 @@ fn a_cold_blob_is_read_from_upstream_once() {
             .collect::<Result<_>>()?;
         try_join_all(clients.iter().map(|client| client.pull(image))).await?;
         upstream.check_read_once(image)
+    });
+}
+
+/// Passes a layer through from holders with these limits on their uploads, and returns each one's share of it.
+async fn shares_of_holders(scene: &Scene, limits: &[&str]) -> Result<Vec<f64>> {
+    let upstream = TestUpstream::start(scene).await?;
+    let (cluster, small) = start(scene, &upstream, seeds(0), 1).await?;
+    let image = &upstream.images.middle;
+    let layer = image.largest()?;
+    let mut holders = Vec::new();
+    for (number, limit) in limits.iter().enumerate() {
+        let name = format!("holder-{number}");
+        let settings = mirror_settings(scene, &upstream, &name)?.set("limits.upload", *limit);
+        let holder = join_with(scene, &cluster.manager, settings, "mirror", &name).await?;
+        TestClient::new(&holder, NAME)?.blob(image, layer).await?;
+        holders.push(holder);
+    }
+    let url = format!("{}/holders/{}", small[0].url("registry")?, layer.digest);
+    wait::until("all holders to be known", async || {
+        let body = reqwest::get(&url).await.ok()?.text().await.ok()?;
+        holders
+            .iter()
+            .all(|holder| body.contains(holder.name()))
+            .then_some(())
+    })
+    .await?;
+    let uploaded = async |holder: &Darner| {
+        anyhow::Ok(
+            holder
+                .metrics()
+                .await?
+                .sum("darner_uploaded_bytes_total", ""),
+        )
+    };
+    let before = try_join_all(holders.iter().map(&uploaded)).await?;
+    TestClient::new(&small[0], NAME)?.blob(image, layer).await?;
+    let after = try_join_all(holders.iter().map(&uploaded)).await?;
+    let sent = after
+        .iter()
+        .zip(before)
+        .map(|(after, before)| after - before);
+    Ok(sent.map(|bytes| bytes / layer.size as f64).collect())
+}
+
+#[test]
+fn a_slow_holder_sends_little_of_a_passed_layer() {
+    scene::run("no_room_slow_holder", async |scene| {
+        let shares = shares_of_holders(scene, &["1 GB", "500 kB"]).await?;
+        ensure!(shares[0] > 0.75 && shares[1] < 0.25, "{shares:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn all_equal_holders_send_a_part_of_a_passed_layer() {
+    scene::run("no_room_equal_holders", async |scene| {
+        let shares = shares_of_holders(scene, &["16 MB"; 4]).await?;
+        println!("{shares:?}");
+        // On a busy machine holders are not equal. The state machine's tests check even shares.
+        ensure!(shares.iter().all(|share| *share > 0.0), "{shares:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_passed_layer_is_resumed_when_the_registry_cuts_connections() {
+    scene::run("no_room_resumes", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let (_cluster, small) = start(scene, &upstream, seeds(0), 1).await?;
+        upstream
+            .rule(InjectionRule::new("/blobs/", InjectedFault::Cut(3_000_000)).method(Method::GET));
+        let pulled = TestClient::new(&small[0], NAME)?
+            .pull(&upstream.images.middle)
+            .await?;
+        ensure!(pulled.cuts == 0, "{pulled:?}");
+        Ok(())
     });
 }
 

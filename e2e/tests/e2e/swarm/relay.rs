@@ -75,8 +75,12 @@ impl<'a> RelayScene<'a> {
     }
 
     async fn site(&self, name: &str, key: &str) -> Result<Site> {
+        self.site_with(name, settings(self.scene, &self.upstream, name, key)?)
+            .await
+    }
+
+    async fn site_with(&self, name: &str, settings: TestSettings) -> Result<Site> {
         let link = ThinLink::to(self.relay.address("relay")?, LINK_SPEED).await?;
-        let settings = settings(self.scene, &self.upstream, name, key)?;
         let settings = settings.set("relay.address", link.address().to_string());
         let node = Darner::start(self.scene, name, "up", &settings).await?;
         Ok(Site { node, link })
@@ -154,6 +158,24 @@ impl Site {
         let client = TestClient::new(&self.node, NAME)?.with_credentials("robot", "secret");
         client.pull(image).await?;
         Ok((self.link.carried() - before) as f64 / image.bytes() as f64)
+    }
+}
+
+#[test]
+fn a_node_without_room_reads_through_the_relay() {
+    for is_private in [false, true] {
+        scene::run(&format!("relay_no_room_{is_private}"), async |scene| {
+            let rig = RelayScene::start(scene).await?;
+            if is_private {
+                rig.require_login();
+            }
+            let small = settings(scene, &rig.upstream, "site", KEY)?.set("store.capacity", "1 MiB");
+            let site = rig.site_with("site", small).await?;
+            let share = site.share_of(&rig.old).await?;
+            ensure!(share > 0.95 && share < 1.3, "{share}");
+            ensure!(site.node.output().contains("passing content through"));
+            rig.upstream.check_read_once(&rig.old)
+        });
     }
 }
 

@@ -196,6 +196,8 @@ pub enum SourceFailure {
     NoSource(ReturnReason),
     /// There was no progress for too long.
     Stalled,
+    /// No node sends the next piece of a window that is not to read it upstream.
+    NoParent,
 }
 
 /// What a download does.

@@ -15,6 +15,7 @@
 
 mod awaited;
 mod expected;
+mod in_order;
 mod link;
 
 use std::collections::BTreeMap;
@@ -73,6 +74,9 @@ struct ParentRequest {
     is_hedge: bool,
     /// All expected hashes are trusted.
     trusted: bool,
+    sent_at: Duration,
+    /// How many pieces the parent has chosen.
+    run_length: u32,
     /// When it was sent, was answered, or last delivered a piece.
     progressed_at: Duration,
 }
@@ -326,6 +330,9 @@ impl PeerExchange {
         if let Some(allowed) = core.demand.allowed() {
             taken.union(&allowed.complement());
         }
+        if let Some(window) = &core.window {
+            taken.insert_range(window.end..u32::MAX);
+        }
         for range in leased {
             taken.insert_range(range);
         }
@@ -360,11 +367,14 @@ impl PeerExchange {
     }
 
     fn next_request(&self, core: &DownloadCore, taken: &PieceSet) -> Option<(HostId, NextRequest)> {
-        let fresh = self.best_parents(core.now, |link| !link.has.is_subset(taken));
+        let mut fresh = self.best_parents(core.now, |link| !link.has.is_subset(taken));
+        if core.window.is_some() && !fresh.is_empty() {
+            self.choose_for_window(core, taken, &mut fresh);
+        }
         let new = fresh
             .into_iter()
             .find_map(|link| Some((link, self.new_pieces(core, link, taken)?)));
-        let (link, next) = new.or_else(|| self.late_pieces(core.now))?;
+        let (link, next) = new.or_else(|| self.late_pieces(core))?;
         Some((link.host.id.clone(), next))
     }
 
@@ -381,12 +391,16 @@ impl PeerExchange {
     }
 
     /// An idle parent that has pieces which are late at another.
-    fn late_pieces(&self, now: Duration) -> Option<(&ParentLink, NextRequest)> {
+    fn late_pieces(&self, core: &DownloadCore) -> Option<(&ParentLink, NextRequest)> {
+        let now = core.now;
         let stages = [ParentRequestStage::Queued, ParentRequestStage::Receiving];
         stages
             .into_iter()
             .find_map(|stage| self.late_requests(now, stage).next())?;
-        let idle = self.best_parents(now, |link| link.in_flight == 0);
+        let mut idle = self.best_parents(now, |link| link.in_flight == 0);
+        if core.window.is_some() {
+            self.choose_for_late_pieces(now, &mut idle);
+        }
         let moved = idle
             .iter()
             .find_map(|link| Some((*link, self.moved_pieces(now, link)?)));
@@ -406,6 +420,11 @@ impl PeerExchange {
         let mut useful = link.has.clone();
         useful.subtract(taken);
         useful.intersect(self.expected.known());
+        if let Some(window) = &core.window {
+            return self
+                .first_pieces(link, &useful, window.length.step())
+                .map(NextRequest::New);
+        }
         // With few useful pieces, one request must not name them all. A source gets a wide choice: no other parent has
         // its new pieces, and only it knows which are still unsent.
         let width = if link.is_source {
@@ -491,6 +510,7 @@ impl PeerExchange {
         for (parent, waited) in late {
             if let Some(link) = self.links.get_mut(&parent) {
                 link.dequeued(waited);
+                link.set_pace(core.now, waited);
             }
         }
         self.unqueue(core, |index| pieces.contains(&index));
@@ -518,6 +538,8 @@ impl PeerExchange {
             pieces,
             priority,
             is_hedge,
+            sent_at: core.now,
+            run_length: 0,
             progressed_at: core.now,
         };
         self.requests.insert(number, request);
@@ -550,6 +572,7 @@ impl PeerExchange {
         }
         request.stage = ParentRequestStage::Receiving;
         request.pieces = missing;
+        request.run_length = pieces.len() as u32;
         request.progressed_at = core.now;
         self.unqueue(core, |index| pieces.contains(&index));
     }
@@ -590,7 +613,11 @@ impl PeerExchange {
         };
         link.in_flight = link.in_flight.saturating_sub(1);
         match end {
-            RequestEnd::Done => link.request_done(),
+            RequestEnd::Done => {
+                link.request_done();
+                let took = core.now.saturating_sub(request.sent_at);
+                link.set_pace(core.now, took / request.run_length.max(1));
+            }
             RequestEnd::Busy { again } => link.back_off(core.now, again),
             RequestEnd::Failed(FailureKind::NotHeld) => link.lacks(core, &request.pieces),
             // The hash may be the wrong one, so the parent is only asked to verify its copy.

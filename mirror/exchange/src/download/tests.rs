@@ -7,6 +7,7 @@ mod restoring;
 mod seeds;
 mod stuck;
 mod trust;
+mod window;
 
 use super::*;
 use darner_proto::digest::Digest;

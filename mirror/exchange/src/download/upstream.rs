@@ -477,6 +477,7 @@ impl UpstreamReader {
     /// wait behind the others.
     fn may_read_more(&self, core: &DownloadCore, awaited: bool) -> bool {
         if self.ranged != Some(true)
+            || core.window.is_some()
             || core.demand.is_low_priority(core.now)
             || core.now < self.no_extra_read_until
         {

@@ -61,14 +61,24 @@ impl Buffers {
     /// An empty buffer for `length` bytes; waits until memory is available. To avoid deadlock, the caller must not hold
     /// another buffer that it has yet to fill.
     pub(crate) async fn take(&self, length: usize) -> Buffer {
-        let units = (length as u64).div_ceil(UNIT).clamp(1, MAX_MEMORY / UNIT);
-        let count = u32::try_from(units).unwrap_or(u32::MAX);
+        let count = u32::try_from(units_of(length)).unwrap_or(u32::MAX);
         let counted = if length as u64 > MAX_POOLED_BUFFER {
             &self.0.large_units
         } else {
             &self.0.units
         };
         let permit = counted.clone().acquire_many_owned(count).await;
+        // The semaphore is never closed.
+        self.buffer(length, permit.ok())
+    }
+
+    /// An empty buffer for a [window](super::window), which has reserved its memory itself.
+    pub(super) fn take_reserved(&self, length: usize) -> Buffer {
+        self.buffer(length, None)
+    }
+
+    fn buffer(&self, length: usize, permit: Option<OwnedSemaphorePermit>) -> Buffer {
+        let units = units_of(length);
         let held = i64::try_from(units * UNIT).unwrap_or(i64::MAX);
         self.0.in_use.inc_by(held);
         let bytes = self.0.reuse((units * UNIT).max(length as u64));
@@ -76,10 +86,13 @@ impl Buffers {
             bytes,
             held,
             pool: self.0.clone(),
-            // The semaphore is never closed.
-            _permit: permit.ok(),
+            _permit: permit,
         }
     }
+}
+
+fn units_of(length: usize) -> u64 {
+    (length as u64).div_ceil(UNIT).clamp(1, MAX_MEMORY / UNIT)
 }
 
 impl PieceBufferPool {

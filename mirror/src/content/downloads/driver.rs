@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darner_mirror_exchange::download::DownloadActivity;
-use darner_mirror_exchange::download::{DownloadAction, DownloadEvent, DownloadState, Leeway};
+use darner_mirror_exchange::download::{
+    DownloadAction, DownloadEvent, DownloadState, Leeway, WindowPlan,
+};
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_store::{ContentStore, StoreError};
 use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
@@ -28,10 +30,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::buffers::{Buffer, Buffers};
 use super::metrics::DownloadMetrics;
+use super::place::PiecePlace;
 use super::priority::ClientActivity;
 use super::relayed::RelayedDownload;
-use super::shared::{DownloadFailure, SharedDownload, SharedDownloadPhase};
+use super::shared::{DownloadFailure, DownloadProgress, SharedDownload, SharedDownloadPhase};
 use super::upstream_totals::UpstreamIntake;
+use super::window::PieceWindow;
 use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::{Bottleneck, MeteredDownload};
@@ -49,7 +53,8 @@ pub(super) const EVENTS: usize = 512;
 /// The state and dependencies shared by the driver and the transfers of one download.
 #[derive(Debug)]
 pub(super) struct DownloadContext {
-    pub(super) shared: Arc<SharedDownload>,
+    pub(super) shared: Arc<DownloadProgress>,
+    pub(super) place: PiecePlace,
     pub(super) scope: DownloadScope,
     /// The id under which schedulers and peers know the content.
     pub(super) task: TaskId,
@@ -117,11 +122,19 @@ impl DownloadContext {
         });
     }
 
-    /// An empty buffer for a piece. The pool runs out when hashing and writing fall behind.
-    pub(super) async fn buffer(&self, length: usize) -> Buffer {
-        self.meter
-            .during(Bottleneck::Disk, self.buffers.take(length))
-            .await
+    /// An empty buffer for a piece. The pool runs out when hashing and writing fall behind, and a window when its client does.
+    pub(super) async fn buffer(&self, index: u32, length: usize) -> Buffer {
+        match &self.place {
+            PiecePlace::File(_) => {
+                self.meter
+                    .during(Bottleneck::Disk, self.buffers.take(length))
+                    .await
+            }
+            PiecePlace::Window(window) => {
+                window.until_room_for(index).await;
+                self.buffers.take_reserved(length)
+            }
+        }
     }
 
     /// Waits until the limits allow `bytes` more from outside the cluster.
@@ -179,7 +192,14 @@ impl DownloadContext {
     }
 }
 
-/// The start parameters of a download.
+/// What transfers and clients send to the driver.
+#[derive(Debug)]
+pub(super) struct DownloadInbox {
+    pub(super) events: mpsc::Receiver<DownloadEvent>,
+    pub(super) stops: mpsc::Receiver<DownloadFailure>,
+}
+
+/// The start parameters of a download into the store.
 #[derive(Debug)]
 pub(super) struct DownloadStart {
     pub(super) scope: DownloadScope,
@@ -225,22 +245,37 @@ struct DownloadDriver {
     leeway: Leeway,
 }
 
-/// Runs the download to its end and returns its sources. The view's phase holds the outcome.
+/// Runs a download into a window, until it has all pieces, fails, or its client leaves.
+pub(super) async fn run_in_window(
+    context: Arc<DownloadContext>,
+    window: Arc<PieceWindow>,
+    plan: WindowPlan,
+    origins: Vec<ContentOrigin>,
+    inbox: DownloadInbox,
+) {
+    let held = PieceSet::empty(context.shared.geometry.pieces());
+    let mut driver = DownloadDriver::new(context, held, origins);
+    let actions = driver.state.start_in_window(plan);
+    if let Err(failure) = drive(&mut driver, actions, mpsc::channel(1).1, inbox).await {
+        window.fail(failure);
+    }
+}
+
+/// Runs a download into the store to its end, and returns its sources. The view's phase holds the outcome.
 pub(super) async fn run(
     context: Arc<DownloadContext>,
+    shared: Arc<SharedDownload>,
     start_params: DownloadStart,
-    events: mpsc::Receiver<DownloadEvent>,
-    stops: mpsc::Receiver<DownloadFailure>,
+    inbox: DownloadInbox,
     span: TraceSpan,
 ) -> Vec<ContentOrigin> {
-    let shared = context.shared.clone();
     span.text("darner.digest", shared.digest);
     span.count("darner.size", shared.geometry.size());
     let (ended, origins) = span
-        .scope(download(context.clone(), start_params, events, stops))
+        .scope(download(context.clone(), &shared, start_params, inbox))
         .await;
     let outcome = match ended {
-        Ok(()) => finish(&context).await,
+        Ok(()) => finish(&context, &shared).await,
         Err(ended) => Err(ended),
     };
     let reported = match outcome {
@@ -263,7 +298,7 @@ pub(super) async fn run(
 }
 
 /// Makes the next read go to the registries themselves instead of their configured mirrors, or the relay.
-fn back_off_from_mirrors(context: &DownloadContext) {
+pub(super) fn back_off_from_mirrors(context: &DownloadContext) {
     if let Some(relayed) = &context.relayed {
         relayed.mismatched();
     }
@@ -276,8 +311,7 @@ fn back_off_from_mirrors(context: &DownloadContext) {
 }
 
 /// Verifies the whole digest once every piece is held, then commits the content to the store.
-async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
-    let shared = &context.shared;
+async fn finish(context: &DownloadContext, shared: &SharedDownload) -> Result<(), DownloadFailure> {
     context.meter.set_activity(DownloadActivity::Verifying);
     match shared.partial.verify().await {
         Ok(()) => {}
@@ -311,11 +345,10 @@ async fn finish(context: &DownloadContext) -> Result<(), DownloadFailure> {
 
 async fn download(
     context: Arc<DownloadContext>,
+    shared: &Arc<SharedDownload>,
     start_params: DownloadStart,
-    mut events: mpsc::Receiver<DownloadEvent>,
-    mut stops: mpsc::Receiver<DownloadFailure>,
+    inbox: DownloadInbox,
 ) -> (Result<(), DownloadFailure>, Vec<ContentOrigin>) {
-    let shared = context.shared.clone();
     let mut restoring = shared.partial.unchecked();
     let held = shared.partial.held();
     restoring.subtract(&held);
@@ -339,10 +372,9 @@ async fn download(
             ranges: lease.ranges.clone(),
         }),
     };
-    let mut clock = RunningTime::start();
     let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
-    driver.restore(restoring);
-    let (mut scheduler_events, reads_alone) = match context.scope {
+    driver.restore(shared, restoring);
+    let (scheduler_events, reads_alone) = match context.scope {
         DownloadScope::Node => (mpsc::channel(1).1, true),
         _ => (context.swarm.join(join).await, start_params.clean),
     };
@@ -351,9 +383,27 @@ async fn download(
         let leased = SessionInput::Received(scheduler, SchedulerMessage::Lease(lease));
         context.swarm.send_input(leased).await;
     }
-    let mut tick = tokio::time::interval(TICK);
     let mut actions = driver.update_priority(Duration::ZERO);
     actions.extend(driver.state.start(Duration::ZERO, reads_alone));
+    let ended = drive(&mut driver, actions, scheduler_events, inbox).await;
+    (ended, driver.state.origins().to_vec())
+}
+
+/// Carries out the first `actions`, and those of all events until the download ends.
+async fn drive(
+    driver: &mut DownloadDriver,
+    mut actions: Vec<DownloadAction>,
+    mut scheduler_events: mpsc::Receiver<TaskEvent>,
+    inbox: DownloadInbox,
+) -> Result<(), DownloadFailure> {
+    let DownloadInbox {
+        mut events,
+        mut stops,
+    } = inbox;
+    let context = driver.context.clone();
+    let mut clock = RunningTime::start();
+    let mut tick = tokio::time::interval(TICK);
+    let mut cancelled = std::pin::pin!(context.shutdown.cancelled());
     let ended = loop {
         let now = clock.now();
         actions.extend(driver.update_priority(now));
@@ -388,16 +438,16 @@ async fn download(
                 DownloadEvent::Tick
             }
             () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
-            () = context.shutdown.cancelled() => break Err(DownloadFailure::Stopping),
+            () = &mut cancelled => break Err(DownloadFailure::Stopping),
         };
         driver.forget_ended(&event);
         if matches!(event, DownloadEvent::ReadBytes { .. }) && driver.state.reads_for_all() {
-            shared.view().last_byte_at = Some(Instant::now());
+            context.shared.view().last_byte_at = Some(Instant::now());
         }
         actions = driver.state.apply(clock.now(), event);
     };
     driver.cancel_all();
-    (ended, driver.state.origins().to_vec())
+    ended
 }
 
 impl DownloadDriver {
@@ -436,11 +486,14 @@ impl DownloadDriver {
     }
 
     /// Starts to check the pieces that an earlier process wrote.
-    fn restore(&mut self, pieces: PieceSet) {
+    fn restore(&mut self, shared: &Arc<SharedDownload>, pieces: PieceSet) {
         if !pieces.is_empty() {
             self.state.set_restoring(pieces.clone());
             let stop = self.context.shutdown.cancellation();
-            self.spawn(stop, restore::restore(self.context.clone(), pieces));
+            self.spawn(
+                stop,
+                restore::restore(self.context.clone(), shared.clone(), pieces),
+            );
         }
     }
 
@@ -599,8 +652,7 @@ impl DownloadDriver {
                 });
             }
             DownloadAction::MarkUntrusted => {
-                if let Err(error) = context.shared.partial.mark_untrusted().await {
-                    tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
+                if !context.place.mark_untrusted().await {
                     return Some(Err(DownloadFailure::Store));
                 }
             }
@@ -696,14 +748,14 @@ mod tests {
         let downloads = downloads(directory.path());
         let (digest, size) = (darner_proto::digest::Digest::sha256(b"x"), 64 << 20);
         let partial = downloads.parts().store.begin(&digest, size).await.unwrap();
-        let (_, context, ..) = downloads.prepare(
+        let (live, context, _) = downloads.prepare(
             &digest,
             &DownloadScope::Public,
             None,
             partial,
             TraceParent::default(),
         );
-        let held = context.shared.partial.held();
+        let held = live.shared.partial.held();
         let mut driver = DownloadDriver::new(context, held, Vec::new());
         for number in 0..3 {
             driver.new_cancel_token(|driver| &mut driver.fetches, number);

@@ -184,7 +184,7 @@ async fn receive_pieces(
     {
         return Err(PieceFetchError::WrongLength);
     }
-    let write_queue = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
+    let mut write_queue = PieceWriteQueue::begin(incoming.context, from, move |index, piece| {
         let run = expected_runs
             .get(&index)
             .ok_or(PieceWriteError::WrongBytes)?;
@@ -195,7 +195,7 @@ async fn receive_pieces(
             Err(PieceWriteError::WrongBytes)
         }
     });
-    let received = incoming.take_all(pieces, &write_queue).await;
+    let received = incoming.take_all(pieces, &mut write_queue).await;
     write_queue.end().await?;
     received
 }
@@ -211,13 +211,13 @@ impl IncomingPieces<'_> {
     async fn take_all(
         &mut self,
         pieces: Range<u32>,
-        write_queue: &PieceWriteQueue,
+        write_queue: &mut PieceWriteQueue,
     ) -> Result<(), PieceFetchError> {
         for index in pieces {
             let bytes = self.context.shared.geometry.bytes_of(index);
             let length = usize::try_from(bytes.end - bytes.start);
             let piece = self
-                .take(length.map_err(|_| PieceFetchError::WrongLength)?)
+                .take(index, length.map_err(|_| PieceFetchError::WrongLength)?)
                 .await?;
             TraceParent::current().count("darner.bytes", piece.len() as u64);
             if !write_queue.take(index, piece).await {
@@ -227,10 +227,10 @@ impl IncomingPieces<'_> {
         Ok(())
     }
 
-    /// The next `length` bytes. Fails if the parent is too slow.
-    async fn take(&mut self, length: usize) -> Result<Bytes, PieceFetchError> {
+    /// The next piece, of `length` bytes. Fails if the parent is too slow.
+    async fn take(&mut self, index: u32, length: usize) -> Result<Bytes, PieceFetchError> {
         let context = self.context;
-        let mut piece = context.buffer(length).await;
+        let mut piece = context.buffer(index, length).await;
         let (mut reported, mut reported_at) = (0, Instant::now());
         let mut throughput = MinThroughputGuard::begin();
         while piece.len() < length {

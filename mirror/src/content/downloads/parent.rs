@@ -1,5 +1,4 @@
-//! The requests of a child to one parent, and what their responses must look like: for downloads, and for content that is
-//! passed through.
+//! The requests of a child to one parent, and what their responses must look like.
 
 use std::ops::Range;
 

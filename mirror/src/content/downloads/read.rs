@@ -1,4 +1,4 @@
-//! The lease holder's side: reads a range of the content from an upstream registry, cuts it into pieces, and hashes,
+//! The reader's side: reads a range of the content from an upstream registry, cuts it into pieces, and hashes,
 //! signs and writes each. A broken connection is resumed at the exact byte.
 
 use std::ops::Range;
@@ -85,7 +85,7 @@ pub(super) async fn read(
                     error.is_silence() && reader.was_reached_only_by_another_node(origin);
                 Err(reason_of(&error))
             }
-            Err(ReadError::NoCredential) => Err(ReturnReason::Refused),
+            Err(ReadError::NoCredential | ReadError::NoRanges) => Err(ReturnReason::Refused),
             Err(ReadError::NoProgress) => {
                 tracing::warn!(task = %reader.context.shared.digest, source = %origin, "upstream keeps closing the connection without sending data");
                 Err(ReturnReason::Unavailable)
@@ -126,8 +126,7 @@ pub(super) async fn probe(context: Arc<DownloadContext>, origins: Vec<ContentOri
     }
 }
 
-/// The probe of a download or pass-through.
-pub(super) async fn sends_first_byte(
+async fn sends_first_byte(
     upstreams: &Upstreams,
     credentials: Option<&CredentialCache>,
     origin: &ContentOrigin,
@@ -140,7 +139,7 @@ pub(super) async fn sends_first_byte(
 }
 
 /// Like [`open_blob`], for a blob or a file.
-pub(crate) async fn open_origin(
+async fn open_origin(
     upstreams: &Upstreams,
     credentials: Option<&CredentialCache>,
     origin: &ContentOrigin,
@@ -250,6 +249,8 @@ pub(crate) enum ReadError {
     NoCredential,
     #[error("the connection keeps breaking without delivering a byte")]
     NoProgress,
+    #[error("upstream ignores ranges")]
+    NoRanges,
     #[error("the store cannot write the content")]
     Store,
 }
@@ -308,6 +309,7 @@ impl UpstreamRangeReader {
             .shared
             .geometry
             .bytes_of_run(pieces.start, pieces.end - pieces.start);
+        let bytes = context.place.wanted_of(bytes);
         let write_queue = PieceWriteQueue::begin(&context, ByteSource::Registry, sign(&context));
         Self {
             write_queue,
@@ -422,6 +424,9 @@ impl UpstreamRangeReader {
         origin: &ContentOrigin,
     ) -> Result<Option<UpstreamError>, ReadError> {
         let (body, is_relayed) = self.open(origin).await?;
+        if !body.ranged && self.context.place.needs_ranges() {
+            return Err(ReadError::NoRanges);
+        }
         self.context.shared.change(|view| {
             if !view.read_at.contains(origin) {
                 view.read_at.push(origin.clone());
@@ -469,13 +474,13 @@ impl UpstreamRangeReader {
 
     /// Upstream sends the whole content. This read then replaces all others, also those of earlier pieces.
     fn widen_to_all_missing(&mut self) {
-        let shared = &self.context.shared;
+        let DownloadContext { shared, place, .. } = &*self.context;
         let current = shared.geometry.piece_at(self.offset);
-        if let Some(missing) = (0..current).find(|index| !shared.partial.holds(*index)) {
-            self.offset = shared.geometry.bytes_of(missing).start;
+        if let Some(missing) = (0..current).find(|index| place.lacks(*index)) {
+            self.offset = place.wanted_of(shared.geometry.bytes_of(missing)).start;
             (self.piece, self.exposed) = (None, 0);
         }
-        self.end = shared.geometry.size();
+        self.end = place.wanted_of(0..shared.geometry.size()).end;
     }
 
     /// Opens the rest of the range, and says whether the relay sends it.
@@ -565,20 +570,20 @@ impl UpstreamRangeReader {
         let geometry = self.context.shared.geometry;
         while !bytes.is_empty() && self.offset < self.end {
             let index = geometry.piece_at(self.offset);
-            let left = geometry.bytes_of(index).end - self.offset;
+            let left = geometry.bytes_of(index).end.min(self.end) - self.offset;
             let now = bytes.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             let mut piece = match self.piece.take() {
                 Some(piece) => piece,
                 None => {
                     let length = usize::try_from(left).unwrap_or(now);
-                    self.context.buffer(length).await
+                    self.context.buffer(index, length).await
                 }
             };
             piece.extend(&bytes.split_to(now));
             self.offset += now as u64;
             if now as u64 == left {
                 self.exposed = 0;
-                let is_new = !self.context.shared.partial.holds(index);
+                let is_new = self.context.place.lacks(index);
                 if is_new && !self.write_queue.take(index, piece.freeze()).await {
                     return Err(ReadError::Store);
                 }
@@ -607,15 +612,12 @@ impl UpstreamRangeReader {
         let Some(piece) = &self.piece else {
             return Ok(());
         };
-        let shared = &self.context.shared;
         // It is less than the piece's length.
         let old = usize::try_from(self.exposed).unwrap_or(usize::MAX);
         let new = Bytes::copy_from_slice(&piece.as_ref()[old..]);
-        let written = shared.partial.write_part(index, self.exposed, new).await;
+        let written = self.context.place.expose(index, self.exposed, new).await;
         written.map_err(|_| ReadError::Store)?;
         self.exposed = piece.len() as u64;
-        // Wakes the readers.
-        shared.change(|_| ());
         Ok(())
     }
 }

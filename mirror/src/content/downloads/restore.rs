@@ -8,10 +8,15 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::pulls::ByteSource;
 
 use super::driver::DownloadContext;
+use super::shared::SharedDownload;
 
 /// Goes through `pieces` in order, and jumps to where a client begins to read.
-pub(super) async fn restore(context: Arc<DownloadContext>, mut pieces: PieceSet) {
-    let (shared, mut position) = (&context.shared, 0);
+pub(super) async fn restore(
+    context: Arc<DownloadContext>,
+    shared: Arc<SharedDownload>,
+    mut pieces: PieceSet,
+) {
+    let mut position = 0;
     while !context.events.is_closed() {
         let awaited = shared
             .view()

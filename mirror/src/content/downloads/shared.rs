@@ -5,7 +5,7 @@
 //! `DownloadState`, `Uploads` and `Sessions`.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -22,14 +22,28 @@ use super::ServedFrom;
 use super::throttle::DownloadThrottle;
 use crate::content::pulls::DownloadMeter;
 
-/// The shared progress of one download.
+/// A download into the store.
 #[derive(Debug)]
 pub struct SharedDownload {
+    pub(super) progress: Arc<DownloadProgress>,
+    /// Where it is written.
+    pub partial: PartialContent,
+}
+
+impl Deref for SharedDownload {
+    type Target = DownloadProgress;
+
+    fn deref(&self) -> &DownloadProgress {
+        &self.progress
+    }
+}
+
+/// The progress of a download, wherever its pieces go.
+#[derive(Debug)]
+pub struct DownloadProgress {
     pub digest: Digest,
     /// How it is cut into pieces.
     pub geometry: Geometry,
-    /// Where it is written.
-    pub partial: PartialContent,
     pub(crate) meter: Arc<DownloadMeter>,
     view: Mutex<DownloadView>,
     /// This download's own rate limit, in addition to the node's.
@@ -95,20 +109,14 @@ pub enum DownloadFailure {
     Stopping,
 }
 
-impl SharedDownload {
-    /// A download into `partial`, with what that already holds.
-    pub(super) fn new(digest: Digest, partial: PartialContent, meter: Arc<DownloadMeter>) -> Self {
-        let geometry = partial.geometry();
-        let held = partial.held();
+impl DownloadProgress {
+    pub(super) fn new(digest: Digest, geometry: Geometry, meter: Arc<DownloadMeter>) -> Self {
         let pieces = geometry.pieces() as usize;
         Self {
             digest,
             geometry,
             view: Mutex::new(DownloadView {
-                received_bytes: held
-                    .iter()
-                    .map(|index| length(&geometry.bytes_of(index)))
-                    .sum(),
+                received_bytes: 0,
                 has_begun: false,
                 has_reader: false,
                 last_byte_at: None,
@@ -117,12 +125,10 @@ impl SharedDownload {
                 awaited: BTreeSet::new(),
                 reads: false,
                 read_at: Vec::new(),
-                // An earlier process may have sent them.
-                has_sent_unverified: !held.is_empty() || !partial.unchecked().is_empty(),
+                has_sent_unverified: false,
                 follows_mismatch: false,
                 phase: SharedDownloadPhase::Arriving,
             }),
-            partial,
             meter,
             pace: DownloadThrottle::default(),
             version: watch::channel(0).0,
@@ -132,15 +138,6 @@ impl SharedDownload {
     /// The view as it is now.
     pub fn view(&self) -> MutexGuard<'_, DownloadView> {
         self.view.lock()
-    }
-
-    /// Bytes of the verified pieces.
-    pub fn held_bytes(&self) -> u64 {
-        let held = self.partial.held();
-        let pieces = held.iter();
-        pieces
-            .map(|index| length(&self.geometry.bytes_of(index)))
-            .sum()
     }
 
     /// Changes the view and wakes all watchers.
@@ -188,6 +185,33 @@ impl SharedDownload {
         }
     }
 
+    /// Wakes at every change.
+    pub fn watch(&self) -> watch::Receiver<u64> {
+        self.version.subscribe()
+    }
+}
+
+impl SharedDownload {
+    /// A download into `partial`, with what that already holds.
+    pub(super) fn new(digest: Digest, partial: PartialContent, meter: Arc<DownloadMeter>) -> Self {
+        let progress = Arc::new(DownloadProgress::new(digest, partial.geometry(), meter));
+        let new = Self { progress, partial };
+        let held_bytes = new.held_bytes();
+        new.view().received_bytes = held_bytes;
+        // An earlier process may have sent them.
+        new.view().has_sent_unverified = held_bytes > 0 || !new.partial.unchecked().is_empty();
+        new
+    }
+
+    /// Bytes of the verified pieces.
+    pub fn held_bytes(&self) -> u64 {
+        let held = self.partial.held();
+        let pieces = held.iter();
+        pieces
+            .map(|index| length(&self.geometry.bytes_of(index)))
+            .sum()
+    }
+
     /// Ends the download without the content.
     pub(super) fn fail(&self, failure: DownloadFailure) {
         self.change(|view| {
@@ -197,11 +221,6 @@ impl SharedDownload {
             }
             view.phase = SharedDownloadPhase::Failed(failure);
         });
-    }
-
-    /// Wakes at every change.
-    pub fn watch(&self) -> watch::Receiver<u64> {
-        self.version.subscribe()
     }
 
     /// Records the source of pieces that are about to be written, so that it is known as soon as they are held.

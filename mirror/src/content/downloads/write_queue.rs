@@ -1,6 +1,8 @@
 //! Verifies or signs, writes and announces complete pieces while the next ones arrive. Pieces are handled in batches,
 //! because each batch wakes all watchers of the download: on a fast link, one wake-up per piece would cost as much as
 //! receiving.
+//!
+//! A window has no disk to wait for. Its pieces are verified at once, while they are in the processor's cache.
 
 use std::sync::Arc;
 
@@ -12,6 +14,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::driver::DownloadContext;
+use super::place::PiecePlace;
+use super::shared::SharedDownload;
+use super::window::PieceWindow;
 use crate::content::pulls::{Bottleneck, DownloadMeter};
 
 /// The most bytes that may be queued for writing.
@@ -26,15 +31,16 @@ pub(super) enum PieceWriteError {
     Store,
 }
 
-/// A queue of pieces to write to the store. Queued pieces are still written after it is dropped.
-pub(super) struct PieceWriteQueue {
-    sender: mpsc::Sender<(u32, Bytes)>,
-    meter: Arc<DownloadMeter>,
-    writer: JoinHandle<Result<(), PieceWriteError>>,
+/// Returns the signed hash of a piece, or rejects the piece.
+type SignedHash = Arc<dyn Fn(u32, &[u8]) -> Result<Arc<PieceRun>, PieceWriteError> + Send + Sync>;
+
+/// Takes the pieces from one source to the download's place.
+pub(super) enum PieceWriteQueue {
+    File(FileWriteQueue),
+    Window(WindowWriter),
 }
 
 impl PieceWriteQueue {
-    /// Starts the writer for pieces from one source. `signed_hash` returns the signed hash of each piece, or rejects it.
     pub(super) fn begin(
         context: &Arc<DownloadContext>,
         from: ByteSource,
@@ -43,22 +49,92 @@ impl PieceWriteQueue {
         + Sync
         + 'static,
     ) -> Self {
+        let signed_hash: SignedHash = Arc::new(signed_hash);
+        match &context.place {
+            PiecePlace::File(file) => Self::File(FileWriteQueue::begin(
+                context.clone(),
+                file.clone(),
+                from,
+                signed_hash,
+            )),
+            PiecePlace::Window(window) => Self::Window(WindowWriter {
+                context: context.clone(),
+                window: window.clone(),
+                from,
+                signed_hash,
+                result: Ok(()),
+            }),
+        }
+    }
+
+    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`PieceWriteQueue::end`] says
+    /// why.
+    pub(super) async fn take(&mut self, index: u32, piece: Bytes) -> bool {
+        match self {
+            Self::File(queue) => queue.take(index, piece).await,
+            Self::Window(writer) => {
+                writer.result = writer.write(index, piece).await;
+                writer.result.is_ok()
+            }
+        }
+    }
+
+    /// Waits until all queued pieces are written.
+    pub(super) async fn end(self) -> Result<(), PieceWriteError> {
+        match self {
+            Self::File(queue) => queue.end().await,
+            Self::Window(writer) => writer.result,
+        }
+    }
+}
+
+pub(super) struct WindowWriter {
+    context: Arc<DownloadContext>,
+    window: Arc<PieceWindow>,
+    from: ByteSource,
+    signed_hash: SignedHash,
+    result: Result<(), PieceWriteError>,
+}
+
+impl WindowWriter {
+    async fn write(&self, index: u32, piece: Bytes) -> Result<(), PieceWriteError> {
+        let run = match self.from {
+            // No child will need its hash.
+            ByteSource::Registry => None,
+            _ => Some((self.signed_hash)(index, &piece)?),
+        };
+        // Nothing is awaited after this, so a cancelled transfer leaves the download and the window in agreement.
+        self.context.send(arrival(index, self.from)).await;
+        self.context.gained(&[index], self.from);
+        self.window.add_piece(index, piece, self.from.into(), run);
+        Ok(())
+    }
+}
+
+/// Queued pieces are still written after it is dropped.
+pub(super) struct FileWriteQueue {
+    sender: mpsc::Sender<(u32, Bytes)>,
+    meter: Arc<DownloadMeter>,
+    writer: JoinHandle<Result<(), PieceWriteError>>,
+}
+
+impl FileWriteQueue {
+    fn begin(
+        context: Arc<DownloadContext>,
+        file: Arc<SharedDownload>,
+        from: ByteSource,
+        signed_hash: SignedHash,
+    ) -> Self {
         let capacity = context.shared.geometry.pieces_in(MAX_QUEUED_BYTES).max(1) as usize;
         let (sender, mut receiver) = mpsc::channel(capacity);
-        let (context, signed_hash) = (context.clone(), Arc::new(signed_hash));
         let (shutdown, meter) = (context.shutdown.clone(), context.meter.meter());
         let writer = shutdown.spawn(async move {
             let mut pieces = Vec::with_capacity(capacity);
             while receiver.recv_many(&mut pieces, capacity).await > 0 {
-                context
-                    .shared
-                    .note_source(pieces.iter().map(|(index, _)| *index), from.into());
+                file.note_source(pieces.iter().map(|(index, _)| *index), from.into());
                 let signed_hash = signed_hash.clone();
                 let signed_hash = move |index, piece: &[u8]| signed_hash(index, piece);
-                let written = context
-                    .shared
-                    .partial
-                    .write(std::mem::take(&mut pieces), signed_hash);
+                let written = file.partial.write(std::mem::take(&mut pieces), signed_hash);
                 let written = written.await.map_err(|_| PieceWriteError::Store)?;
                 announce(&context, written.held, from).await;
                 if let Some(refused) = written.refused {
@@ -74,15 +150,12 @@ impl PieceWriteQueue {
         }
     }
 
-    /// Queues a piece; waits if the queue is full. Returns `false` if the writer has stopped: [`PieceWriteQueue::end`] says
-    /// why.
-    pub(super) async fn take(&self, index: u32, piece: Bytes) -> bool {
+    async fn take(&self, index: u32, piece: Bytes) -> bool {
         let queued = self.sender.send((index, piece));
         self.meter.during(Bottleneck::Disk, queued).await.is_ok()
     }
 
-    /// Waits until all queued pieces are written.
-    pub(super) async fn end(self) -> Result<(), PieceWriteError> {
+    async fn end(self) -> Result<(), PieceWriteError> {
         drop(self.sender);
         let written = self.meter.during(Bottleneck::Disk, self.writer).await;
         // The writer panicked, or the process is shutting down.
@@ -93,10 +166,13 @@ impl PieceWriteQueue {
 async fn announce(context: &DownloadContext, held: Vec<u32>, from: ByteSource) {
     context.gained(&held, from);
     for index in held {
-        let event = match from {
-            ByteSource::Registry => DownloadEvent::ReadPiece { index },
-            _ => DownloadEvent::Arrived { index },
-        };
-        context.send(event).await;
+        context.send(arrival(index, from)).await;
+    }
+}
+
+fn arrival(index: u32, from: ByteSource) -> DownloadEvent {
+    match from {
+        ByteSource::Registry => DownloadEvent::ReadPiece { index },
+        _ => DownloadEvent::Arrived { index },
     }
 }

@@ -1,21 +1,25 @@
 //! Passes a layer through to a runtime that will keep it, so that it is written to the disk once. The store then offers the runtime's
 //! file.
 //!
-//! The scheduler allows this only while no other node needs this one's pieces. Whatever fails, a download takes over at the next byte.
+//! The scheduler allows this only while no other node needs this one's pieces. Whatever fails, a download into the store takes over at the next byte.
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
+use bytes::Bytes;
 use darner_mirror_store::PassedBlob;
+use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::WantedNodes;
 use darner_proto::timeouts;
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::no_room::into_chunks;
 use super::open::ContentBody;
-use super::pass_through::{self, FirstFromPeers, PassThroughStream};
-use super::{ContentService, Descriptor};
+use super::{ContentService, Descriptor, chunks};
+use crate::content::downloads::pass_through::{PassThrough, PassThroughReason};
 use crate::content::downloads::{ClientKind, ServedFrom};
 
 impl ContentService {
@@ -54,51 +58,70 @@ impl ContentService {
             .as_ref()
             .filter(|_| self.may_need_no_copy(blob))?;
         let registry = origin.repository()?.registry.clone();
-        let (digest, size, scope) = (blob.digest, blob.size, self.scope_of(blob).await);
-        let downloads = self.own_downloads(blob);
-        let mut passing = PassThroughStream::new(downloads, origin, digest, size, vec![0..size])
-            .of_spare_holders();
-        let first = timeout(
-            2 * timeouts::FIND_SPARE_HOLDERS,
-            passing.first_from_peers(scope),
-        );
-        let Ok(FirstFromPeers::Bytes(first, from)) = first.await else {
+        let mut passing = self
+            .pass_through(blob, origin, &[0..blob.size], PassThroughReason::NoCopy)
+            .await;
+        if !passing.has_parents() {
+            return None;
+        }
+        let first = timeout(2 * timeouts::FIND_SPARE_HOLDERS, passing.next());
+        let Ok(Ok(Some((first, from)))) = first.await else {
             return None;
         };
-        // A holder sends all hashes before it offers a piece.
-        let mut passed = Some(PassedBlob {
-            registry,
-            runs: passing.take_runs(),
-        });
-        let (service, content) = (self.clone(), blob.clone());
-        let rest = stream::unfold(Some((passing, service, content)), |state| async move {
-            let (mut passing, service, content) = state?;
-            Some(match passing.next_or_rest().await {
-                Ok(bytes) => (
-                    stream::iter([Ok(bytes)]).boxed(),
-                    Some((passing, service, content)),
-                ),
-                Err(rest) if rest.is_empty() => return None,
-                Err(rest) => (service.download_rest(content, rest), None),
-            })
-        });
-        let chunks = stream::iter([Ok(first)]).chain(rest.flatten()).boxed();
-        let (store, mut sent) = (downloads.parts().store.clone(), 0);
+        let runs = Arc::default();
+        let rest = self
+            .clone()
+            .pass_or_download(blob.clone(), passing, Arc::clone(&runs));
+        let all = stream::iter([Ok(first)]).chain(rest);
+        let service = self.clone();
+        let blob = blob.clone();
+        let mut sent = 0;
         // The last bytes come only after the digest has matched.
-        let checked = pass_through::checked(chunks, digest, || ()).inspect_ok(move |bytes| {
+        let checked = chunks::checked(all, blob.digest, |_| ()).inspect_ok(move |bytes| {
             sent += bytes.len() as u64;
-            if let Some(passed) = passed.take_if(|_| sent == size) {
-                store.runtime_evidence().expect(digest, passed);
+            if sent == blob.size
+                && service.downloaded_bytes(&blob).is_none()
+                && !service.is_stored(&blob)
+            {
+                let passed = PassedBlob {
+                    registry: registry.clone(),
+                    runs: std::mem::take(&mut runs.lock()),
+                };
+                let store = &service.own_downloads(&blob).parts().store;
+                store.runtime_evidence().expect(blob.digest, passed);
             }
         });
         Some((ContentBody::Chunks(checked.boxed()), from))
+    }
+
+    /// The rest of the blob. `runs` gets the signed hashes of the pieces that were passed through.
+    fn pass_or_download(
+        self,
+        blob: Descriptor,
+        passing: PassThrough,
+        runs: Arc<Mutex<Vec<PieceRun>>>,
+    ) -> BoxStream<'static, io::Result<Bytes>> {
+        let parts = stream::unfold(Some((self, blob, passing, runs)), |state| async move {
+            let (service, blob, mut passing, runs) = state?;
+            if let Ok(Some((bytes, _))) = passing.next().await {
+                return Some((
+                    stream::iter([Ok(bytes)]).left_stream(),
+                    Some((service, blob, passing, runs)),
+                ));
+            }
+            *runs.lock() = passing.runs();
+            let rest = Some(passing.rest()).filter(|rest| !rest.is_empty())?;
+            tracing::warn!(digest = %blob.digest, "other nodes stopped sending passed-through content");
+            Some((service.download_rest(blob, rest).right_stream(), None))
+        });
+        parts.flatten().boxed()
     }
 
     fn download_rest(
         self,
         blob: Descriptor,
         rest: Range<u64>,
-    ) -> BoxStream<'static, io::Result<bytes::Bytes>> {
+    ) -> BoxStream<'static, io::Result<Bytes>> {
         let opening = async move {
             let deadline = Instant::now() + timeouts::SILENT_REGISTRY;
             let opened = self

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_exchange::download::SourceFailure;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Role;
 use darner_proto::timeouts;
@@ -16,9 +17,9 @@ use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::open::{ContentBody, NotStorable, OpenError};
-use super::pass_through::{self, FirstFromPeers, PassThroughStream};
-use super::{ContentService, Descriptor};
-use crate::content::downloads::{ClientKind, ServedFrom};
+use super::{ContentService, Descriptor, chunks};
+use crate::content::downloads::pass_through::PassThroughReason;
+use crate::content::downloads::{ClientKind, DownloadError, DownloadFailure, ServedFrom};
 
 /// Content that was used this recently may be on its way to other nodes.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
@@ -90,21 +91,19 @@ impl ContentService {
         client: ClientKind,
         mut may_wait: bool,
     ) -> Opened {
-        let (digest, downloads, started_at) =
-            (content.digest, self.own_downloads(content), Instant::now());
-        let scope = self.scope_of(content).await;
-        let (first, stream) = loop {
+        let digest = content.digest;
+        let started_at = Instant::now();
+        let (first, passing) = loop {
             // Before the search, during which the room may become free.
             may_wait &=
                 self.expects_room(content) && started_at.elapsed() < timeouts::SILENT_REGISTRY;
-            let mut stream =
-                PassThroughStream::new(downloads, origin, digest, content.size, ranges.clone());
-            match stream.first_from_peers(scope.clone()).await {
-                FirstFromPeers::Bytes(first, from) => break (Ok((first, from)), stream),
-                FirstFromPeers::NoNode if may_wait => drop(stream),
-                FirstFromPeers::NoNode | FirstFromPeers::TimedOut => {
-                    break (stream.first_from_upstream().await, stream);
-                }
+            let reason = PassThroughReason::NoRoom {
+                needs_parent: may_wait,
+            };
+            let mut passing = self.pass_through(content, origin, &ranges, reason).await;
+            match passing.next().await {
+                Err(DownloadFailure::Source(SourceFailure::NoParent)) if may_wait => drop(passing),
+                first => break (first, passing),
             }
             sleep(RETRY_EVERY).await;
             match self
@@ -120,20 +119,25 @@ impl ContentService {
                 opened => return opened.map(|(spans, from)| (ContentBody::Spans(spans), from)),
             }
         };
-        let (service, sent) = (self.clone(), content.clone());
-        let sent_wrong_bytes = move || {
-            if client == ClientKind::Trusting {
-                service.forbid_resuming(&sent);
-            }
-        };
         let checked = async {
-            let (first, from) = first?;
-            let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
-            let mut bytes = if ranges == [0..content.size] && digest.is_of_content() {
-                pass_through::checked(bytes, digest, sent_wrong_bytes).boxed()
-            } else {
-                bytes.boxed()
-            };
+            let first = first.map_err(|ended| io::Error::other(DownloadError::Ended(ended)))?;
+            let (first, from) = first.unwrap_or((Bytes::new(), ServedFrom::Upstream));
+            let is_checked = ranges == [0..content.size] && digest.is_of_content();
+            let on_mismatch = is_checked.then(|| passing.on_mismatch());
+            let mut bytes = stream::iter([Ok(first)])
+                .chain(passing.into_stream())
+                .boxed();
+            if let Some(on_mismatch) = on_mismatch {
+                let service = self.clone();
+                let sent = content.clone();
+                let mismatched = move |has_sent| {
+                    on_mismatch();
+                    if has_sent && client == ClientKind::Trusting {
+                        service.forbid_resuming(&sent);
+                    }
+                };
+                bytes = chunks::checked(bytes, digest, mismatched).boxed();
+            }
             let first = bytes.next().await.transpose()?;
             Ok::<_, io::Error>((stream::iter(first.map(Ok)).chain(bytes), from))
         };

@@ -17,8 +17,8 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::pass_through::PassThroughStream;
 use super::{ContentBody, ContentService, Descriptor, OpenError};
+use crate::content::downloads::pass_through::PassThroughReason;
 use crate::content::downloads::{ClientKind, ServedFrom};
 
 /// A peek is at most 1/N of the content away from one of its ends, within these bounds. The header of a GGUF file has a
@@ -111,12 +111,11 @@ impl ContentService {
         if is_here() || peeks.sent.lock().len() >= MAX_PEEKS {
             return None;
         }
-        let downloads = self.own_downloads(content);
-        let mut stream =
-            PassThroughStream::new(downloads, origin, digest, size, ranges.to_vec()).for_peek();
-        let scope = self.scope_of(content).await;
-        let (first, from) = stream.first(scope).await.ok()?;
-        let bytes = stream::iter([Ok(first)]).chain(stream.bytes());
+        let mut passing = self
+            .pass_through(content, origin, ranges, PassThroughReason::Peek)
+            .await;
+        let (first, from) = passing.next().await.ok()??;
+        let bytes = stream::iter([Ok(first)]).chain(passing.into_stream());
         let bytes = bytes.inspect_ok(peeks.recorder(range.clone()));
         Some((ContentBody::Chunks(bytes.boxed()), from))
     }

@@ -25,7 +25,7 @@ use super::request::RequestedObject;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::content::access::is_basic;
 use crate::content::downloads::ServedFrom;
-use crate::content::service::pass_through;
+use crate::content::service::chunks;
 use crate::frontends::accounting::metrics::RequestFailure;
 use crate::frontends::respond::Reply;
 use crate::frontends::respond::describe_part;
@@ -320,7 +320,7 @@ impl RegistryCall<'_> {
             match self.part_of_whole(&response) {
                 Some((part, size)) => {
                     describe_part(&mut response, &part, size);
-                    *response.body_mut() = Body::from_stream(pass_through::cut(chunks, 0, part));
+                    *response.body_mut() = Body::from_stream(chunks::cut(chunks, 0, part));
                 }
                 None => *response.body_mut() = Body::from_stream(chunks),
             }

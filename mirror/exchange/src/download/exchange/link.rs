@@ -11,6 +11,7 @@ use darner_proto::scheduler::FailureKind;
 
 use super::super::{DownloadAction, DownloadCore, SessionInput};
 use super::awaited::ToldDemand;
+use super::in_order::ParentPace;
 use super::{PER_PARENT, smoothed};
 
 /// An availability stream that ended early is opened again after this, doubling.
@@ -43,6 +44,7 @@ pub(super) struct ParentLink {
     pub(super) told: ToldDemand,
     pub(super) in_flight: u32,
     pub(super) busy_until: Duration,
+    pub(super) pace: Option<ParentPace>,
     /// How often in a row it answered "busy".
     busy: u32,
     /// The smoothed time that requests spend in its queue.
@@ -81,6 +83,7 @@ impl ParentLink {
             told: ToldDemand::default(),
             in_flight: 0,
             busy_until: Duration::ZERO,
+            pace: None,
             busy: 0,
             queue_time: Duration::ZERO,
             slow: false,
@@ -97,6 +100,18 @@ impl ParentLink {
 
     pub(super) fn is_dropped(&self) -> bool {
         matches!(self.stream, ParentStreamState::Dropped { .. })
+    }
+
+    /// Whether it has neither failed nor been late since its last complete request.
+    pub(super) fn is_reliable(&self) -> bool {
+        self.strikes == 0 && !self.slow
+    }
+
+    pub(super) fn set_pace(&mut self, now: Duration, piece_time: Duration) {
+        self.pace = Some(ParentPace {
+            piece_time,
+            measured_at: now,
+        });
     }
 
     pub(super) fn can_be_asked(&self, now: Duration) -> bool {

@@ -1,0 +1,182 @@
+//! Downloads into a window.
+
+use super::*;
+
+const WINDOW: u32 = 16;
+
+fn plan(pieces: Range<u32>, parents: &[&str]) -> WindowPlan {
+    let parents = parents.iter().map(|name| Parent {
+        host: host(name, Role::Mirror),
+        complete: true,
+    });
+    WindowPlan {
+        length: WindowLength::of(geometry_of(pieces.end)),
+        pieces,
+        parents: parents.collect(),
+        owners: Vec::new(),
+        needs_parent: false,
+    }
+}
+
+fn closed(parent: &str, failure: Option<FailureKind>) -> DownloadEvent {
+    DownloadEvent::LinkClosed {
+        parent: parent.parse().unwrap(),
+        failure,
+    }
+}
+
+/// Passes 400 pieces from holders to a client, which each take the given milliseconds for a piece. Returns the time, and the
+/// pieces that each holder has sent.
+fn pass(holders: &[u64], client: u64) -> (u64, Vec<usize>) {
+    let names = &["0", "1", "2", "3"][..holders.len()];
+    let mut download = download(400);
+    download.start_in_window(plan(0..400, names));
+    let mut due: BTreeMap<u64, Vec<DownloadEvent>> = BTreeMap::new();
+    due.insert(
+        0,
+        names
+            .iter()
+            .flat_map(|name| [offer(name, 0..400, true), closed(name, None)])
+            .collect(),
+    );
+    let mut sent = vec![0; holders.len()];
+    let mut free_at = vec![0; holders.len()];
+    let mut cursor = 0;
+    for now in 0..60_000 {
+        let mut events = due.remove(&now).unwrap_or_default();
+        events.extend((now % 100 == 0).then_some(DownloadEvent::Tick));
+        if now % client == 0 && download.held().contains(cursor) {
+            cursor += 1;
+            events.push(DownloadEvent::Cursor {
+                reader: DownloadState::WINDOW_READER,
+                piece: Some(cursor),
+            });
+        }
+        let actions: Vec<_> = events
+            .into_iter()
+            .flat_map(|event| download.apply(at(now), event))
+            .collect();
+        assert!(reads(&actions).is_empty());
+        assert!(
+            !actions
+                .iter()
+                .any(|action| matches!(action, DownloadAction::Report(_)))
+        );
+        if actions.contains(&DownloadAction::Complete) {
+            return (now, sent);
+        }
+        for (request, parent, wanted) in fetches(&actions) {
+            assert!(wanted.iter().all(|index| *index < cursor + WINDOW));
+            let holder: usize = parent.parse().unwrap();
+            let run = wanted
+                .chunk_by(|one, next| one + 1 == *next)
+                .next()
+                .unwrap();
+            let pieces = run[0]..run[0] + run.len() as u32;
+            sent[holder] += run.len();
+            due.entry(now + 1).or_default().push(DownloadEvent::Chosen {
+                request,
+                pieces: pieces.clone(),
+            });
+            for index in pieces {
+                free_at[holder] = free_at[holder].max(now) + holders[holder];
+                due.entry(free_at[holder])
+                    .or_default()
+                    .push(DownloadEvent::Arrived { index });
+            }
+            due.entry(free_at[holder])
+                .or_default()
+                .push(DownloadEvent::RequestEnded {
+                    request,
+                    end: RequestEnd::Done,
+                });
+        }
+    }
+    panic!("the client is at piece {cursor}");
+}
+
+#[test]
+fn slow_holders_hardly_delay_a_window() {
+    let (alone, _) = pass(&[4], 1);
+    for slow in [8, 15, 30, 100, 240, 1000, 20_000] {
+        for holders in [&[slow, 4][..], &[slow, slow, slow, 4], &[4, slow]] {
+            let (took, sent) = pass(holders, 1);
+            assert!(
+                took <= alone + 500,
+                "{holders:?}: {took} ms for {alone}, {sent:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn equal_holders_share_a_window_however_fast_its_client_is() {
+    for client in [1, 50] {
+        let (_, sent) = pass(&[10; 4], client);
+        assert!(
+            sent.iter().all(|pieces| (70..130).contains(pieces)),
+            "{sent:?}"
+        );
+        assert_eq!(sent.iter().sum::<usize>(), 400);
+    }
+    assert!(pass(&[10; 4], 1).0 * 3 < pass(&[10], 1).0);
+}
+
+#[test]
+fn a_client_that_pauses_is_no_failure_of_the_cluster() {
+    let mut download = download(100);
+    download.start_in_window(plan(0..100, &["a"]));
+    download.apply(at(0), offer("a", 0..100, true));
+    for index in 0..WINDOW {
+        download.apply(at(1), DownloadEvent::Arrived { index });
+    }
+    for second in 1..1000 {
+        assert_eq!(download.apply(at(second * 1000), DownloadEvent::Tick), []);
+    }
+}
+
+#[test]
+fn a_window_reads_its_range_upstream_instead_of_using_untrusted_hashes() {
+    let mut download = download(100);
+    download.start_in_window(plan(10..90, &["a", "b"]));
+    assert_eq!(download.apply(at(1), offer("a", 0..100, false)), []);
+    assert_eq!(download.apply(at(2000), DownloadEvent::Tick), []);
+    download.apply(at(2001), closed("a", None));
+    let read = reads(&download.apply(at(2002), closed("b", Some(FailureKind::NotHeld))));
+    assert_eq!(read, [(1, 10..90)]);
+    let refused = DownloadEvent::ReadEnded {
+        read: 1,
+        result: Err(ReturnReason::Refused),
+    };
+    let failure = SourceFailure::NoSource(ReturnReason::Refused);
+    assert!(
+        download
+            .apply(at(2003), refused)
+            .contains(&DownloadAction::Fail(failure))
+    );
+}
+
+#[test]
+fn two_owners_are_asked_in_turn_after_the_holders() {
+    let mut download = download(100);
+    let mut actions = download.start_in_window(WindowPlan {
+        owners: ["me", "x", "y", "z"]
+            .map(|name| host(name, Role::Seed))
+            .into(),
+        needs_parent: true,
+        ..plan(0..100, &["a"])
+    });
+    let mut asked = Vec::new();
+    while let [DownloadAction::Subscribe(parent)] = &actions[..] {
+        asked.push(parent.role);
+        actions = download.apply(
+            at(1),
+            closed(parent.id.as_str(), Some(FailureKind::NotHeld)),
+        );
+    }
+    assert_eq!(asked, [Role::Mirror, Role::Seed, Role::Seed]);
+    assert_eq!(
+        actions.last(),
+        Some(&DownloadAction::Fail(SourceFailure::NoParent))
+    );
+}

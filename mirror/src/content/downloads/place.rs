@@ -1,0 +1,71 @@
+//! Where a download puts its pieces.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use darner_mirror_store::StoreError;
+
+use super::shared::SharedDownload;
+use super::window::PieceWindow;
+
+#[derive(Debug)]
+pub(super) enum PiecePlace {
+    /// In the store, for any number of clients and children.
+    File(Arc<SharedDownload>),
+    /// In memory, for one client.
+    Window(Arc<PieceWindow>),
+}
+
+impl PiecePlace {
+    pub(super) fn lacks(&self, index: u32) -> bool {
+        match self {
+            Self::File(file) => !file.partial.holds(index),
+            Self::Window(window) => window.lacks(index),
+        }
+    }
+
+    /// The part of `bytes` that upstream is asked for.
+    pub(super) fn wanted_of(&self, bytes: Range<u64>) -> Range<u64> {
+        match self {
+            Self::File(_) => bytes,
+            Self::Window(window) => {
+                bytes.start.max(window.wanted.start)..bytes.end.min(window.wanted.end)
+            }
+        }
+    }
+
+    pub(super) fn needs_ranges(&self) -> bool {
+        matches!(self, Self::Window(window) if window.needs_ranges)
+    }
+
+    /// Gives clients a part of a piece that is still arriving from upstream, after `earlier` bytes of it.
+    pub(super) async fn expose(
+        &self,
+        index: u32,
+        earlier: u64,
+        part: Bytes,
+    ) -> Result<(), StoreError> {
+        match self {
+            Self::File(file) => {
+                file.partial.write_part(index, earlier, part).await?;
+                // Wakes the readers.
+                file.change(|_| ());
+            }
+            Self::Window(window) => window.add_part(index, earlier, part),
+        }
+        Ok(())
+    }
+
+    /// Withholds all bytes from clients until the whole digest has matched. Returns `false` if it cannot.
+    pub(super) async fn mark_untrusted(&self) -> bool {
+        let Self::File(file) = self else {
+            return false;
+        };
+        let marked = file.partial.mark_untrusted().await;
+        if let Err(error) = &marked {
+            tracing::warn!(%error, "cannot mark the download as using untrusted hashes");
+        }
+        marked.is_ok()
+    }
+}
