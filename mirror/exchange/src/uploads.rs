@@ -372,6 +372,11 @@ impl Uploads {
         unreserved.or_else(|| self.is_idle().then(|| self.best_request(now, true))?)
     }
 
+    fn serves_only(&self, child: UploadChildId) -> bool {
+        self.waiting.iter().all(|one| one.child == child)
+            && self.sending.values().all(|run| run.child == child)
+    }
+
     fn is_idle(&self) -> bool {
         self.sending.len() < MIN_ACTIVE_UPLOADS
     }
@@ -394,7 +399,10 @@ impl Uploads {
             if of_child.count() >= per_child {
                 continue;
             }
-            let run = self.pace.run(spread.piece_length());
+            let is_lone = spread.is_complete()
+                && one.rank.priority.is_awaited()
+                && self.serves_only(one.child);
+            let run = self.pace.run(spread.piece_length(), is_lone);
             let requested_at = if ignore_reservations {
                 Duration::MAX
             } else {

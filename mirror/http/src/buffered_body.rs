@@ -77,18 +77,20 @@ impl BufferPool {
 /// Fills `bytes` from the page cache; `false` if that would need to wait for the disk.
 fn read_resident(part: &FileSpan, bytes: &mut [u8]) -> io::Result<bool> {
     let mut got = 0;
+    let mut flags = ReadWriteFlags::NOWAIT;
     while got < bytes.len() {
         let at = part.start() + got as u64;
         let slices = &mut [IoSliceMut::new(&mut bytes[got..])];
-        match rustix::io::preadv2(part.file(), slices, at, ReadWriteFlags::NOWAIT) {
+        match rustix::io::preadv2(part.file(), slices, at, flags) {
             Ok(0) => {
                 let early = "the file is shorter than the content";
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, early));
             }
             Ok(read) => got += read,
             Err(Errno::INTR) => {}
-            // Not in the page cache, a disk error, or not supported by the file system: the
-            // blocking read distinguishes them, and withdraws unreadable content.
+            // Some file systems, such as tmpfs, cannot tell. There, `FileSpan::warm` has just loaded the span.
+            Err(Errno::OPNOTSUPP) if !flags.is_empty() => flags = ReadWriteFlags::empty(),
+            // Not in the page cache, or a disk error: the blocking read distinguishes them, and withdraws unreadable content.
             Err(_) => return Ok(false),
         }
     }

@@ -20,6 +20,9 @@ const PAUSE_WINDOWS: u32 = 16;
 const RUN_TIME: Duration = Duration::from_millis(8);
 /// The maximum length of a run, so that slots become free soon and a lost run costs little.
 const RUN_BYTES: u128 = 4 << 20;
+/// The duration and the length up to which a run grows while no other child waits for its pieces or its slot.
+const LONE_RUN_TIME: Duration = Duration::from_millis(64);
+const LONE_RUN_BYTES: u128 = 1 << 20;
 /// The assumed duration of a run before the first measurement.
 const INITIAL_RUN_TIME: Duration = Duration::from_millis(10);
 /// Bounds on the time for which a piece is reserved for one child.
@@ -75,9 +78,13 @@ impl UploadPace {
     }
 
     /// The number of pieces of this length in one run.
-    pub(super) fn run(&self, piece_length: u64) -> u32 {
-        let in_time = u128::from(self.rate) * RUN_TIME.as_micros() / 1_000_000;
-        let pieces = in_time.min(RUN_BYTES) / u128::from(piece_length);
+    pub(super) fn run(&self, piece_length: u64, is_lone: bool) -> u32 {
+        let sent_in = |time: Duration| u128::from(self.rate) * time.as_micros() / 1_000_000;
+        let mut bytes = sent_in(RUN_TIME).min(RUN_BYTES);
+        if is_lone {
+            bytes = bytes.max(sent_in(LONE_RUN_TIME).min(LONE_RUN_BYTES));
+        }
+        let pieces = bytes / u128::from(piece_length);
         u32::try_from(pieces).unwrap_or(MAX_RUN).clamp(1, MAX_RUN)
     }
 

@@ -138,6 +138,10 @@ impl PieceSpread {
         self.source && !(self.held.is_full() && self.fresh.is_empty())
     }
 
+    pub(super) fn is_complete(&self) -> bool {
+        self.held.is_full()
+    }
+
     pub(super) fn has_no_reservations(&self) -> bool {
         self.reserved.is_empty()
     }

@@ -321,3 +321,18 @@ fn background_uploads_take_turns_with_pauses_while_a_client_is_served() {
     assert_eq!(uploads.next(), Some(at(360)));
     assert_eq!(uploads.apply(at(360), UploadEvent::Tick).len(), 2);
 }
+
+#[test]
+fn runs_are_longer_while_only_one_child_is_served() {
+    let mut uploads = Uploads::new(16);
+    // A piece takes 10 ms.
+    for request in 0..32 {
+        let piece = request as u32 % 4;
+        ask(&mut uploads, request * 10, request, 1, piece..piece + 1);
+        uploads.apply(at(request * 10 + 10), UploadEvent::Sent { request });
+    }
+    for (request, child, pieces) in [(100, 1, 0..4), (101, 2, 0..1)] {
+        let actions = ask(&mut uploads, 1000, request, child, 0..4);
+        assert_eq!(actions, [UploadAction::Send { request, pieces }]);
+    }
+}
