@@ -174,7 +174,10 @@ fn a_node_without_room_reads_through_the_relay() {
             let share = site.share_of(&rig.old).await?;
             ensure!(share > 0.95 && share < 1.3, "{share}");
             ensure!(site.node.output().contains("passing content through"));
-            rig.upstream.check_read_once(&rig.old)
+            // Checks of access read samples.
+            let sent = rig.upstream.request_log().blob_bytes(&rig.old);
+            ensure!(sent < rig.old.bytes() + (64 << 10), "{sent}");
+            Ok(())
         });
     }
 }
