@@ -18,7 +18,7 @@ use clap::ValueEnum;
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_proto::oci::ImageName;
 use darner_service::config::{self, ProcessCommand};
-use darner_service::kubernetes::{KubernetesApi, node_status};
+use darner_service::kubernetes::{KubernetesApi, NodeStatus, node_status};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
@@ -27,7 +27,7 @@ use darner_setup::{Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_
 
 mod machine;
 mod mirror;
-mod state;
+pub(crate) mod state;
 mod tls;
 mod upstreams;
 
@@ -137,8 +137,12 @@ impl Doctor {
         }
         match &settings.host_root {
             Some(root) if host.is_running() => {
-                let runtime = runtime_of_node(given, &settings.node).await;
-                findings.extend(check_node(root, runtime.as_deref(), &mirror));
+                let node = status_of_node(given, &settings.node)
+                    .await
+                    .unwrap_or_default();
+                let description = found.description.as_ref();
+                let is_asked = description.is_some_and(|it| it.runtime_idle_seconds.is_some());
+                findings.extend(check_node(root, &node, &mirror, is_asked));
             }
             _ => {
                 findings.extend(check_host(&host, &options, settings.intercepting_proxy));
@@ -220,13 +224,13 @@ impl Doctor {
     }
 }
 
-/// The runtime that the kubelet of `node` reports, if the service account may read that.
-async fn runtime_of_node(settings: &Settings, node: &str) -> Option<String> {
+/// What the kubelet of `node` reports, if the service account may read that.
+async fn status_of_node(settings: &Settings, node: &str) -> Option<NodeStatus> {
     let api = KubernetesApi::of(&settings.gossip);
     if !api.has_account() {
         return None;
     }
-    Some(node_status(&api, node).await.ok()?.runtime)
+    node_status(&api, node).await.ok()
 }
 
 /// All findings as JSON, with the numbers of failures and warnings.

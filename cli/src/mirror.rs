@@ -62,7 +62,13 @@ pub(crate) async fn serve(
     .await?;
     let bound = mirror.addresses();
     if let Some(registry) = address_of("registry", &bound) {
-        watch::start(settings, registry, health, shutdown);
+        watch::start(
+            settings,
+            registry,
+            mirror.runtime_requests(),
+            health,
+            shutdown,
+        );
     }
     mirror.serve();
     Ok(bound)

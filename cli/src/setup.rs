@@ -11,7 +11,8 @@ use darner_proto::name::RegistryName;
 use darner_proto::oci::ImageName;
 use darner_service::telemetry::with_causes;
 use darner_setup::{
-    FoundRuntime, NodeCommand, RuntimeChoice, SetupError, SetupOptions, SetupReport, SetupRun,
+    Adoption, FoundRuntime, NodeCommand, RuntimeChoice, SetupError, SetupOptions, SetupReport,
+    SetupRun,
 };
 
 pub(crate) mod authorities;
@@ -128,7 +129,11 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         ca,
         registries: args.registry,
         only: args.only,
-        adopt: args.adopt,
+        adopt: if args.adopt {
+            Adoption::All
+        } else {
+            Adoption::None
+        },
         upstreams: Vec::new(),
         discard_unpacked_layers: args.discard_unpacked_layers,
         runtime_content: !args.no_runtime_content,
@@ -139,7 +144,7 @@ pub(crate) async fn setup(args: SetupArgs) -> ExitCode {
         (None, false) if !session.is_of_running_host() => None,
         (None, false) => Some(test_pull::Probe::default_for(&options)),
     };
-    if options.adopt || session.has_adopted() || (session.is_of_running_host() && probe.is_some()) {
+    if args.adopt || session.has_adopted() || (session.is_of_running_host() && probe.is_some()) {
         options.upstreams = mirror_upstreams::ask(&options).await;
     }
     let prove =

@@ -1,6 +1,8 @@
 //! `darner verify`: an image read through the mirror, every byte checked, nothing kept; and for each
 //! blob where it came from, how fast, and which nodes hold it now.
 
+mod runtime;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::process::ExitCode;
@@ -42,6 +44,9 @@ pub(crate) struct VerifyArgs {
     /// Verify the images of all platforms
     #[arg(long)]
     all_platforms: bool,
+    /// Also fail if the container runtime bypasses the mirror, or has not asked it in the last minute
+    #[arg(long)]
+    runtime: bool,
     /// Output format
     #[arg(long, short = 'o', value_name = "FORMAT", default_value = "text")]
     output: OutputFormat,
@@ -49,6 +54,16 @@ pub(crate) struct VerifyArgs {
 
 /// Verifies the image and prints the report.
 pub(crate) async fn run(args: VerifyArgs) -> ExitCode {
+    if args.runtime {
+        match runtime::bypass(&args.via).await {
+            Ok(None) => {}
+            Ok(Some(found)) => {
+                say(format_args!("error: {}", printable(&found)));
+                return ExitCode::FAILURE;
+            }
+            Err(error) => return fail(&error),
+        }
+    }
     // For manifests, which are small.
     let directory = match temporary_directory() {
         Ok(directory) => directory,
@@ -79,11 +94,13 @@ pub(crate) async fn run(args: VerifyArgs) -> ExitCode {
                 OutputFormat::Json => result(format_args!("{}\n", report.json())),
             }
         }
-        Err(error) => {
-            say(format_args!("error: {}", error.full_message()));
-            ExitCode::from(error.exit_status())
-        }
+        Err(error) => fail(&error),
     }
+}
+
+fn fail(error: &pull::PullError) -> ExitCode {
+    say(format_args!("error: {}", error.full_message()));
+    ExitCode::from(error.exit_status())
 }
 
 /// Records the events of each blob.

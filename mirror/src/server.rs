@@ -55,7 +55,7 @@ use crate::frontends::peers::private::PrivatePieces;
 use crate::frontends::peers::upload_queue::UploadQueue;
 use crate::frontends::peers::{PeerListener, PeerServerState, PiecesMetrics};
 use crate::frontends::proxy::ProxyError;
-use crate::frontends::registry::RegistryError;
+use crate::frontends::registry::{RegistryError, RuntimeRequests};
 
 mod check;
 mod clients;
@@ -317,6 +317,10 @@ impl MirrorServer {
         addresses.insert(1, ("pieces", self.pieces_address));
         addresses.extend(self.relay.as_ref().map(|relay| ("relay", relay.address)));
         addresses
+    }
+
+    pub fn runtime_requests(&self) -> RuntimeRequests {
+        self.clients.runtime_requests.clone()
     }
 
     pub fn serve(self) {

@@ -415,6 +415,7 @@ pub struct OidcSettings {
 #[derive(Debug, Clone)]
 pub struct KubernetesSettings {
     /// For a mirror or seed: its Node. The labels `zone` and `region` come from that, unless `[node] labels` has them.
+    /// A mirror also reports images that the Node pulls without it.
     pub node: Option<String>,
     /// For the manager: jobs and pins also select nodes by the labels of their Node. Default: `false`.
     pub node_labels: bool,

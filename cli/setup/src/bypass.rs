@@ -1,7 +1,10 @@
 //! Finds out why a runtime that should pull through the mirror does not, and restores files that were removed.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::path::{Path, PathBuf};
+
+use darner_service::kubernetes::NodeStatus;
 
 use crate::apply::{ApplyError, HostEditor};
 use crate::error::SetupError;
@@ -9,7 +12,8 @@ use crate::file_kind::FileKind;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::journal::{JournalDirectory, SetupJournal};
 use crate::plan::{CA_FILE, HostView};
-use crate::runtimes::{containerd, docker, k3s};
+use crate::platform::Platform;
+use crate::runtimes::{containerd, docker};
 use crate::session::JOURNAL;
 
 /// The files in which `darner setup` may have named the mirror, for a process that cannot read the
@@ -22,49 +26,65 @@ const FILES: [&str; 5] = [
     "/etc/rancher/rke2/registries.yaml",
 ];
 
-/// Why a node's runtime does not use the mirror at `mirror` (`host:port`), and what to do.
-/// `runtime` is from its kubelet; if unknown, it is assumed to be containerd.
-pub fn why_node_bypasses(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Option<String> {
-    let (name, version) = runtime
-        .and_then(|runtime| runtime.split_once("://"))
-        .unwrap_or(("containerd", ""));
-    let is_k3s = ["k3s", "rke2"].iter().any(|of| version.contains(of));
-    let (found, fix) = match name {
-        "containerd" if is_k3s => {
-            let files = k3s::DIRECTORIES.map(|directory| Path::new(directory).join(k3s::FILE));
-            let texts = files.iter().filter_map(|path| host.text(path));
-            if texts.into_iter().any(|text| text.contains(mirror)) {
-                return None;
-            }
-            let found = "k3s or RKE2 has no registries.yaml with the mirror".to_owned();
-            (found, "`darner setup k3s`, and restart it")
+/// Why a node's runtime does not use the mirror, by its settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeBypass {
+    pub found: String,
+    pub advice: String,
+    /// Only some registries are concerned, so requests of the runtime do not refute it.
+    pub is_partial: bool,
+}
+
+impl NodeBypass {
+    pub(crate) fn mended_by(found: String, command: &str) -> Self {
+        Self {
+            found,
+            advice: format!("Run {command} on the node"),
+            is_partial: false,
         }
+    }
+}
+
+impl fmt::Display for NodeBypass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { found, advice, .. } = self;
+        write!(
+            f,
+            "images are not pulled through the mirror: {found}. {advice}"
+        )
+    }
+}
+
+/// What the node's `/etc/containerd` says against its use of the mirror at `mirror` (`host:port`). An unknown runtime is
+/// assumed to be containerd.
+pub fn why_node_bypasses(host: &HostRoot, node: &NodeStatus, mirror: &str) -> Option<NodeBypass> {
+    let (name, version) = node.runtime.split_once("://").unwrap_or(("containerd", ""));
+    let platform = Platform::of(node);
+    let is_k3s = ["k3s", "rke2"].iter().any(|of| version.contains(of));
+    let mut bypass = match name {
+        // Their settings are elsewhere.
+        "containerd" if is_k3s || platform == Some(Platform::K0s) => return None,
         "containerd" => {
-            let (records, journal) = (
-                JournalDirectory::open_read_only(host, Path::new(JOURNAL)),
-                SetupJournal::default(),
-            );
             let view = HostView {
                 host,
-                records: &records,
-                journal: &journal,
+                records: &JournalDirectory::open_read_only(host, Path::new(JOURNAL)),
+                journal: &SetupJournal::default(),
             };
-            let version = ProgramVersion::find(version);
-            let found = containerd::missed(view, version.as_ref(), mirror)?;
-            return Some(format!("images are not pulled through the mirror: {found}"));
+            containerd::missed(view, ProgramVersion::find(version).as_ref(), mirror)?
         }
-        "cri-o" => (
+        "cri-o" => NodeBypass::mended_by(
             format!("the node's runtime is CRI-O {version}, which has settings of its own"),
             "`darner setup crio`",
         ),
-        _ => (
+        _ => NodeBypass::mended_by(
             format!("the node's runtime is {name} {version}"),
             "`darner setup`",
         ),
     };
-    Some(format!(
-        "images are not pulled through the mirror: {found}. Run {fix} on the node"
-    ))
+    if let Some(platform) = platform.filter(|_| !bypass.is_partial) {
+        bypass.advice = platform.step();
+    }
+    Some(bypass)
 }
 
 /// Finds a file that `darner setup` wrote on this host and that no longer names the mirror. `named`

@@ -13,6 +13,8 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use darner_service::kubernetes::NodeStatus;
+
 mod fallback;
 mod finding;
 mod proxies;
@@ -38,10 +40,11 @@ pub fn check_host(
     findings
 }
 
-/// Checks the Kubernetes node whose files a pod has below `root`. `runtime` is from its kubelet, and `mirror` is a URL.
-pub fn check_node(root: &Path, runtime: Option<&str>, mirror: &str) -> Vec<Finding> {
+/// Checks the Kubernetes node whose files a pod has below `root`. `mirror` is a URL. `is_asked` says whether the
+/// runtime has sent it a request.
+pub fn check_node(root: &Path, node: &NodeStatus, mirror: &str, is_asked: bool) -> Vec<Finding> {
     let host = HostRoot::new(root.to_owned());
-    let mut findings = vec![runtimes::of_node(&host, runtime, mirror)];
+    let mut findings = vec![runtimes::of_node(&host, node, mirror, is_asked)];
     findings.extend(snapshotters::of_node(root));
     findings
 }

@@ -12,7 +12,7 @@ use crate::error::NodeError;
 use crate::host::{FileState, HostRoot};
 use crate::journal::{JournalDirectory, SetupJournal};
 use crate::node::{mirror_url, write};
-use crate::options::{MirrorUpstream, SetupOptions};
+use crate::options::{Adoption, MirrorUpstream, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, TargetFile};
 use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::host_directories::HostsRoot;
@@ -26,6 +26,11 @@ use crate::step::FileStep;
 mod tests;
 
 const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
+/// Where k3s and RKE2 keep the settings of their own containerd.
+const MOVED_CONFIGS: [&str; 2] = [
+    "/var/lib/rancher/k3s/agent/etc/containerd/config.toml",
+    "/var/lib/rancher/rke2/agent/etc/containerd/config.toml",
+];
 
 /// Write containerd's host file for every registry into a directory, and nothing else
 ///
@@ -41,6 +46,9 @@ pub struct HostsFile {
     /// The node's own name for that directory, if it is mounted elsewhere
     #[arg(long, value_name = "DIR")]
     node_certs_dir: Option<PathBuf>,
+    /// Find that directory below --root, beside the settings of k3s, RKE2 or containerd
+    #[arg(long, conflicts_with_all = ["certs_dir", "node_certs_dir"])]
+    find_certs_dir: bool,
     /// Where the node's /etc is mounted, without the /etc: for containerd's settings and the files that they name
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
@@ -57,6 +65,9 @@ pub struct HostsFile {
     /// --remove removes it again
     #[arg(long)]
     adopt: bool,
+    /// Like --adopt, but only for files that name just their registry and its certificate authority
+    #[arg(long, conflicts_with_all = ["adopt", "remove"])]
+    adopt_plain: bool,
     /// Keep running, and write files again that were removed
     #[arg(long)]
     pub(crate) keep: bool,
@@ -113,7 +124,7 @@ impl HostsFile {
         let done = match (has_mirror(&path), before == own.host.text(&path)) {
             (true, true) => "is up to date".to_owned(),
             (true, false) => "written".to_owned(),
-            (false, _) if self.leave_foreign || self.adopt => {
+            (false, _) if self.leave_foreign || self.adoption() != Adoption::None => {
                 format!("does not name the mirror: {}", why(DEFAULT_DIRECTORY))
             }
             (false, _) => {
@@ -150,8 +161,33 @@ impl HostsFile {
         Ok(format!("{}: no longer names the mirror", path.display()))
     }
 
+    fn adoption(&self) -> Adoption {
+        match (self.adopt, self.adopt_plain) {
+            (true, _) => Adoption::All,
+            (_, true) => Adoption::Plain,
+            _ => Adoption::None,
+        }
+    }
+
+    /// The node's name for the directory of `--find-certs-dir`. A pod can write only beside containerd's settings.
+    fn found_directory(&self) -> Option<PathBuf> {
+        self.find_certs_dir.then(|| {
+            let node = HostRoot::new(self.root.clone());
+            let moved = MOVED_CONFIGS.into_iter().find(|path| node.exists(path));
+            let config = Path::new(moved.unwrap_or(CONFIG));
+            let mut named = config_path(&node, config).into_iter().map(|root| root.path);
+            named
+                .find(|path| path.parent() == config.parent())
+                .unwrap_or_else(|| config.with_file_name("certs.d"))
+        })
+    }
+
     fn own_root(&self) -> HostsRoot {
-        let path = std::path::absolute(&self.certs_dir).unwrap_or_else(|_| self.certs_dir.clone());
+        let path = match self.found_directory() {
+            Some(found) => HostRoot::new(self.root.clone()).resolve(&found),
+            None => self.certs_dir.clone(),
+        };
+        let path = std::path::absolute(&path).unwrap_or(path);
         HostsRoot::new(&HostRoot::new("/".into()), path)
     }
 
@@ -159,7 +195,8 @@ impl HostsFile {
     /// beside that directory.
     fn later_roots(&self) -> Vec<HostsRoot> {
         let node = HostRoot::new(self.root.clone());
-        let own = self.node_certs_dir.clone().unwrap_or(self.own_root().path);
+        let named = self.found_directory().or(self.node_certs_dir.clone());
+        let own = named.unwrap_or(self.own_root().path);
         let config = Some(own.with_file_name("config.toml")).filter(|path| node.exists(path));
         let roots = config_path(&node, &config.unwrap_or(CONFIG.into())).into_iter();
         // One may be a link to the other.
@@ -195,7 +232,7 @@ impl HostsFile {
             .plan()
         };
         let mut options = SetupOptions {
-            adopt: self.adopt,
+            adopt: self.adoption(),
             ..SetupOptions::new(&self.mirror)
         };
         let plan = plan_with(&options);

@@ -21,6 +21,7 @@
 //! node      the commands of a mirror's pod, which keep no journal
 //! checks    what `darner doctor` finds in the same files
 //! bypass    what a running mirror finds in them
+//! platform  the step that a node of a Kubernetes platform needs
 //! ```
 
 mod apply;
@@ -39,6 +40,7 @@ mod journal;
 mod node;
 mod options;
 mod plan;
+mod platform;
 mod probe;
 mod reload;
 mod report;
@@ -50,12 +52,13 @@ mod step;
 mod tests;
 mod trust_store;
 
-pub use bypass::{why_host_bypasses, why_node_bypasses};
+pub use bypass::{NodeBypass, why_host_bypasses, why_node_bypasses};
 pub use checks::{Finding, Level, RuntimeTls, check_host, check_node};
 pub use error::{NodeError, SetupError};
 pub use host::HostRoot;
 pub use node::{NodeCommand, mirror_url};
-pub use options::{MirrorUpstream, SetupOptions};
+pub use options::{Adoption, MirrorUpstream, SetupOptions};
+pub use platform::advice_for_node;
 pub use probe::{ProbeFailure, ProbeReport};
 pub use report::SetupReport;
 pub use runtimes::containerd::authorities::ContainerdAuthorities;

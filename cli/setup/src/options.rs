@@ -16,14 +16,23 @@ pub struct SetupOptions {
     pub registries: Vec<RegistryName>,
     /// Whether only these registries are set up.
     pub only: bool,
-    /// Whether the mirror may be added to host files that darner did not create.
-    pub adopt: bool,
+    pub adopt: Adoption,
     /// Whether containerd is to remove layers once they are unpacked.
     pub discard_unpacked_layers: bool,
     /// Whether the mirror's service is to read the runtime's layers.
     pub runtime_content: bool,
     /// Where the mirror reads its registries; empty if it has not said so.
     pub upstreams: Vec<MirrorUpstream>,
+}
+
+/// To which host files of other programs the mirror may be added.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Adoption {
+    #[default]
+    None,
+    /// Those of one registry that name only that registry and its certificate authority.
+    Plain,
+    All,
 }
 
 /// A registry as the mirror reads it.

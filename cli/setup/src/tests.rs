@@ -112,7 +112,7 @@ fn options(registries: &[&str]) -> SetupOptions {
             .map(|name| name.parse().unwrap())
             .collect(),
         only: !registries.is_empty(),
-        adopt: false,
+        adopt: crate::Adoption::None,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
@@ -131,7 +131,7 @@ fn secured(options: SetupOptions) -> SetupOptions {
 
 fn option_sets() -> [SetupOptions; 7] {
     let adopt = SetupOptions {
-        adopt: true,
+        adopt: crate::Adoption::All,
         ..options(&["docker.io", "quay.io"])
     };
     [
@@ -141,7 +141,7 @@ fn option_sets() -> [SetupOptions; 7] {
         secured(adopt.clone()),
         adopt,
         SetupOptions {
-            adopt: true,
+            adopt: crate::Adoption::All,
             ..options(&[])
         },
         SetupOptions {

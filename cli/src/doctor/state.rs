@@ -13,9 +13,9 @@ use crate::up::reachable;
 
 /// The admin listener's `/readyz` response, by component.
 #[derive(Debug, Default, Deserialize)]
-struct ReadyzResponse {
+pub(crate) struct ReadyzResponse {
     waiting_for: BTreeMap<String, String>,
-    degraded: BTreeMap<String, String>,
+    pub(crate) degraded: BTreeMap<String, String>,
 }
 
 pub(super) async fn run_checks(settings: &HostSettings) -> Vec<Finding> {
@@ -33,7 +33,7 @@ pub(super) async fn run_checks(settings: &HostSettings) -> Vec<Finding> {
     }
 }
 
-async fn fetch_readyz(admin: &str) -> Result<ReadyzResponse, PullError> {
+pub(crate) async fn fetch_readyz(admin: &str) -> Result<ReadyzResponse, PullError> {
     let path = "/readyz";
     let admin = MirrorConnection::new(admin, None)?;
     read_json(path, admin.send(path, admin.local(path)).await?).await

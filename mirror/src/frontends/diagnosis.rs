@@ -23,6 +23,7 @@ use url::form_urlencoded;
 
 use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
+use crate::frontends::registry::RuntimeRequests;
 
 /// Returns a [`MirrorDescription`].
 pub const DESCRIPTION_PATH: &str = "/darner/settings";
@@ -36,6 +37,8 @@ pub struct MirrorDescription {
     pub settings: HostSettings,
     /// With those of the manager's rules.
     pub registries: Vec<RegistryDescription>,
+    /// The time since the last request of a container runtime on its host; `None` before the first.
+    pub runtime_idle_seconds: Option<u64>,
 }
 
 /// The settings of a mirror that concern its host. They contain no secret.
@@ -91,6 +94,7 @@ impl HostSettings {
 pub(crate) struct DiagnosisFront {
     settings: HostSettings,
     upstreams: Upstreams,
+    runtime_requests: RuntimeRequests,
     token: OperatorToken,
     checks: Semaphore,
 }
@@ -100,10 +104,16 @@ pub(crate) fn is_ours(path: &str) -> bool {
 }
 
 impl DiagnosisFront {
-    pub(crate) fn new(settings: HostSettings, upstreams: &Upstreams, token: OperatorToken) -> Self {
+    pub(crate) fn new(
+        settings: HostSettings,
+        upstreams: &Upstreams,
+        runtime_requests: RuntimeRequests,
+        token: OperatorToken,
+    ) -> Self {
         Self {
             settings,
             upstreams: upstreams.clone(),
+            runtime_requests,
             token,
             checks: Semaphore::new(MAX_CONCURRENT_CHECKS),
         }
@@ -127,6 +137,10 @@ impl DiagnosisFront {
             let description = MirrorDescription {
                 settings: self.settings.clone(),
                 registries: self.upstreams.describe(),
+                runtime_idle_seconds: self
+                    .runtime_requests
+                    .last()
+                    .map(|time| time.elapsed().unwrap_or_default().as_secs()),
             };
             return Ok(Json(description).into_response());
         }

@@ -17,6 +17,7 @@ mod recording;
 mod referrers;
 mod refusal;
 mod request;
+mod runtime_requests;
 mod serve;
 mod tags;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use crate::frontends::accounting::admission::Admission;
 use lists::PublicListCache;
 use logins::Logins;
 use referrers::held::SeenReferrers;
+pub use runtime_requests::RuntimeRequests;
 
 #[derive(Debug)]
 pub(crate) struct RegistryFront {
@@ -52,6 +54,7 @@ pub(crate) struct RegistryFront {
     /// A separate limit for lists of tags, which may be long.
     lists: Admission,
     last_lists: PublicListCache,
+    pub(crate) runtime_requests: RuntimeRequests,
     /// A hash of the last list of referrers that each request got. A change has the cluster read that list too.
     seen_referrers: SeenReferrers,
     is_loopback_listener: bool,
@@ -110,6 +113,7 @@ impl RegistryFront {
             accounting,
             lists: Admission::new(tags::MAX_CONCURRENT_LISTS),
             last_lists: PublicListCache::default(),
+            runtime_requests: RuntimeRequests::default(),
             seen_referrers: SeenReferrers::default(),
             is_loopback_listener,
             takes_unnamed,

@@ -23,10 +23,11 @@ use crate::frontends::imports::ImportsFront;
 use crate::frontends::models::ModelsFront;
 use crate::frontends::proxy::ForwardProxyListener;
 use crate::frontends::records::{OperatorToken, RecordsFront};
-use crate::frontends::registry::{ClusterHandles, RegistryError, RegistryFront};
+use crate::frontends::registry::{ClusterHandles, RegistryError, RegistryFront, RuntimeRequests};
 
 #[derive(Debug)]
 pub(super) struct ClientListeners {
+    pub(super) runtime_requests: RuntimeRequests,
     registry: ClientListener<AllRoutes>,
     proxy: Option<ForwardProxyListener>,
     models: Option<ClientListener<ModelRoutes>>,
@@ -79,7 +80,12 @@ impl ClientListeners {
             registry: images.clone(),
             models: models.clone(),
             files: files.clone(),
-            diagnosis: DiagnosisFront::new(HostSettings::of(command, settings), upstreams, token),
+            diagnosis: DiagnosisFront::new(
+                HostSettings::of(command, settings),
+                upstreams,
+                images.runtime_requests.clone(),
+                token,
+            ),
             records: Arc::new(RecordsFront::new(
                 settings,
                 token,
@@ -99,6 +105,7 @@ impl ClientListeners {
         let registry = ClientListener::bind(listen, routes).await;
         let failed = |source| MirrorStartError::Registry(RegistryError::Bind { listen, source });
         let mut listeners = Self {
+            runtime_requests: images.runtime_requests.clone(),
             registry: registry.map_err(failed)?,
             proxy: None,
             models: None,

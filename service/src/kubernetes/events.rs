@@ -50,12 +50,17 @@ struct DegradedPart {
 }
 
 /// The status of a node, as its kubelet reports it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeStatus {
     /// The container runtime and its version, such as `containerd://1.7.2`.
     pub runtime: String,
-    /// Names of images on the node; the kubelet reports the fifty largest.
-    pub images: Vec<String>,
+    /// The kubelet's version, to which some distributions add their name.
+    pub kubelet: String,
+    /// The operating system, such as `Talos (v1.12.0)`.
+    pub system: String,
+    pub labels: BTreeMap<String, String>,
+    /// The names of each image on the node; the kubelet reports the fifty largest.
+    pub images: Vec<Vec<String>>,
 }
 
 impl NodeEvents {
@@ -168,14 +173,16 @@ pub(super) async fn read_node(api: &KubernetesApi, node: &str) -> Result<Node, K
 /// # Errors
 /// The request failed.
 pub async fn node_status(api: &KubernetesApi, node: &str) -> Result<NodeStatus, KubernetesError> {
-    let status = read_node(api, node).await?.status.unwrap_or_default();
+    let node = read_node(api, node).await?;
+    let status = node.status.unwrap_or_default();
+    let info = status.node_info.unwrap_or_default();
     let images = status.images.into_iter().flatten();
     Ok(NodeStatus {
-        runtime: status
-            .node_info
-            .unwrap_or_default()
-            .container_runtime_version,
-        images: images.filter_map(|image| image.names).flatten().collect(),
+        runtime: info.container_runtime_version,
+        kubelet: info.kubelet_version,
+        system: info.os_image,
+        labels: node.metadata.labels.unwrap_or_default(),
+        images: images.map(|it| it.names.unwrap_or_default()).collect(),
     })
 }
 
@@ -234,6 +241,9 @@ mod tests {
         .await;
         let status = node_status(&fake.api, "node-1").await.expect("is known");
         assert_eq!(status.runtime, "containerd://2.1.4");
-        assert_eq!(status.images, ["r.example/a@sha256:0", "r.example/a:1"]);
+        assert_eq!(
+            status.images.concat(),
+            ["r.example/a@sha256:0", "r.example/a:1"]
+        );
     }
 }

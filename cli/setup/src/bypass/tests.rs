@@ -25,7 +25,12 @@ fn host(files: &[(&str, &str)]) -> (TempDir, HostRoot) {
 #[test]
 fn node_that_bypasses_its_mirror_reports_cause_and_advice() {
     let own = "etc/containerd/certs.d/ghcr.io/hosts.toml";
-    let k3s = "etc/rancher/k3s/registries.yaml";
+    let listed = WITH_HOSTS.replace("certs.d'", "certs.d:/etc/docker/certs.d'");
+    let discards = "[plugins.'io.containerd.cri.v1.images']\ndiscard_unpacked_layers = true\n";
+    let (eks, kind) = (
+        format!("{listed}{discards}"),
+        format!("version = 3\n{discards}"),
+    );
     let containerd = "containerd://2.1.4";
     let of_k3s = "containerd://2.1.5-k3s1";
     for (files, runtime, expected) in [
@@ -59,11 +64,30 @@ fn node_that_bypasses_its_mirror_reports_cause_and_advice() {
             "cri-o://1.31.0",
             Some(["CRI-O 1.31.0", "`darner setup crio`"]),
         ),
-        (&[], of_k3s, Some(["registries.yaml", "`darner setup k3s`"])),
-        (&[(k3s, "endpoint: [http://127.0.0.1:7420]")], of_k3s, None),
+        (&[], of_k3s, None),
+        (
+            &[(CONFIG, &listed), (EVERY, TABLE)],
+            containerd,
+            Some(["several directories", "restart containerd"]),
+        ),
+        (&[(CONFIG, &eks), (EVERY, TABLE)], containerd, None),
+        (
+            &[(CONFIG, &kind), (EVERY, TABLE)],
+            "containerd://2.2.0",
+            None,
+        ),
+        (
+            &[(CONFIG, &kind), (EVERY, TABLE)],
+            containerd,
+            Some(["has no `config_path`", "restart containerd"]),
+        ),
     ] {
         let (_root, host) = host(files);
-        let found = why_node_bypasses(&host, Some(runtime), MIRROR);
+        let node = NodeStatus {
+            runtime: runtime.to_owned(),
+            ..NodeStatus::default()
+        };
+        let found = why_node_bypasses(&host, &node, MIRROR).map(|it| it.to_string());
         match (&found, expected) {
             (None, None) => {}
             (Some(found), Some(words)) => {
@@ -74,10 +98,32 @@ fn node_that_bypasses_its_mirror_reports_cause_and_advice() {
     }
     let (_root, host) = host(&[(CONFIG, WITH_HOSTS), (EVERY, TABLE)]);
     assert_eq!(
-        why_node_bypasses(&host, None, MIRROR),
+        why_node_bypasses(&host, &NodeStatus::default(), MIRROR),
         None,
         "it is taken for containerd"
     );
+}
+
+#[test]
+fn a_platform_gets_its_own_step_which_the_manual_describes() {
+    let page = include_str!("../../../../docs/how-to/kubernetes-platforms.md");
+    let (_root, host) = host(&[]);
+    for (system, label, name) in [
+        ("Talos (v1.12.0)", "", "Talos"),
+        ("Bottlerocket OS 1.50.0 (aws-k8s-1.34)", "", "Bottlerocket"),
+        ("", "cloud.google.com/gke-nodepool", "GKE"),
+        ("", "microk8s.io/cluster", "MicroK8s"),
+        ("", "node.openshift.io/os_id", "OpenShift"),
+    ] {
+        let node = NodeStatus {
+            system: system.to_owned(),
+            labels: [(label.to_owned(), String::new())].into(),
+            ..NodeStatus::default()
+        };
+        let advice = why_node_bypasses(&host, &node, MIRROR).unwrap().advice;
+        assert!(advice.starts_with(&format!("On {name},")), "{advice}");
+        assert!(page.contains(&format!("\n## {name}\n")), "{name}");
+    }
 }
 
 #[tokio::test]
@@ -89,14 +135,8 @@ async fn setup_files_are_restored_until_teardown() {
     fs::create_dir_all(root.path().join("var/lib")).unwrap();
     let session = || SetupRun::new(root.path().to_owned(), false);
     let options = SetupOptions {
-        mirror: format!("http://{MIRROR}"),
-        ca: None,
-        registries: Vec::new(),
-        only: false,
-        adopt: false,
-        upstreams: Vec::new(),
-        discard_unpacked_layers: false,
         runtime_content: true,
+        ..SetupOptions::new(&format!("http://{MIRROR}"))
     };
     let runtimes = [RuntimeFamily::Containerd];
     let mut named = BTreeSet::new();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use darner_service::kubernetes::NodeStatus;
 use darner_service::telemetry::with_causes;
 
 use super::finding::Finding;
@@ -22,11 +23,14 @@ use crate::session::JOURNAL;
 const REFUSED: &str =
     "do as the message says; until then `darner setup` leaves this runtime as it is";
 
-pub(super) fn of_node(host: &HostRoot, runtime: Option<&str>, mirror: &str) -> Finding {
-    let subject = runtime.unwrap_or("containerd");
-    match why_node_bypasses(host, runtime, address(mirror)) {
+pub(super) fn of_node(host: &HostRoot, node: &NodeStatus, mirror: &str, is_asked: bool) -> Finding {
+    let subject = match node.runtime.as_str() {
+        "" => "containerd",
+        runtime => runtime,
+    };
+    match why_node_bypasses(host, node, address(mirror)).filter(|it| it.is_partial || !is_asked) {
         None => Finding::ok("runtime", subject, "pulls through the mirror"),
-        Some(found) => Finding::failure("runtime", subject, found),
+        Some(found) => Finding::failure("runtime", subject, found.to_string()),
     }
 }
 

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use darner_service::telemetry::with_causes;
 
+use crate::bypass::NodeBypass;
 use crate::edit::{EditError, hosts, line_endings};
 use crate::host::{HostRoot, ProgramVersion};
-use crate::options::SetupOptions;
+use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, TargetFile};
 use host_directories::{HostsRoot, RegistryDirectory};
 use host_files::{HostFilePlan, HostFilePlanner, foreign};
@@ -133,7 +134,7 @@ fn choose_hosts_dir(
         }
     }
     let is_set = !set.is_empty();
-    let are_all_read = is_set && reads_lists(version);
+    let are_all_read = is_set && settings.reads_lists(version);
     let mut directories = or_default(set);
     if !is_set && version.is_some_and(|version| !version.is_at_least(2, 2)) {
         directories.truncate(1);
@@ -162,12 +163,6 @@ fn choose_hosts_dir(
             )))
         }
     }
-}
-
-/// Whether containerd reads every directory in a list. The transfer service, with which 2.1 and
-/// later pull, does not.
-fn reads_lists(version: Option<&ProgramVersion>) -> bool {
-    version.is_some_and(|version| !version.is_at_least(2, 1))
 }
 
 fn or_default(directories: Vec<PathBuf>) -> Vec<PathBuf> {
@@ -287,26 +282,30 @@ pub(crate) fn missed(
     view: HostView<'_>,
     version: Option<&ProgramVersion>,
     address: &str,
-) -> Option<String> {
-    let advise = |found: String, command| Some(format!("{found}. Run {command} on the node"));
+) -> Option<NodeBypass> {
+    let advise = |found: String, command| Some(NodeBypass::mended_by(found, command));
     let host = view.host;
+    let read = current_settings(view, version)
+        .and_then(|it| Ok((it.directories()?, it.reads_lists(version), it.excluding()?)));
+    let (mut directories, reads_lists, excluding) = match read {
+        Ok(read) => read,
+        Err(error) => {
+            let found = format!(
+                "its configuration cannot be interpreted: {}",
+                with_causes(&error)
+            );
+            return advise(found, SET_UP);
+        }
+    };
     let is_unreadable = host.exists(CONFIG) && host.text(CONFIG).is_none();
-    let directories =
-        match current_settings(view, version).and_then(|settings| settings.directories()) {
-            Ok(directories) if directories.is_empty() && is_unreadable => vec![CERTS_DIR.into()],
-            Ok(directories) => directories,
-            Err(error) => {
-                let found = format!(
-                    "its configuration cannot be interpreted: {}",
-                    with_causes(&error)
-                );
-                return advise(found, SET_UP);
-            }
-        };
+    let has_default = excluding.is_none() && version.is_some_and(|it| it.is_at_least(2, 2));
+    if directories.is_empty() && (is_unreadable || (has_default && reads_lists)) {
+        directories.push(CERTS_DIR.into());
+    }
     let hosts_dir = match &directories[..] {
         [] => return advise(format!("{CONFIG} has no `config_path`"), SET_UP),
         [hosts_dir] => hosts_dir,
-        [hosts_dir, ..] if reads_lists(version) => hosts_dir,
+        [hosts_dir, ..] if reads_lists => hosts_dir,
         _ => {
             let found = format!("`config_path` in {CONFIG} names several directories");
             return advise(found, SET_UP);
@@ -319,11 +318,17 @@ pub(crate) fn missed(
             .unwrap_or_default()
             .contains(address)
     };
-    let explain = |found: String, registry: &str| match obstacle_to_adoption(
-        view, hosts_dir, address, registry,
-    ) {
-        Some(obstacle) => Some(format!("{found}. {registry}: {obstacle}")),
-        None => advise(found, ADOPT),
+    let explain = |found: String, registry: &str| {
+        let mut bypass = NodeBypass::mended_by(found, ADOPT);
+        bypass.is_partial = registry != DEFAULT_DIRECTORY;
+        if let Some(obstacle) = obstacle_to_adoption(view, hosts_dir, address, registry) {
+            bypass.advice = format!("{registry}: {obstacle}");
+        } else if host.exists(root.directory_of(registry).path) {
+            bypass.advice += ", or set the chart's mirror.containerd.adopt=true";
+        } else {
+            bypass.advice += ", or set the chart's mirror.containerd.certsDir";
+        }
+        Some(bypass)
     };
     let every = root.directory_of(DEFAULT_DIRECTORY);
     if lacks_mirror(&every) {
@@ -362,7 +367,7 @@ fn obstacle_to_adoption(
     let planner = HostFilePlanner {
         view,
         options: &SetupOptions {
-            adopt: true,
+            adopt: Adoption::All,
             ..SetupOptions::new(&format!("http://{address}"))
         },
         hosts_dir,
@@ -433,7 +438,7 @@ pub(crate) fn fault(
     let is_read = directories
         .iter()
         .any(|directory| file.starts_with(directory));
-    if is_read && (directories.len() == 1 || reads_lists(version)) {
+    if is_read && (directories.len() == 1 || settings.reads_lists(version)) {
         return None;
     }
     let found = format!(

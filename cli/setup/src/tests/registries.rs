@@ -47,7 +47,7 @@ async fn foreign_host_files_are_adopted_beside_the_default_one() {
     );
 
     let adopt = SetupOptions {
-        adopt: true,
+        adopt: crate::Adoption::All,
         ..options(&[])
     };
     let report = sandbox.set_up(&adopt).await.unwrap();

@@ -84,6 +84,7 @@ impl RegistryFront {
         let request = match parsed {
             Ok(RegistryRequest::Of(request)) => request,
             other => {
+                self.runtime_requests.record(&parts, None);
                 let (kind, mut reply) = self.without_content(&parts, other.err());
                 add_common_headers(reply.response.headers_mut(), None);
                 let accounted = self.accounting.begin(outlet, None);
@@ -93,6 +94,8 @@ impl RegistryFront {
         let ContentRequest {
             repository, object, ..
         } = &request;
+        self.runtime_requests
+            .record(&parts, Some(&repository.registry));
         let span = TraceParent::current();
         span.text("darner.repository", repository);
         span.text("darner.object", object);

@@ -162,6 +162,18 @@ impl HostList {
             .collect()
     }
 
+    /// Whether it names nothing but `registry` itself and its authorities.
+    pub(crate) fn is_plain(&self, registry: &str) -> bool {
+        let itself = root_of(own_host(registry), false);
+        self.hosts().all(|(url, entry)| {
+            let root = url.map(|url| root_of(url, entry.override_path == Some(true)));
+            root.is_none_or(|root| root == itself)
+                && entry.client.is_none()
+                && entry.skip_verify != Some(true)
+                && !entry.has_headers()
+        })
+    }
+
     pub(crate) fn has_tables(&self) -> bool {
         self.tables.is_some()
     }

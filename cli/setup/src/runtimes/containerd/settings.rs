@@ -327,6 +327,31 @@ impl ContainerdSettings {
         lists.max_by_key(Vec::len).unwrap_or_default()
     }
 
+    /// Whether containerd reads every directory of a list. Its transfer service does not. From 2.1 it pulls with that service,
+    /// unless a setting needs the older code.
+    pub(super) fn reads_lists(&self, version: Option<&ProgramVersion>) -> bool {
+        let pulls_itself = |rules: &MergeRules| {
+            let images = rules.section(&self.files);
+            let registry = section(&images, "registry");
+            let defaults = [
+                ("use_local_image_pull", Value::from(false)),
+                (DISCARD, false.into()),
+                ("disable_snapshot_annotations", true.into()),
+                ("image_pull_with_sync_fs", false.into()),
+                ("max_concurrent_downloads", 3.into()),
+            ];
+            *rules == MergeRules::Replace
+                || defaults
+                    .iter()
+                    .any(|(key, default)| images.get(*key).is_some_and(|it| it != default))
+                || ["configs", "auths"]
+                    .iter()
+                    .any(|key| !section(&registry, key).is_empty())
+        };
+        version.is_some_and(|version| !version.is_at_least(2, 1))
+            || self.rules.iter().all(pulls_itself)
+    }
+
     /// The setting, if any, that keeps the CRI plugin from loading once there is a directory of
     /// host files.
     pub(super) fn excluding(&self) -> Result<Option<&'static str>, PlanError> {

@@ -13,7 +13,7 @@ use crate::edit::hosts::{self, HostFields};
 use crate::edit::json;
 use crate::file_kind::FileKind;
 use crate::host::HostRoot;
-use crate::options::SetupOptions;
+use crate::options::{Adoption, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, PlanError, TargetFile};
 use crate::runtimes::containerd::HOSTS_FILE;
 use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
@@ -95,7 +95,7 @@ pub(super) fn plan(
     let beside = HostList::of_certificates(&view.host.list(&directory));
     let admitted = match HostList::parse(&theirs) {
         _ if has_mirror => return Ok(HostFile::HasMirror),
-        _ if !options.adopt && !was_adopted => Err(Obstacle::Foreign),
+        _ if options.adopt != Adoption::All && !was_adopted => Err(Obstacle::Foreign),
         Ok(list) => list.admits_mirror(registry, &beside, &options.upstreams),
         Err(error) => Err(Obstacle::Unusable(error.to_string())),
     };

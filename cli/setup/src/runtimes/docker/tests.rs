@@ -30,7 +30,7 @@ fn options(registries: &[&str]) -> SetupOptions {
             .map(|name| name.parse().unwrap())
             .collect(),
         only: false,
-        adopt: false,
+        adopt: crate::Adoption::None,
         upstreams: Vec::new(),
         discard_unpacked_layers: false,
         runtime_content: true,
@@ -177,7 +177,7 @@ fn a_foreign_host_file_is_left_unless_it_is_adopted() {
     }
     let (_root, host) = host(&[(FILE, "{}"), (HUB_FILE, empty)]);
     let adopt = SetupOptions {
-        adopt: true,
+        adopt: crate::Adoption::All,
         ..options(&[])
     };
     let targets = planned(&host, "28.5.2", &adopt);
