@@ -56,6 +56,11 @@ pub const WEIGHT_LABEL: &str = "weight";
 pub const DEFAULT_WEIGHT: u32 = 100;
 pub const MAX_WEIGHT: u32 = 10_000;
 
+/// Whether a process with these labels loses its data directory when its pod is replaced.
+pub fn has_temporary_volume(labels: &BTreeMap<String, String>) -> bool {
+    labels.get("volume").is_some_and(|it| it == "ephemeral")
+}
+
 impl Host {
     /// The host's share of work relative to other hosts. It is a label, so that every part that
     /// forwards labels forwards it.

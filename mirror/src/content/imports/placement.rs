@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use darner_mirror_store::footprint;
 use darner_proto::digest::Digest;
-use darner_proto::id::{Host, Role};
+use darner_proto::id::{Host, Role, has_temporary_volume};
 use darner_proto::imports::holders::{BlobKey, HolderStanding};
 use darner_proto::imports::{ImportCopies, ImportLists, ImportedContent, ImportedImage};
 use darner_proto::rendezvous;
@@ -27,9 +27,9 @@ pub(super) const ME: usize = 0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HolderKind {
     LastingSeed,
-    /// It has the label `volume=ephemeral`: its disk ends with its pod.
-    EphemeralSeed,
     Mirror,
+    /// Its disk ends with its pod, so it takes a copy only for lack of other nodes, and that copy is not counted.
+    EphemeralSeed,
     /// A node of version 0.2.0, which may evict its copies and sends none.
     Outdated,
 }
@@ -88,9 +88,9 @@ struct BlobPlacement<'a> {
 
 impl HolderKind {
     pub(super) fn of(host: &Host) -> Self {
-        match (host.role, host.labels.get("volume").map(String::as_str)) {
-            (Role::Seed, Some("ephemeral")) => Self::EphemeralSeed,
-            (Role::Seed, _) => Self::LastingSeed,
+        match host.role {
+            Role::Seed if has_temporary_volume(&host.labels) => Self::EphemeralSeed,
+            Role::Seed => Self::LastingSeed,
             _ => Self::Mirror,
         }
     }
@@ -128,13 +128,19 @@ impl ClusterSurvey {
     /// The copies of an image's rarest part.
     pub(super) fn copies(&self, image: &ImportedImage) -> ImportCopies {
         let present = || self.nodes.iter().filter(|node| node.is_present());
-        let holders = |key| present().filter(|node| node.keys.contains(&key)).count();
+        let counted = || present().filter(|node| node.kind != HolderKind::EphemeralSeed);
+        let holders = |key| {
+            let holds = |node: &&SurveyedNode| node.keys.contains(&key);
+            // No copy at all means that the image is lost.
+            let exists = present().any(|node| holds(&node));
+            counted().filter(holds).count().max(usize::from(exists))
+        };
         let held = copied_contents(image)
             .map(|it| holders(BlobKey::of(&it.digest)))
             .min();
         ImportCopies {
             held: held.unwrap_or(0),
-            needed: present().count().clamp(1, NEEDED_COPIES),
+            needed: counted().count().clamp(1, NEEDED_COPIES),
         }
     }
 
@@ -277,7 +283,7 @@ impl ClusterSurvey {
             let cost = (!holds).then(|| (node.is_crowded_by(size), node.keys.is_empty()));
             Some((
                 standing,
-                node.kind == HolderKind::Outdated,
+                node.kind.max(HolderKind::Mirror),
                 is_only_zone,
                 node.kind,
                 in_its_zone,

@@ -144,6 +144,16 @@ fn copies_prefer_lasting_seeds_and_different_zones() {
             [first, (EphemeralSeed, 0, false), seed, seed, seed],
             [2, 3, 4],
         ),
+        (
+            [
+                first,
+                (EphemeralSeed, 1, true),
+                first,
+                first,
+                (EphemeralSeed, 2, false),
+            ],
+            [0, 2, 3],
+        ),
         ([first, (Mirror, 1, false), seed, seed, seed], [1, 2, 3]),
         (
             [first, first, first, (Mirror, 1, false), (Mirror, 2, false)],
