@@ -88,6 +88,7 @@ relay:
   service: { type: LoadBalancer, port: 7427, annotations: {} }
 
 # Mirrors and seeds take their zone and region from their Node, and jobs and pins select nodes by any of its labels.
+# Mirrors also see there which images their Node pulls without them.
 nodeLabels: { enabled: true }
 
 # docs/how-to/start-faster.md explains the next six, and the rights that they grant.
@@ -127,7 +128,8 @@ dashboard: { enabled: false, labels: { grafana_dashboard: "1" }, annotations: {}
 # Restricts access to each port. The lists are peers as in a NetworkPolicy; an empty list allows all sources.
 networkPolicy: { enabled: false, metricsFrom: [], consoleFrom: [] }
 
-# `helm test` reads this image through the mirror of every node, twice.
+# `helm test` reads this image through the mirror of every node, twice. It also has each kubelet pull Darner's own image,
+# and fails if that bypasses the mirror. With image.pullPolicy=Never it skips that pull.
 test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 
 # Each of the roles below also takes:
@@ -209,7 +211,7 @@ controller:
 # Seeds read from the registries for the whole cluster.
 seed:
   replicas: 2
-  # Empty: four fifths of persistence.size, or 80GiB without a volume.
+  # Empty: four fifths of persistence.size, 8GiB on temporary space, or 80GiB with persistence.enabled=false.
   capacity: ""
   # See mirror.keepFree. Default: 20 on the kubelet's disk, and about 5 on a volume of its own.
   keepFree: null
@@ -262,14 +264,16 @@ mirror:
     # Maintains <certsDir>/_default/hosts.toml on each node while its mirror runs, so that containerd tries the mirror
     # first for every registry.
     configure: true
-    certsDir: /etc/containerd/certs.d
-    # Also adds the mirror to existing hosts.toml files, and removes it when the mirror stops. Without this, registries
-    # with their own directory in certsDir bypass the mirror. A file that names other hosts, such as a cache, is adopted only
-    # if the registry's entry in `upstreams` has the same ones.
-    adopt: false
-    # Where containerd keeps its data; k3s: /var/lib/rancher/k3s/agent/containerd, RKE2 the same with rke2. Mirrors serve
-    # its layers to other nodes, and keep no second copy of them. Set "" if the nodes have another runtime.
-    root: /var/lib/containerd
+    # The directory of host files. auto: the sidecar finds it in /etc/containerd, or in that directory of k3s or RKE2. It
+    # mounts all three writable, and the kubelet creates those that are missing. With a path, it can write only there.
+    certsDir: auto
+    # A registry with its own directory in certsDir bypasses the mirror, unless the sidecar adds the mirror to its hosts.toml
+    # while it runs. null: only to files that name just their registry and its authority, and that k3s did not generate.
+    # false: to none. true: also to the others; one that names a cache needs the same hosts in `upstreams`.
+    adopt: null
+    # Where containerd keeps its data. Mirrors serve its layers to other nodes, and keep no second copy of them.
+    # auto: /var/lib/containerd, or its place in k3s, RKE2 and k0s. Set "" if the nodes have another runtime.
+    root: auto
     # true or false: writes this value for discard_unpacked_layers to /etc/containerd on each node. It takes effect when
     # containerd restarts, and stays after `helm uninstall`. With true, only the mirror keeps a copy of each layer, and
     # images cannot be exported from containerd. null changes nothing.

@@ -197,6 +197,37 @@ def platforms_need_no_directory_in_etc() -> None:
         assert "/etc/" not in str(volumes), platform
 
 
+def the_sidecar_can_write_only_to_directories_of_containerd() -> None:
+    def writable(*flags: str) -> set[str]:
+        pod = pod_of(render(*flags)[MIRROR])
+        mounts = {it["name"] for it in pod["containers"][1]["volumeMounts"] if not it.get("readOnly")}
+        return {it["hostPath"]["path"] for it in pod["volumes"] if it["name"] in mounts and "hostPath" in it}
+
+    assert writable() == {f"{it}/etc/containerd" for it in ("", *map("/var/lib/rancher/{}/agent".format, ("k3s", "rke2")))}
+    assert writable("--set=mirror.containerd.certsDir=/etc/containerd/certs.d") == {"/etc/containerd/certs.d"}
+
+
+def containerd_is_found_and_explicit_values_keep_their_meaning() -> None:
+    k3s = "--kube-version=1.34.1+k3s1"
+    for flags, expected in [
+        ([], "'--adopt-plain'"),
+        (["--set=mirror.containerd.adopt=false"], "'--leave-foreign'"),
+        (["--set=mirror.containerd.adopt=true"], "'--adopt'"),
+        ([], "'/var/lib/containerd/io."),
+        ([k3s], "'/var/lib/rancher/k3s/agent/containerd/io."),
+        ([k3s, "--set=mirror.containerd.root=/var/lib/containerd"], "'/var/lib/containerd/io."),
+    ]:
+        assert expected in str(render(*flags)[MIRROR]), flags
+
+
+def each_term_of_an_affinity_leaves_out_virtual_nodes() -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    terms = '[{"matchExpressions": [{"key": "gpu", "operator": "Exists"}]}, {"matchFields": []}]'
+    objects = render(f"--set-json=mirror.affinity.nodeAffinity.{required}.nodeSelectorTerms={terms}")
+    first, second = pod_of(objects[MIRROR])["affinity"]["nodeAffinity"][required]["nodeSelectorTerms"]
+    assert "gpu" in str(first) and "fargate" in str(first) and "fargate" in str(second)
+
+
 def flow(value: dict) -> str:
     return yaml.safe_dump(value, default_flow_style=True, width=sys.maxsize)
 
@@ -215,3 +246,6 @@ nested_keys_override_dotted_keys()
 a_parent_chart_sets_the_registry_of_every_image()
 openshift_assigns_the_users_of_servers()
 platforms_need_no_directory_in_etc()
+the_sidecar_can_write_only_to_directories_of_containerd()
+containerd_is_found_and_explicit_values_keep_their_meaning()
+each_term_of_an_affinity_leaves_out_virtual_nodes()

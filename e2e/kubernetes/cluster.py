@@ -158,7 +158,7 @@ class Dns:
 
 
 class Node:
-    def __init__(self, number: int, clients: Path, disk_size: str, flags: tuple[str, ...]):
+    def __init__(self, number: int, clients: Path, disk_size: str, flags: tuple[str, ...], script: str):
         self.name = f"node{number}"
         self.address = f"10.77.0.1{number}"
         self.pods = f"10.88.{number}.0/24"
@@ -169,6 +169,7 @@ class Node:
         (self.disk / "root").mkdir(parents=True)
         self.make_data_disk(disk_size)
         shutil.copytree(PLACE / "settings", self.settings)
+        (self.settings / "script").write_text(script)
         network = {
             "cniVersion": "0.4.0",
             "name": "pods",
@@ -457,9 +458,9 @@ class Cluster:
         for release in releases:
             self.add_node(release=release)
 
-    def add_node(self, *flags: str, release: str = "forky") -> Node:
-        """Starts a node whose kubelet has these flags."""
-        node = Node(next(self.numbers), max(TOOLS.glob("clients-*")) / release, self.disk_size, flags)
+    def add_node(self, *flags: str, release: str = "forky", script: str = "") -> Node:
+        """Starts a node whose kubelet has these flags. `script` runs on it before containerd starts."""
+        node = Node(next(self.numbers), max(TOOLS.glob("clients-*")) / release, self.disk_size, flags, script)
         for other in self.nodes:
             run("ip", "-netns", node.name, "route", "add", other.pods, "via", other.address)
             run("ip", "-netns", other.name, "route", "add", node.pods, "via", node.address)

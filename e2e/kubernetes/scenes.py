@@ -14,6 +14,7 @@ from pathlib import Path
 import benchmark
 import giving_way
 import model_pods
+import platforms
 import relay
 import starts
 import without_registry
@@ -37,6 +38,8 @@ from release import IMAGE, TAG, VALUES, helm, kubectl, metric, pods, rolled_out,
 
 # The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
+# Version 0.2.0.
+LAST_RELEASE = "26077724"
 PROGRAM = os.environ.get("DARNER_PROGRAM", TARGET / "debug/darner")
 
 scenes = []
@@ -97,13 +100,23 @@ class Pulls:
 
 @scene
 def without_storage(cluster):
-    """Without a default StorageClass, `helm install` fails with advice."""
-    try:
-        helm("install", "--create-namespace")
-    except RuntimeError as error:
-        assert "no default StorageClass: set manager.persistence.storageClass" in str(error), error
-    else:
-        raise AssertionError("helm install succeeded without a StorageClass")
+    """Without a default StorageClass the servers use temporary space, until the values name a class."""
+    assert "temporary space" in helm("install", "--create-namespace")
+    pulls(cluster)
+    make_volumes(cluster)
+    before = pods()
+    assert "temporary space" in helm("upgrade")
+    assert pods() == before
+    with Pulls("adding volumes", cluster.nodes):
+        kubectl("delete", "statefulset", "darner-seed")
+        helm("upgrade", "--set=manager.persistence.storageClass=local,seed.persistence.storageClass=local")
+    assert kubectl("get", "pvc").count(" Bound ") == 3
+    pulls(cluster)
+    platforms.uninstall()
+    run("kubectl", "delete", "namespace", "darner")
+    run("kubectl", "delete", "persistentvolumes", "--all")
+    for node in cluster.nodes:
+        run("find", node.disk / "var/lib/volumes", "-mindepth", "1", "-delete")
     make_volumes(cluster)
 
 
@@ -134,17 +147,17 @@ def gitops(cluster):
     make_volumes(cluster)
 
 
-def install_released(*more):
-    """Installs the first released version of the chart."""
-    if subprocess.run(["git", "cat-file", "-e", RELEASED], cwd=REPOSITORY, check=False).returncode != 0:
-        print(f"SKIPPED the first version of the chart: this clone does not go back to {RELEASED}", flush=True)
+def install_released(*more, commit: str = RELEASED):
+    """Installs a released version of the chart, with the program in DARNER_OLD_PROGRAM or else the tested one."""
+    if subprocess.run(["git", "cat-file", "-e", commit], cwd=REPOSITORY, check=False).returncode != 0:
+        print(f"SKIPPED an earlier version of the chart: this clone does not go back to {commit}", flush=True)
         return helm("install", "--create-namespace", *more)
-    released = PLACE / "released"
+    released = PLACE / commit
     released.mkdir(exist_ok=True)
-    run("git", "archive", f"--output={released}.tar", RELEASED, "charts/darner", cwd=REPOSITORY)
+    run("git", "archive", f"--output={released}.tar", commit, "charts/darner", cwd=REPOSITORY)
     run("tar", "--extract", f"--file={released}.tar", f"--directory={released}")
-    # The tag that this chart asks for.
-    push_darner(f"{IMAGE}:0.1.0", PROGRAM)
+    # The tag that the first chart asks for.
+    push_darner(f"{IMAGE}:0.1.0", os.environ.get("DARNER_OLD_PROGRAM", PROGRAM))
     return helm("install", "--create-namespace", *more, chart=released / "charts/darner", values=VALUES[:1])
 
 
@@ -476,7 +489,33 @@ def without_servers(cluster):
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
 
 
-scenes += [without_registry.imports, relay.relay] + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
+@scene
+def last_release(cluster: Cluster) -> None:
+    """An upgrade from the last release and its rollback fail no pull. An uninstall leaves the nodes' files as they were."""
+    own = cluster.nodes[1].disk / "etc/containerd/certs.d/docker.io/hosts.toml"
+    own.parent.mkdir(parents=True)
+    own.write_text('server = "https://registry-1.docker.io"\n')
+
+    def files() -> dict[Path, bytes]:
+        paths = [it for node in cluster.nodes for it in (node.disk / "etc/containerd").rglob("*")]
+        return {it: it.read_bytes() for it in paths if it.is_file()}
+
+    wait_for("the end of earlier mirrors", 90, lambda: not pods())
+    before = files()
+    install_released("--set=image.tag=0.1.0", commit=LAST_RELEASE)
+    with Pulls("upgrade, rollback and upgrade", cluster.nodes):
+        helm("upgrade")
+        run_and_roll_out("helm", "rollback", "darner", "--namespace=darner")
+        helm("upgrade")
+    pulls(cluster)
+    test(cluster)
+    platforms.uninstall()
+    assert files() == before
+    own.unlink()
+    own.parent.rmdir()
+
+
+scenes += [without_registry.imports, relay.relay, *platforms.SCENES] + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
 
 
 def is_open(file):

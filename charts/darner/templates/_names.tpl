@@ -111,13 +111,6 @@ annotations: {{- toYaml . | nindent 2 }}
 {{- end -}}
 {{- end }}
 
-{{/* Not empty if mirrors look whether containerd asks them, by its files in /etc/containerd. */}}
-{{- define "darner.watchesContainerd" -}}
-{{- with .Values.mirror.containerd -}}
-{{- if and .configure (hasPrefix "/etc/containerd/" .certsDir) -}}true{{- end -}}
-{{- end -}}
-{{- end }}
-
 {{/* What a role may do with the Kubernetes API: rules in JSON, empty if it does not ask it. Call with (list . "role"). */}}
 {{- define "darner.rights" -}}
 {{- $alone := (index . 0).Values.withoutServers -}}

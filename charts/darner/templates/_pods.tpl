@@ -4,9 +4,12 @@
 {{- $root := index . 0 -}}
 {{- $values := index $root.Values (index . 1) -}}
 {{- /* Nothing that changes with the chart alone: that would restart every pod. */ -}}
-{{- $checksum := dict "checksum/settings" (include "darner.settings" . | sha256sum) -}}
+{{- $annotations := dict "checksum/settings" (include "darner.settings" . | sha256sum) -}}
+{{- if and $values.persistence (eq (include "darner.storage" .) "temporary") -}}
+{{- $_ := set $annotations "darner/storage" "temporary" -}}
+{{- end -}}
 labels: {{- merge (include "darner.selector" . | fromYaml) ($values.podLabels | default dict) ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
-annotations: {{- merge $checksum ($values.podAnnotations | default dict) ($root.Values.commonAnnotations | default dict) | toYaml | nindent 2 }}
+annotations: {{- merge $annotations ($values.podAnnotations | default dict) ($root.Values.commonAnnotations | default dict) | toYaml | nindent 2 }}
 {{- end }}
 
 {{- define "darner.podSecurity" -}}
@@ -42,8 +45,10 @@ nodeSelector: {{- toYaml . | nindent 2 }}
 {{- with $tolerations }}
 tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with $values.affinity }}
-affinity: {{- toYaml . | nindent 2 }}
+{{- if eq (index . 1) "mirror" }}
+affinity: {{- include "darner.mirrorAffinity" $root | nindent 2 }}
+{{- else if $values.affinity }}
+affinity: {{- toYaml $values.affinity | nindent 2 }}
 {{- end }}
 {{- with pick $values "dnsConfig" "hostAliases" }}
 {{ toYaml . }}

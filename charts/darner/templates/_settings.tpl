@@ -109,7 +109,7 @@ daemon_set = "{{ include "darner.name" $root }}-mirror"
 [pieces]
 listen = "[::]:{{ ternary $root.Values.mirror.piecesPort 7421 (eq $role "mirror") }}"
 
-{{ include "darner.store" $values }}
+{{ include "darner.store" . }}
 {{- if and (eq $role "mirror") $root.Values.mirror.containerd.root }}
 runtime_content = "/host/containerd/content"
 {{- end }}
@@ -184,23 +184,14 @@ to = {{ join "," $labels | toJson }}
 {{- end }}
 {{- end }}
 
-{{/* [store], from the values of a role. */}}
+{{/* [store]. Call with (list . "role"). */}}
 {{- define "darner.store" -}}
+{{- $values := index (index . 0).Values (index . 1) -}}
 [store]
-{{- if not (kindIs "invalid" .keepFree) }}
-keep_free = {{ .keepFree | toString | trimSuffix "%" | trim | int }}
+{{- if not (kindIs "invalid" $values.keepFree) }}
+keep_free = {{ $values.keepFree | toString | trimSuffix "%" | trim | int }}
 {{- end }}
-capacity = {{ .capacity | default (include "darner.volumeCapacity" .persistence) | quote }}
-{{- end }}
-
-{{/* Four fifths of a volume, from its `persistence`. */}}
-{{- define "darner.volumeCapacity" -}}
-{{- if (.).enabled -}}
-{{- $mebibytes := divf (include "darner.bytes" .size) 1048576 1.25 | int64 | max 1 -}}
-{{- if mod $mebibytes 1024 }}{{ $mebibytes }}MiB{{ else }}{{ div $mebibytes 1024 }}GiB{{ end -}}
-{{- else -}}
-80GiB
-{{- end -}}
+capacity = {{ include "darner.capacity" . | quote }}
 {{- end }}
 
 {{/* The bytes in a size that the schema has accepted. */}}

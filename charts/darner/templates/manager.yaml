@@ -2,6 +2,7 @@
 {{- $name := include "darner.name" . }}
 {{- $replicas := .Values.manager.replicas | default 1 }}
 {{- $one := eq (int $replicas) 1 }}
+{{- $hasVolume := eq (include "darner.storage" (list . "manager")) "volume" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -37,6 +38,9 @@ spec:
             {{- if $one }}
             # Its certificate is for this name.
             - { name: DARNER_NODE__ID, value: {{ $name }}-manager-0 }
+            {{- if not $hasVolume }}
+            - { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
+            {{- end }}
             {{- else }}
             - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             {{- end }}
@@ -48,9 +52,9 @@ spec:
       volumes:
         {{- include "darner.volumes" (list . "manager") | nindent 8 }}
         - name: data
-          {{- if and .Values.manager.persistence.enabled $one }}
+          {{- if $hasVolume }}
           persistentVolumeClaim: { claimName: data-{{ $name }}-manager-0 }
           {{- else }}
-          emptyDir: {}
+          emptyDir: {{ include "darner.emptyDir" (list . "manager") }}
           {{- end }}
 {{- end }}

@@ -9,6 +9,10 @@
 {{- end }}
 {{- end }}
 {{- $setsDiscard := kindIs "bool" .Values.mirror.containerd.discardUnpackedLayers }}
+{{- $searched := dict }}
+{{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
+{{- $searched = include "darner.containerdDirectories" . | fromYaml }}
+{{- end }}
 {{- if .Values.withoutServers.enabled }}
 # Where nodes find each other: the addresses of all of them.
 apiVersion: v1
@@ -48,8 +52,8 @@ metadata:
   {{- include "darner.metadata" (list . "mirror" .Values.mirror) | nindent 2 }}
 spec:
   {{- with pick .Values.mirror "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
-  {{- with .Values.mirror.updateStrategy }}
-  updateStrategy: {{- toYaml . | nindent 4 }}
+  {{- if .Values.mirror.updateStrategy }}
+  updateStrategy: {{- include "darner.mirrorStrategy" . | nindent 4 }}
   {{- end }}
   selector:
     matchLabels: {{- include "darner.selector" (list . "mirror") | nindent 6 }}
@@ -142,16 +146,25 @@ spec:
             - hosts-file
             - --keep
             - --remove-at-end
-            - {{ .adopt | default false | ternary "--adopt" "--leave-foreign" }}
+            - {{ get (dict "true" "--adopt" "false" "--leave-foreign") (toString .adopt) | default "--adopt-plain" }}
+            {{- if $searched }}
+            - --find-certs-dir
+            {{- else }}
             - --certs-dir=/host/certs.d
             - --node-certs-dir={{ .certsDir }}
+            {{- end }}
             - --root=/host
             - --authorities=/run/darner-node/authorities.json
             - --mirror=http://127.0.0.1:{{ $.Values.mirror.registryPort }}
           volumeMounts:
-            - { name: certs, mountPath: /host/certs.d }
             # For containerd's settings, its other directories of host files, and the authorities that these name.
             - { name: node-etc, mountPath: /host/etc, readOnly: true }
+            {{- /* Not certs.d itself: a pod does not start if the kubelet cannot create its directory in a read-only /etc. */}}
+            {{- range $volume, $path := $searched }}
+            - { name: {{ $volume }}, mountPath: /host{{ $path }} }
+            {{- else }}
+            - { name: certs, mountPath: /host/certs.d }
+            {{- end }}
             - { name: node-authorities, mountPath: /run/darner-node }
         {{- end }}
         {{- end }}
@@ -166,10 +179,12 @@ spec:
         {{- if .Values.mirror.containerd.configure }}
         - name: node-authorities
           emptyDir: { medium: Memory, sizeLimit: 16Mi }
-        - name: certs
-          hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }
+        {{- range $volume, $path := omit $searched "containerd" | default (dict "certs" .Values.mirror.containerd.certsDir) }}
+        - name: {{ $volume }}
+          hostPath: { path: {{ $path }}, type: DirectoryOrCreate }
         {{- end }}
-        {{- with .Values.mirror.containerd.root }}
+        {{- end }}
+        {{- with include "darner.containerdRoot" . }}
         - name: containerd-content
           hostPath: { path: {{ . }}/io.containerd.content.v1.content }
         - name: containerd-metadata

@@ -1,5 +1,10 @@
 {{- if and (not .Values.withoutServers.enabled) (gt (int .Values.seed.replicas) 0) }}
 {{- $name := printf "%s-seed" (include "darner.name" .) }}
+{{- $hasVolume := eq (include "darner.storage" (list . "seed")) "volume" }}
+{{- $there := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and $there $hasVolume (not $there.spec.volumeClaimTemplates) }}
+{{- fail (printf "Kubernetes cannot add volumes to running seeds. First run: kubectl -n %s delete statefulset %s" .Release.Namespace $name) }}
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -38,8 +43,8 @@ spec:
             - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - { name: DARNER_PIECES__ADVERTISE, value: "[$(POD_IP)]:7421" }
-            {{- if not .Values.seed.persistence.enabled }}
-            # Imported images prefer seeds whose disks outlast their pods.
+            {{- if not $hasVolume }}
+            # Its copies of imported images do not count.
             - { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
             {{- end }}
             {{- include "darner.environment" (list . "seed") | nindent 12 }}
@@ -51,14 +56,13 @@ spec:
             {{- end }}
       volumes:
         {{- include "darner.volumes" (list . "seed") | nindent 8 }}
-        {{- if not .Values.seed.persistence.enabled }}
+        {{- if not $hasVolume }}
         - name: data
-          emptyDir: {}
+          emptyDir: {{ include "darner.emptyDir" (list . "seed") }}
         {{- end }}
-  {{- if .Values.seed.persistence.enabled }}
+  {{- if $hasVolume }}
   # This field is immutable, so it never varies. claims.yaml creates the volumes.
   volumeClaimTemplates:
-    {{- $there := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
     {{- with dig "spec" "volumeClaimTemplates" (list) $there }}
     {{- toYaml . | nindent 4 }}
     {{- else }}

@@ -1,9 +1,11 @@
 {{- /* `helm test`: on each node, a pod that reads an image through the node's mirror twice. Helm only waits for pods and
        jobs, so there is one for each node that was there when the release was last installed or upgraded. */}}
 {{- if (.Values.test).enabled }}
+{{- /* The kubelet pulls the second container's image, unless that was loaded onto the nodes and is in no registry. */}}
+{{- $canPull := and (contains "/" (include "darner.image" .)) (ne .Values.image.pullPolicy "Never") }}
 {{- range (lookup "v1" "Node" "" "").items }}
 {{- $node := . }}
-{{- $has := true }}
+{{- $has := not (include "darner.isVirtual" .) }}
 {{- range $label, $value := $.Values.mirror.nodeSelector }}
 {{- $has = and $has (eq (index ($node.metadata.labels | default dict) $label | default "") $value) }}
 {{- end }}
@@ -29,7 +31,9 @@ spec:
   {{ $key }}:
     - name: {{ $name }}
       image: {{ include "darner.image" $ | quote }}
-      args: [verify, "--via=http://127.0.0.1:{{ $.Values.mirror.registryPort }}", {{ include "darner.inRegistry" (list $ $.Values.test.image) | quote }}]
+      {{- $pulls := and $canPull (eq $name "second") }}
+      imagePullPolicy: {{ ternary "Always" $.Values.image.pullPolicy $pulls }}
+      args: [verify, {{ if $pulls }}--runtime, {{ end }}"--via=http://127.0.0.1:{{ $.Values.mirror.registryPort }}", {{ include "darner.inRegistry" (list $ $.Values.test.image) | quote }}]
       env: [{ name: TMPDIR, value: /scratch }]
       resources: {{- toYaml $.Values.mirror.setupResources | nindent 8 }}
       securityContext: {{- include "darner.containerSecurity" $ | nindent 8 }}

@@ -1,0 +1,75 @@
+{{/* How the mirrors fit onto the cluster's nodes. */}}
+
+{{/* The directories of containerd's settings in which the sidecar looks without a certsDir: YAML, by the names of their volumes. */}}
+{{- define "darner.containerdDirectories" -}}
+containerd: /etc/containerd
+k3s: /var/lib/rancher/k3s/agent/etc/containerd
+rke2: /var/lib/rancher/rke2/agent/etc/containerd
+{{- end }}
+
+{{/* Not empty if mirrors read containerd's settings in /etc/containerd, to warn before the first pull. */}}
+{{- define "darner.watchesContainerd" -}}
+{{- with .Values.mirror.containerd -}}
+{{- if and .configure (or (eq .certsDir "auto") (hasPrefix "/etc/containerd/" .certsDir)) -}}true{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* Where containerd keeps its data. The distributions that move it add their name to the version of Kubernetes. */}}
+{{- define "darner.containerdRoot" -}}
+{{- $moved := dict "+k3s" "/var/lib/rancher/k3s/agent/containerd" "+rke2" "/var/lib/rancher/rke2/agent/containerd" "+k0s" "/var/lib/k0s/containerd" -}}
+{{- $found := regexFind "\\+(k3s|rke2|k0s)" .Capabilities.KubeVersion.Version | get $moved | default "/var/lib/containerd" -}}
+{{- with .Values.mirror.containerd.root }}{{ eq . "auto" | ternary $found . }}{{ end -}}
+{{- end }}
+
+{{/* The labels of nodes that run no DaemonSet, in YAML. */}}
+{{- define "darner.virtualNodes" -}}
+eks.amazonaws.com/compute-type: fargate
+type: virtual-kubelet
+{{- end }}
+
+{{/* mirror.affinity, with each of its terms narrowed to real nodes. */}}
+{{- define "darner.mirrorAffinity" -}}
+{{- $affinity := deepCopy (.Values.mirror.affinity | default dict) -}}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" -}}
+{{- $terms := (get ($affinity.nodeAffinity | default dict) $required | default dict).nodeSelectorTerms | default (list dict) -}}
+{{- range $term := $terms -}}
+{{- range $key, $value := include "darner.virtualNodes" nil | fromYaml -}}
+{{- $_ := append ($term.matchExpressions | default list) (dict "key" $key "operator" "NotIn" "values" (list $value)) | set $term "matchExpressions" -}}
+{{- end -}}
+{{- end -}}
+{{ mergeOverwrite $affinity (dict "nodeAffinity" (dict $required (dict "nodeSelectorTerms" $terms))) | toYaml }}
+{{- end }}
+
+{{/* mirror.updateStrategy. A mirror that waits for room on a full node counts against maxUnavailable, and would stop the
+     upgrade of all others. So their number is added, where Helm can look into the cluster. */}}
+{{- define "darner.mirrorStrategy" -}}
+{{- $strategy := deepCopy .Values.mirror.updateStrategy -}}
+{{- $allowed := ($strategy.rollingUpdate).maxUnavailable -}}
+{{- $installed := lookup "apps/v1" "DaemonSet" .Release.Namespace (printf "%s-mirror" (include "darner.name" .)) -}}
+{{- $waiting := 0 -}}
+{{- if and $allowed (dig "status" "numberUnavailable" 0 $installed) -}}
+{{- range $pod := (lookup "v1" "Pod" .Release.Namespace "").items -}}
+{{- range .metadata.ownerReferences -}}
+{{- if and (eq .uid $installed.metadata.uid) (not $pod.spec.nodeName) }}{{ $waiting = add1 $waiting }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- if $waiting -}}
+{{- /* Earlier versions of the chart also have pods for virtual nodes. The upgrade removes those. */ -}}
+{{- range $node := (lookup "v1" "Node" "" "").items -}}
+{{- if and (include "darner.isVirtual" $node) (not (contains "virtual-kubelet" (toJson $installed.spec.template.spec.affinity))) }}{{ $waiting = sub $waiting 1 | max 0 }}{{ end -}}
+{{- end -}}
+{{- if hasSuffix "%" (toString $allowed) -}}
+{{- $allowed = divf (mul (trimSuffix "%" $allowed) $installed.status.desiredNumberScheduled) 100 | ceil -}}
+{{- end -}}
+{{- $_ := set $strategy.rollingUpdate "maxUnavailable" (add $allowed $waiting) -}}
+{{- end -}}
+{{ toYaml $strategy }}
+{{- end }}
+
+{{/* Not empty if a Node, the argument, runs no DaemonSet. */}}
+{{- define "darner.isVirtual" -}}
+{{- range $key, $value := include "darner.virtualNodes" nil | fromYaml -}}
+{{- if eq (dig "metadata" "labels" $key "" $) $value }}true{{ end -}}
+{{- end -}}
+{{- end }}
