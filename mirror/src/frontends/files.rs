@@ -35,8 +35,8 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use darner_mirror_http::BodyOutlet;
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::Upstreams;
 use darner_mirror_upstream::files::{Files, has_credentials};
+use darner_mirror_upstream::{UpstreamError, Upstreams};
 use darner_proto::digest::Digest;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::RouteTo;
@@ -108,6 +108,18 @@ impl FileRefusal {
 impl From<ContentBlocked> for FileRefusal {
     fn from(blocked: ContentBlocked) -> Self {
         Self::new(StatusCode::FORBIDDEN, blocked.to_string())
+    }
+}
+
+impl From<UpstreamError> for FileRefusal {
+    fn from(error: UpstreamError) -> Self {
+        // Clients retry after 502, which cannot mend a missing route.
+        let status = if error.is_refused_by_routes() {
+            StatusCode::FORBIDDEN
+        } else {
+            StatusCode::BAD_GATEWAY
+        };
+        Self::new(status, with_causes(&error))
     }
 }
 
@@ -224,12 +236,7 @@ impl FileFront {
         let head = match timeout_at(request.deadline, Box::pin(head)).await {
             Ok(Err(blocked)) => return Err(blocked.into()),
             Ok(Ok(Ok(head))) => head,
-            Ok(Ok(Err(error))) => {
-                return Err(FileRefusal::new(
-                    StatusCode::BAD_GATEWAY,
-                    with_causes(&error),
-                ));
-            }
+            Ok(Ok(Err(error))) => return Err(error.into()),
             Err(_) => {
                 let message = "its host did not answer in time";
                 return Err(FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));

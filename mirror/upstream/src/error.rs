@@ -451,6 +451,14 @@ impl UpstreamError {
         }
     }
 
+    /// Whether this node's routes keep it from contacting a file's host.
+    pub fn is_refused_by_routes(&self) -> bool {
+        matches!(
+            self.fault,
+            UpstreamFault::PrivateHost | UpstreamFault::NotAllowed(_)
+        )
+    }
+
     /// Whether a later retry from this node may succeed.
     pub fn is_retryable(&self) -> bool {
         let unavailable = self.kind() == UpstreamErrorKind::Unavailable;

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
-use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
 use darner_e2e::darner::{self, Darner};
 use darner_e2e::file_commands::{digest_of, get, printed};
 use darner_e2e::machine;
@@ -334,6 +334,30 @@ fn a_file_put_on_one_node_can_be_read_on_another() {
             process::finish(get(&cluster.mirrors[1], &unknown, &scene.path("none"))?).await?;
         ensure!(failed.status.code() == Some(1), "{failed:?}");
         ensure!(!scene.path("none").exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_private_host_that_no_route_allows_is_refused_for_good() {
+    scene::run("files_private_host", async |scene| {
+        let web = Web::start(scene, "0").await?;
+        let digest = web.put("open/file", 1000, 1, 100)?;
+        let upstream = TestUpstream::start(scene).await?;
+        let settings = in_plain_text(mirror_settings(scene, &upstream, "node")?);
+        let node =
+            Darner::start(scene, "node", "mirror", &settings.routed(&web.host(), &[])).await?;
+        let (url, output) = (web.url("open/file"), scene.path("got"));
+        let mut command = get(&node, &url, &output)?;
+        command.arg("--only-mirror");
+        let refused = process::finish(command).await?;
+        let error = String::from_utf8_lossy(&refused.stderr);
+        ensure!(
+            refused.status.code() == Some(5) && error.matches("private = true").count() == 1,
+            "{refused:?}"
+        );
+        run(get(&node, &url, &output)?).await?;
+        ensure!(digest_of(&output)? == digest);
         Ok(())
     });
 }

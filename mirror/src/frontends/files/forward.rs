@@ -2,7 +2,6 @@
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
-use darner_service::telemetry::with_causes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout_at;
 
@@ -51,12 +50,7 @@ impl FileFront {
         };
         let answer = match passed {
             Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => {
-                return Err(FileRefusal::new(
-                    StatusCode::BAD_GATEWAY,
-                    with_causes(&error),
-                ));
-            }
+            Ok(Err(error)) => return Err(error.into()),
             Err(_) => {
                 let message = "its host did not answer in time";
                 return Err(FileRefusal::new(StatusCode::GATEWAY_TIMEOUT, message));
