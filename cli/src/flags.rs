@@ -1,5 +1,6 @@
 //! Parsers for flags with a size, a rate or a duration. They print the warnings of [`darner_service::values`].
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use darner_service::values::{self, Reading};
@@ -16,6 +17,21 @@ pub(crate) fn rate(text: &str) -> Result<u64, String> {
 /// A duration in whole seconds.
 pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
     values::seconds(text).map(Reading::for_flag)
+}
+
+/// As [`seconds`], within the bounds of the API, whose own error would name a field and not the flag.
+pub(crate) fn seconds_in(
+    bounds: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |text| {
+        let duration = seconds(text)?;
+        if bounds.contains(&duration.as_secs()) {
+            return Ok(duration);
+        }
+        let [min, max] = [bounds.start(), bounds.end()]
+            .map(|it| values::show_duration(Duration::from_secs(*it)));
+        Err(format!("must be {min} to {max}"))
+    }
 }
 
 /// As [`seconds`], above zero.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use darner_api::ApiJson;
-use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
+use darner_api::members::{JOIN_TOKEN_SECONDS, JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use darner_api::users::TokenInfo;
 
 use super::cells;
@@ -137,7 +137,7 @@ pub(crate) enum JoinTokenSubcommand {
         #[arg(long, value_name = "COUNT", default_value_t = 1)]
         uses: u32,
         /// How long it is valid
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::flags::seconds)]
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = crate::flags::seconds_in(JOIN_TOKEN_SECONDS))]
         expires: Duration,
     },
     /// List the join tokens that have not expired, without their secrets

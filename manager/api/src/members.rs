@@ -1,9 +1,13 @@
 //! Mirrors, seeds and schedulers, and the tokens that they join with.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use darner_proto::id::Role;
 use serde::{Deserialize, Serialize};
+
+/// The lifetimes that a join token can have.
+pub const JOIN_TOKEN_SECONDS: RangeInclusive<u64> = 60..=366 * 24 * 3600;
 
 /// A member of the cluster, as it describes itself.
 #[derive(Debug, Serialize)]

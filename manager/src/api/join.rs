@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json as JsonResponse};
-use darner_api::members::{JoinTokenInfo, MadeJoinToken, NewJoinToken};
+use darner_api::members::{JOIN_TOKEN_SECONDS, JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use darner_api::page::List;
 use darner_proto::id::{HostId, Role};
 use serde::Serialize;
@@ -17,9 +17,6 @@ use super::problem::Problem;
 use crate::authority::state::{AuthorityRefusal, JoinTokenSummary, MAX_USES};
 use crate::authority::{Authority, ClusterAuthorityError, RevokeOutcome};
 use crate::users::credentials::ApiCaller;
-
-/// Maximum lifetime of a join token.
-const MAX_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Join tokens that have not expired
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/join-tokens", tag = "cluster", params(Page),
@@ -52,9 +49,9 @@ pub(crate) async fn create(
         )));
     }
     let lifetime = Duration::from_secs(new.expires_in_seconds);
-    if lifetime < Duration::from_secs(60) || lifetime > MAX_LIFETIME {
-        let max_seconds = MAX_LIFETIME.as_secs();
-        let why = format!("expires_in_seconds: is not 60 to {max_seconds}");
+    if !JOIN_TOKEN_SECONDS.contains(&new.expires_in_seconds) {
+        let (min, max) = JOIN_TOKEN_SECONDS.into_inner();
+        let why = format!("expires_in_seconds: is not {min} to {max}");
         return Err(Problem::bad_request(why));
     }
     let role = Role::from(new.role);
