@@ -19,6 +19,7 @@ use darner_api::users::UserRole;
 use crate::api::Api;
 use crate::api::access::AccessRequirement;
 
+mod about;
 mod account;
 mod audit;
 mod clusters;
@@ -30,6 +31,7 @@ mod gate;
 mod images;
 mod jobs;
 mod layout;
+mod menu;
 mod nodes;
 mod oidc;
 mod overview;
@@ -41,7 +43,6 @@ mod removals;
 mod rollout;
 mod savings;
 mod search;
-mod settings;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -84,7 +85,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/nodes/{id}/disk", disk::show),
         get("/tasks", tasks::list),
         get("/tasks/{id}", tasks::show),
-        get("/swarm", tasks::swarm),
+        get("/swarm", tasks::list),
         get("/jobs", jobs::list),
         get("/jobs/{id}", jobs::show),
         get("/search", find::show),
@@ -96,7 +97,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ConsoleRoute>); 4] {
         get("/tokens", tokens::list),
         post("/tokens", tokens::create),
         post("/tokens/{id}/revoke", tokens::revoke),
-        get("/settings", settings::show),
+        get("/settings", about::show),
     ];
     let operator = vec![
         get("/new/job", jobs::new),

@@ -15,12 +15,14 @@ use crate::members::Members;
 use crate::membership::MemberKey;
 
 pub mod catalog;
+mod digest_prefix;
 pub(crate) mod rollout;
 #[cfg(test)]
 pub(crate) mod tests;
 mod views;
 
 use catalog::Catalog;
+pub use digest_prefix::DigestPrefix;
 pub use views::{
     CatalogBlobView, CatalogHolderView, CatalogImageView, CatalogNameView, ImageCursor,
     ImageFilter, ImageRow, Visibility,

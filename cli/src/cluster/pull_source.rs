@@ -49,7 +49,20 @@ impl PullSource {
         let filter = query.filter(now_ms()).map_err(ClientError::Usage)?;
         match self {
             Self::Manager(client) => {
-                let page: ApiJson<List<PullView>> = ask(client, PULLS, query).await?;
+                let page: ApiJson<List<PullView>> = match ask(client, PULLS, query).await {
+                    // Version 0.2.0 refuses this parameter.
+                    Err(ClientError::Refused {
+                        status: StatusCode::BAD_REQUEST,
+                        ..
+                    }) if query.checks.is_some() => {
+                        let query = PullQuery {
+                            checks: None,
+                            ..query.clone()
+                        };
+                        ask(client, PULLS, &query).await?
+                    }
+                    page => page?,
+                };
                 Ok((page.items().elements(), !page.next().is_null()))
             }
             Self::Mirror(mirror) => {
@@ -120,7 +133,9 @@ impl PullSource {
         match self {
             Self::Manager(client) => ask(client, "/api/v1/savings", query).await,
             Self::Mirror(mirror) => {
-                let traffic = mirror.records().await?.traffic;
+                let NodePulls {
+                    traffic, problems, ..
+                } = mirror.records().await?;
                 if traffic
                     .iter()
                     .any(|it| it.fetched.total() - it.fetched.patch > it.fetched.registry)
@@ -129,11 +144,11 @@ impl PullSource {
                         "note: what other nodes read upstream for this one is not deducted"
                     ));
                 }
-                Ok(ApiJson::of(&Savings::of_node(
-                    period,
-                    &traffic,
-                    query.limit.unwrap_or(usize::MAX),
-                )))
+                let limit = query.limit.unwrap_or(usize::MAX);
+                let mut savings = Savings::of_node(period, &traffic, limit);
+                let bypasses = BypassList::of_node(period, &problems, limit, SettingsPlace::File);
+                savings.summary += &bypasses.note_for_savings();
+                Ok(ApiJson::of(&savings))
             }
         }
     }

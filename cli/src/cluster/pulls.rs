@@ -6,7 +6,7 @@ use darner_api::ApiJson;
 use darner_api::pulls::query::{PullOrder, PullQuery};
 use darner_api::pulls::totals::RegistryBypass;
 use darner_api::pulls::views::{
-    PullView, bar_of, count_text, duration_text, layer_name, size_text, source_label,
+    PullView, bar_of, count_text, duration_text, layer_name, reason_text, size_text, source_label,
 };
 use darner_proto::pulls::{ByteSource, PullId, PullKind, PullOutcome, PulledLayer, WaitCause};
 use serde::de::DeserializeOwned;
@@ -41,6 +41,7 @@ const PULLS: ApiCollection<PullView> = ApiCollection {
             column("STARTED", Omit, |it| cells::ago(it.started_ms().get())),
             column("SIZE", Omit, |it| cells::bytes(it.total_bytes().get())),
             column("MOST FROM", Omit, |it| source_cell(&it.main_source())),
+            column("WHY", Below, reason_cell),
         ],
     },
 };
@@ -107,6 +108,13 @@ fn name_cell(pull: &ApiJson<PullView>) -> String {
     format!("{}{kind}", pull.name().text())
 }
 
+fn reason_cell(pull: &ApiJson<PullView>) -> String {
+    match pull.problem().get() {
+        Some(problem) => reason_text(problem, &pull.detail().text()),
+        None => pull.problem().text(),
+    }
+}
+
 fn duration_cell(ms: Option<u64>) -> String {
     ms.map(duration_text).unwrap_or_default()
 }
@@ -136,7 +144,7 @@ pub(crate) struct PullsCommand {
     /// Only pulls on this node
     #[arg(long, value_name = "ID", add = live_names::nodes())]
     node: Option<String>,
-    /// Only pulls with this outcome
+    /// Only pulls with this outcome. Without it, the table leaves out checks of tags
     #[arg(long, value_parser = one_of::<PullOutcome>(PullOutcome::ALL.iter().map(|it| it.as_str())))]
     outcome: Option<PullOutcome>,
     /// Only pulls since this age or UTC time, such as 2h or 2026-07-01T12:00
@@ -203,6 +211,8 @@ impl PullsCommand {
                     name: self.name,
                     node: self.node,
                     outcome: self.outcome,
+                    // Scripts get every record.
+                    checks: output.is_text().then_some(false),
                     since: self.since,
                     until: self.until,
                     sort: Some(self.sort),

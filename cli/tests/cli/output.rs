@@ -246,6 +246,27 @@ fn commands_pass_on_the_fields_and_values_of_a_later_manager() {
     }
 }
 
+#[test]
+fn the_list_of_pulls_says_why_one_failed() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET pulls": { "items": [{ "problem": "unavailable", "detail": "answered 503" }] },
+    }));
+    assert!(words(&user, "pulls").ends_with("no source delivered (answered 503)"));
+}
+
+#[test]
+fn a_lifetime_out_of_bounds_is_refused_by_the_name_of_its_flag() {
+    let user = LoggedInUser::at_manager_with(json!({}));
+    for lifetime in ["90M", "59s"] {
+        let refused = user.run(&format!("token join create --expires {lifetime}"));
+        let error = String::from_utf8_lossy(&refused.stderr);
+        assert!(
+            error.contains("--expires") && error.contains("must be 1m to 366d"),
+            "{error}"
+        );
+    }
+}
+
 mod timed {
     use super::*;
 

@@ -212,7 +212,7 @@ pub struct ImageQuery {
     /// the image of this digest, whatever the tag points to by now.
     #[cfg_attr(feature = "schema", param(max_length = 512))]
     pub name: Option<String>,
-    /// Only images with a manifest or blob of this digest, or in the index of this digest.
+    /// Only images with a manifest or blob of this digest, or in the index of this digest. Its first six digits are enough.
     pub digest: Option<String>,
     /// Only images that this node holds at least in part.
     pub node: Option<String>,

@@ -18,7 +18,8 @@ use super::page::Page;
 use super::problem::Problem;
 use crate::images::catalog::Catalog;
 use crate::images::{
-    CatalogHolderView, CatalogImageView, ImageCursor, ImageFilter, ImageRow, Visibility,
+    CatalogHolderView, CatalogImageView, DigestPrefix, ImageCursor, ImageFilter, ImageRow,
+    Visibility,
 };
 use crate::users::credentials::ApiCaller;
 
@@ -182,9 +183,14 @@ pub(crate) fn visibility_of(caller: &ApiCaller) -> Visibility {
 
 /// Splits `repository:tag@digest`, which clients show for a container. The digest decides, as the
 /// tag may have moved.
-fn split_digest(name: String) -> (String, Option<Digest>) {
-    let parts = name.rsplit_once('@');
-    let Some((before, Ok(digest))) = parts.map(|(name, digest)| (name, digest.parse())) else {
+fn split_digest(name: String) -> (String, Option<DigestPrefix>) {
+    // Digits without an algorithm are a model's commit.
+    let parts = name
+        .rsplit_once('@')
+        .filter(|(_, digest)| digest.contains(':'));
+    let Some((before, Some(digest))) =
+        parts.map(|(name, digest)| (name, DigestPrefix::parse(digest)))
+    else {
         return (name, None);
     };
     let repository = match before.rsplit_once(':') {
@@ -267,14 +273,18 @@ fn parse_query(query: ImageQuery) -> Result<(Page, ImageFilter), Problem> {
             "name: is longer than {MAX_NAME} bytes"
         )));
     }
-    let digest = query.digest.as_deref().map(str::parse::<Digest>);
-    let digest = digest.transpose().map_err(|error| bad("digest", error))?;
+    let digest = query.digest.as_deref().map(|text| {
+        DigestPrefix::parse(text)
+            .ok_or("digest: is neither a digest nor its first six or more digits")
+    });
+    let digest = digest.transpose().map_err(Problem::bad_request)?;
     let node = query.node.as_deref().map(str::parse::<HostId>);
     let (name, split_digest) = query.name.map(split_digest).unzip();
     let filter = ImageFilter {
         name,
-        digests: digest.into_iter().chain(split_digest.flatten()).collect(),
+        prefixes: digest.into_iter().chain(split_digest.flatten()).collect(),
         node: node.transpose().map_err(|error| bad("node", error))?,
+        ..ImageFilter::default()
     };
     let page = Page {
         limit: query.limit,

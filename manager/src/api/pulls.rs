@@ -83,6 +83,7 @@ pub(crate) async fn savings(
         .pulls
         .savings(visibility_of(&caller), period, limit)
         .await?;
+    savings.summary += &api.pulls.bypasses(period, limit).await?.note_for_savings();
     savings.summary += &uncounted_nodes(&api).await?;
     Ok(Json(savings))
 }

@@ -1,4 +1,6 @@
 //! The audit log.
+//!
+//! The line of a change has the object's new state. The page compares that with the object's previous line.
 
 use axum::Extension;
 use axum::extract::State;
@@ -6,7 +8,6 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::page::List;
 use maud::{Markup, html};
-use serde_json::Value;
 
 use super::layout::{self, ConsoleColumn, ConsolePage, PageVisit, table};
 use super::search::{Filter, ListQuery};
@@ -15,8 +16,13 @@ use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::log::{self, AuditQuery};
 use crate::api::problem::Problem;
-use crate::users::audit::AuditLine;
+use crate::users::audit::{self, AuditFilter, AuditLine};
 use crate::users::credentials::ApiCaller;
+
+mod difference;
+
+/// The kinds of objects whose lines have their whole state.
+const KINDS_WITH_STATE: [&str; 4] = ["cluster", "pin", "schedule", "webhook"];
 
 const FILTERS: &[Filter] = &[
     Filter::text("actor", "By", ""),
@@ -34,18 +40,27 @@ pub(super) async fn show(
     let visit = PageVisit::new(caller, "/audit", &HeaderMap::new());
     let listed = async {
         let listing = listing?;
-        let lines = log::list(State(api), Query(listing.query.clone())).await?.0;
+        let lines = log::list(State(api.clone()), Query(listing.query.clone()))
+            .await?
+            .0;
+        let mut details = Vec::new();
+        for line in &lines.items {
+            details.push(difference::describe(
+                line,
+                previous_state(&api, line).await?.as_deref(),
+            ));
+        }
         Ok(ConsolePage {
             title: "Audit log".to_owned(),
             filters: listing.filters(FILTERS),
-            main: main(&lines, &listing.path()),
+            main: main(&lines, &details, &listing.path()),
             ..ConsolePage::default()
         })
     };
     visit.result(listed.await)
 }
 
-fn main(lines: &List<AuditLine>, path: &str) -> Markup {
+fn main(lines: &List<AuditLine>, details: &[Vec<String>], path: &str) -> Markup {
     let columns = [
         ConsoleColumn::Text("Action"),
         ConsoleColumn::Text("Object"),
@@ -53,12 +68,12 @@ fn main(lines: &List<AuditLine>, path: &str) -> Markup {
         ConsoleColumn::Text("Details"),
         ConsoleColumn::Number("When"),
     ];
-    let rows = lines.items.iter().map(|line| {
+    let rows = lines.items.iter().zip(details).map(|(line, details)| {
         [
             html! { (line.action) },
             html! { div.long { (line.object) } },
             html! { (line.actor) },
-            html! { div.long { (detail(&line.detail)) } },
+            html! { div.long { @for detail in details { (detail) br; } } },
             text::exact_time(line.at_ms.unsigned_abs()),
         ]
     });
@@ -68,48 +83,24 @@ fn main(lines: &List<AuditLine>, path: &str) -> Markup {
     }
 }
 
-/// Changes of rules are stored as JSON, perhaps with a remark after it. People get a line for each value.
-fn detail(text: &str) -> Markup {
-    let mut values = serde_json::Deserializer::from_str(text).into_iter::<Value>();
-    let Some(Ok(document @ Value::Object(_))) = values.next() else {
-        return html! { (text) };
+/// The state that `line` has replaced; `None` unless it is a change.
+async fn previous_state(api: &Api, line: &AuditLine) -> Result<Option<String>, Problem> {
+    let kind = line.action.strip_suffix(".change");
+    let Some(kind) = kind.filter(|kind| KINDS_WITH_STATE.contains(kind)) else {
+        return Ok(None);
     };
-    let mut lines = Vec::new();
-    add_lines("", &document, &mut lines);
-    html! { @for line in lines { (line) br; } (text[values.byte_offset()..].trim_start_matches([';', ' '])) }
-}
-
-fn add_lines(name: &str, value: &Value, lines: &mut Vec<String>) {
-    match value {
-        Value::Null => {}
-        Value::Object(fields) => {
-            for (key, value) in fields {
-                add_lines(
-                    format!("{name} {}", key.replace('_', " ")).trim_start(),
-                    value,
-                    lines,
-                );
-            }
-        }
-        Value::Array(items) => items.iter().for_each(|item| add_lines(name, item, lines)),
-        Value::String(text) => lines.push(format!("{name}: {text}")),
-        Value::Bool(is) => lines.push(format!("{name}: {}", if *is { "yes" } else { "no" })),
-        Value::Number(number) => lines.push(format!("{name}: {number}")),
+    let mut earlier = Vec::new();
+    for verb in ["create", "change"] {
+        let action = format!("{kind}.{verb}");
+        let filter = AuditFilter {
+            action: Some(&action),
+            object: Some(&line.object),
+            ..AuditFilter::default()
+        };
+        earlier.extend(audit::read(&api.database, filter, Some(line.seq), 1).await?);
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_document_is_shown_as_lines_of_text() {
-        let document =
-            r#"{"blocked":["<a>"],"limits":{"upload_rate":5,"download":null}}; by a rule"#;
-        assert_eq!(
-            detail(document).into_string(),
-            "blocked: &lt;a&gt;<br>limits upload rate: 5<br>by a rule"
-        );
-        assert_eq!(detail("{ no document").into_string(), "{ no document");
-    }
+    Ok(earlier
+        .into_iter()
+        .max_by_key(|it| it.seq)
+        .map(|it| it.detail))
 }

@@ -1,21 +1,23 @@
-//! The search field in the header: finds an image, a node or a pull.
+//! The search field in the header: finds names, digests and ids in the forms in which pages print them.
 
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::images::{ImageQuery, ImageSummary};
-use darner_api::pulls::query::PullQuery;
+use darner_api::tasks::{TaskList, TaskQuery};
+use darner_proto::digest::Digest;
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::layout::{ConsoleColumn, ConsolePage, PageVisit, see_other, table};
 use super::search::link;
-use super::{pulls, text};
+use super::{images, pulls, tasks, text, upstreams};
 use crate::api::body::Query;
-use crate::api::images as api_images;
+use crate::api::page::Page;
 use crate::api::problem::Problem;
-use crate::api::{Api, pulls as api_pulls};
+use crate::api::{self, Api};
+use crate::images::DigestPrefix;
 use crate::users::credentials::ApiCaller;
 
 /// Results of each kind.
@@ -34,79 +36,171 @@ pub(super) async fn show(
 ) -> Response {
     let visit = PageVisit::new(caller, "", &HeaderMap::new());
     let wanted = match &query {
-        Ok(Query(query)) => query.q.trim(),
+        Ok(Query(query)) => first_word(&query.q),
         Err(problem) => return visit.problem(problem),
     };
-    match api_pulls::show(
-        State(api.clone()),
-        visit.extension(),
-        Path(wanted.to_owned()),
-    )
-    .await
-    {
-        Ok(pull) => see_other(&format!("/pulls/{}", pull.record.id)),
-        Err(_) => visit.result(page(&api, &visit, wanted).await),
+    let id = || Path(wanted.to_owned());
+    if let Ok(pull) = api::pulls::show(State(api.clone()), visit.extension(), id()).await {
+        return see_other(&format!("/pulls/{}", pull.record.id));
     }
+    if let Ok(shown) = api::jobs::show(State(api.clone()), visit.extension(), id()).await {
+        return see_other(&format!("/jobs/{}", shown.job.id));
+    }
+    visit.result(page(&api, &visit, wanted).await)
+}
+
+/// A copied cell may have more tags or a remark after its name, as in `app:1, latest (private)`.
+fn first_word(typed: &str) -> &str {
+    let mut words = typed.split(|it: char| it == ',' || it.is_whitespace() || it.is_control());
+    words.find(|word| !word.is_empty()).unwrap_or_default()
 }
 
 async fn page(api: &Api, visit: &PageVisit, wanted: &str) -> Result<ConsolePage, Problem> {
     let mut page = ConsolePage {
         title: "Search".to_owned(),
-        main: html! { p { "Type a part of the name of an image or a node, a digest, or the id of a pull." } },
+        main: html! { p { "Type a part of a name, the first six or more digits of a digest, or the id of a pull or a job." } },
         ..ConsolePage::default()
     };
     if wanted.is_empty() {
         return Ok(page);
     }
-    let nodes: Vec<_> = api.members.with_state(|members| {
-        let ids = members
-            .nodes()
-            .map(|(record, _)| record.host.id.to_string());
-        ids.filter(|id| id.contains(wanted)).take(RESULTS).collect()
-    });
-    let (digest, name) = match wanted.parse::<darner_proto::digest::Digest>() {
-        Ok(_) => (Some(wanted.to_owned()), None),
-        Err(_) => (None, Some(wanted.to_owned())),
-    };
-    let query = ImageQuery {
-        limit: Some(RESULTS),
-        after: None,
-        name,
-        digest,
-        node: None,
-    };
-    let images = api_images::list(State(api.clone()), visit.extension(), Query(query))
-        .await?
-        .0
-        .items;
-    let query = PullQuery {
-        limit: Some(RESULTS),
-        name: Some(wanted.to_owned()),
-        ..PullQuery::default()
-    };
-    let pulled = api_pulls::list(State(api.clone()), visit.extension(), Query(query))
-        .await?
-        .0
-        .items;
-    let node_rows = nodes.iter().map(|id| {
-        [
-            html! { a href={ "/nodes/" (id) } { (id) } },
-            html! { a href=(link("/pulls", "node", id)) { "Its pulls" } },
-        ]
-    });
+    let named = named_rows(api, visit, wanted).await?;
+    let images = matching_images(api, visit, wanted).await?;
+    let running = matching_tasks(api, wanted).await?;
+    let pulled = pulls::latest(api, visit, Some(wanted), RESULTS).await?;
+    page.title = format!("Search for {}", pulls::short_name(wanted));
     page.main = html! {
-        @if nodes.is_empty() && images.is_empty() && pulled.is_empty() { p { "No image, node or pull matches “" (wanted) "”." } (page.main) }
-        @if !nodes.is_empty() { (table("Nodes", ["Node", "Pulls"].map(ConsoleColumn::Text), node_rows, &html! {})) }
-        @if !images.is_empty() { (table("Images", ["Image", "Tags", "Digest"].map(ConsoleColumn::Text), images.iter().map(image_row), &html! {})) }
-        @if !pulled.is_empty() { (pulls::pull_table("Latest pulls", &pulled, &html! {}, |_| None)) }
+        @if named.is_empty() && images.is_empty() && running.is_none() && pulled.is_empty() { p { "Nothing matches." } (page.main) }
+        @if !named.is_empty() { (table("Names", ["Name", "Kind"].map(ConsoleColumn::Text), named, &html! {})) }
+        @if !images.is_empty() { (table("Images", ["Image", "Platform", "Digest"].map(ConsoleColumn::Text), images.iter().map(image_row), &html! {})) }
+        @if let Some(running) = &running { (tasks::downloads("Running tasks", running, |_| None)) }
+        @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, |_| None)) }
+        p.more {
+            a href=(link("/images", if DigestPrefix::parse(wanted).is_some() { "digest" } else { "name" }, wanted)) { "All matching images" }
+            a href={ (link("/pulls", "name", wanted)) "&checks=true" } { "All matching pulls and checks of tags" }
+        }
     };
     Ok(page)
 }
 
+/// The nodes, registries, clusters, pins, schedules and webhooks with `wanted` in their name.
+async fn named_rows(
+    api: &Api,
+    visit: &PageVisit,
+    wanted: &str,
+) -> Result<Vec<[Markup; 2]>, Problem> {
+    let (state, all) = (|| State(api.clone()), || Query(Page::default()));
+    let nodes = api.members.with_state(|members| {
+        members
+            .nodes()
+            .map(|(it, _)| it.host.id.to_string())
+            .collect()
+    });
+    let registries = api::overview::upstreams(state()).await.0.items;
+    let registries = registries.into_iter().map(|it| it.registry);
+    let clusters = api::clusters::list(state(), visit.extension(), all())
+        .await?
+        .0
+        .items;
+    let pins = api::pins::list(state(), visit.extension(), all())
+        .await?
+        .0
+        .items;
+    let schedules = api::schedules::list(state(), visit.extension(), all())
+        .await?
+        .0
+        .items;
+    let hooks = api::webhooks::list(state(), visit.extension(), all())
+        .await?
+        .0
+        .items;
+    let kinds: [(&str, &str, Vec<String>); 6] = [
+        ("node", "/nodes/{}", nodes),
+        (
+            "registry",
+            "/upstreams",
+            registries
+                .filter(|it| it != upstreams::FILE_HOSTS)
+                .collect(),
+        ),
+        (
+            "cluster",
+            "/clusters/{}",
+            clusters.into_iter().map(|it| it.name).collect(),
+        ),
+        ("pin", "/pins", pins.into_iter().map(|it| it.name).collect()),
+        (
+            "schedule",
+            "/schedules",
+            schedules.into_iter().map(|it| it.name).collect(),
+        ),
+        (
+            "webhook",
+            "/schedules",
+            hooks.into_iter().map(|it| it.name).collect(),
+        ),
+    ];
+    let mut rows = Vec::new();
+    for (kind, path, mut names) in kinds {
+        names.retain(|name| name.contains(wanted));
+        names.sort_by_key(|name| name != wanted);
+        for name in names.iter().take(RESULTS) {
+            rows.push([
+                html! { a href=(path.replace("{}", name)) { (name) } },
+                html! { (kind) },
+            ]);
+        }
+    }
+    Ok(rows)
+}
+
+/// By digest and by name, since digits may be a tag too.
+async fn matching_images(
+    api: &Api,
+    visit: &PageVisit,
+    wanted: &str,
+) -> Result<Vec<ImageSummary>, Problem> {
+    let typed = || Some(wanted.to_owned());
+    let by_digest = DigestPrefix::parse(wanted).map(|_| (typed(), None));
+    let mut found: Vec<ImageSummary> = Vec::new();
+    for (digest, name) in by_digest.into_iter().chain([(None, typed())]) {
+        let query = ImageQuery {
+            limit: Some(RESULTS),
+            digest,
+            name,
+            ..ImageQuery::default()
+        };
+        found.extend(
+            api::images::list(State(api.clone()), visit.extension(), Query(query))
+                .await?
+                .0
+                .items,
+        );
+    }
+    found.sort_by(|a, b| (&a.repository, &a.digest).cmp(&(&b.repository, &b.digest)));
+    found.dedup_by(|a, b| a.repository == b.repository && a.digest == b.digest);
+    Ok(found)
+}
+
+/// The running tasks whose id starts with `wanted`; `None` if there is none.
+async fn matching_tasks(api: &Api, wanted: &str) -> Result<Option<TaskList>, Problem> {
+    let Some(prefix) = DigestPrefix::parse(wanted) else {
+        return Ok(None);
+    };
+    let mut tasks = api::tasks::list(State(api.clone()), Query(TaskQuery::default()))
+        .await?
+        .0;
+    tasks
+        .items
+        .retain(|task| Digest::parse_key(&task.id).is_ok_and(|id| prefix.matches(&id)));
+    Ok((!tasks.items.is_empty()).then_some(tasks))
+}
+
 fn image_row(image: &ImageSummary) -> [Markup; 3] {
+    let name = images::display_name(&image.repository, &image.tags);
     [
-        html! { a href={ "/images/" (image.digest) } { (text::breakable(&image.repository)) } },
-        html! { (image.tags.join(", ")) },
-        html! { code { (text::short(&image.digest)) } },
+        html! { a href={ "/images/" (image.digest) } { (text::breakable(&name)) } },
+        html! { (image.platform.as_deref().unwrap_or("–")) },
+        html! { code title=(image.digest) { (text::short(&image.digest)) } },
     ]
 }

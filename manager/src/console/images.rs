@@ -121,7 +121,7 @@ fn image_row(image: &ImageSummary) -> [Markup; 6] {
 }
 
 /// `repository:tag`, followed by other tags.
-fn display_name(repository: &str, tags: &[String]) -> String {
+pub(super) fn display_name(repository: &str, tags: &[String]) -> String {
     if tags.is_empty() {
         format!("{repository} (no tag)")
     } else {

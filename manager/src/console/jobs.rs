@@ -73,7 +73,7 @@ pub(super) async fn list(
                 actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Preheat images")) } },
                 filters: listing.filters(FILTERS),
                 main: html! {
-                    (summaries("Jobs", &jobs.items, &empty, |column| listing.sort_link(SORTS, column)))
+                    (summaries(&jobs.items, &empty, |column| listing.sort_link(SORTS, column)))
                     (layout::next_page_link(&listing.path(), jobs.next.as_deref()))
                 },
                 ..ConsolePage::default()
@@ -82,8 +82,7 @@ pub(super) async fn list(
         .await
 }
 
-pub(super) fn summaries(
-    caption: &str,
+fn summaries(
     jobs: &[JobSummary],
     empty: &Markup,
     link: impl Fn(ConsoleColumn) -> Option<SortLink>,
@@ -113,7 +112,7 @@ pub(super) fn summaries(
             text::time(job.created_ms),
         ]
     });
-    layout::sortable_table(caption, columns, rows, empty, link)
+    layout::sortable_table("Jobs", columns, rows, empty, link)
 }
 
 /// The name of an image or file, with its digest if that is known and not part of the name.
@@ -457,11 +456,11 @@ fn tone(item: &JobItem) -> BadgeTone {
 fn progress(job: &JobSummary) -> Markup {
     let hundredths = match job.phase {
         JobPhase::Done => 100,
-        // Items that failed early have no size, so the bytes would make a full bar.
+        // Items that ended early have no size, so the total is not known.
         JobPhase::Failed | JobPhase::Cancelled => {
-            text::hundredths(job.done as u64, job.items as u64)
+            return html! { span.progress { "stopped at " (text::bytes(job.bytes)) } };
         }
-        _ => text::hundredths(job.bytes, job.total_bytes),
+        JobPhase::Running => text::hundredths(job.bytes, job.total_bytes),
     };
     html! {
         span.progress {

@@ -7,6 +7,7 @@ use axum::response::{IntoResponse as _, Response};
 use darner_api::users::UserRole;
 use maud::{DOCTYPE, Markup, html};
 
+use super::menu;
 use super::search::ListQuery;
 use crate::api::Api;
 use crate::api::live::LiveState;
@@ -15,45 +16,6 @@ use crate::users::credentials::{ApiCaller, ApiCredential};
 
 /// Number of items on one page of a list.
 pub(super) const ROWS: usize = 100;
-
-/// Path and name of a page, and the role that it needs.
-type MenuEntry = (&'static str, &'static str, UserRole);
-
-/// The menu: first the most used pages, then groups.
-const MENU: &[(&str, &[MenuEntry])] = &[
-    (
-        "",
-        &[
-            ("/", "Overview", UserRole::Viewer),
-            ("/nodes", "Nodes", UserRole::Viewer),
-            ("/images", "Images", UserRole::Viewer),
-            ("/pulls", "Pulls", UserRole::Viewer),
-            ("/savings", "Savings", UserRole::Viewer),
-            ("/tasks", "Tasks", UserRole::Viewer),
-            ("/jobs", "Jobs", UserRole::Viewer),
-            ("/pins", "Pins", UserRole::Viewer),
-        ],
-    ),
-    (
-        "Configuration",
-        &[
-            ("/upstreams", "Registries", UserRole::Viewer),
-            ("/clusters", "Clusters", UserRole::Viewer),
-            ("/schedules", "Schedules", UserRole::Viewer),
-            ("/settings", "Settings", UserRole::Viewer),
-        ],
-    ),
-    (
-        "Access",
-        &[
-            ("/account", "Your account", UserRole::Viewer),
-            ("/tokens", "Tokens", UserRole::Viewer),
-            ("/join-tokens", "Join tokens", UserRole::Admin),
-            ("/users", "Users", UserRole::Admin),
-            ("/audit", "Audit log", UserRole::Admin),
-        ],
-    ),
-];
 
 #[derive(Debug, Default)]
 pub(super) struct ConsolePage {
@@ -72,7 +34,7 @@ pub(super) struct ConsolePage {
 #[derive(Debug, Clone)]
 pub(super) struct PageVisit {
     pub(super) caller: ApiCaller,
-    /// The current entry in the navigation.
+    /// The path of the current tab, or else of the current entry in the menu.
     pub(super) at: &'static str,
     is_stream: bool,
 }
@@ -244,8 +206,9 @@ fn document(
                     a.brand href="/" { "Darner" }
                     @if let Some(visit) = visit { (search_field()) (account(visit)) }
                 }
-                @if let Some(visit) = visit { (menu(visit)) }
+                @if let Some(visit) = visit { (menu::sidebar(visit)) }
                 main #main tabindex="-1" {
+                    @if let Some(visit) = visit { (menu::tabs(visit)) }
                     div.title {
                         h1 { (page.title) }
                         @if live { p #state .state role="status" { "As of when the page was loaded" } }
@@ -262,31 +225,11 @@ fn document(
     (status, kind, html.into_string()).into_response()
 }
 
-/// The menu: always there on wide screens, behind its button on phones.
-fn menu(visit: &PageVisit) -> Markup {
-    html! {
-        nav #menu popover aria-label="Pages" {
-            @for (group, pages) in MENU {
-                @let pages: Vec<_> = pages.iter().filter(|page| visit.has_role(page.2)).collect();
-                @if !group.is_empty() { p.group { (group) } }
-                ul {
-                    @for (path, name, _) in pages {
-                        li {
-                            @if visit.at == *path { a href=(path) aria-current="page" { (name) } }
-                            @else { a href=(path) { (name) } }
-                        }
-                    }
-                }
-            }
-        }
-    }
-}
-
 fn search_field() -> Markup {
     html! {
         form.find role="search" aria-label="The whole cluster" action="/search" {
-            label.unseen for="q" { "Find an image, a node or a pull" }
-            input #q type="search" name="q" maxlength="512" placeholder="Find an image, node or pull";
+            label.unseen for="q" { "Find a name, a digest or an id" }
+            input #q type="search" name="q" maxlength="512" placeholder="Find a name, digest or id";
         }
     }
 }

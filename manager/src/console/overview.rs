@@ -1,4 +1,4 @@
-//! The first page: whether the cluster is well, what needs attention, four numbers, and the pulls that an operator looks for.
+//! The first page. Its first screen has the health, four figures, the problems and the chart; the latest pulls follow.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,19 +9,18 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::jobs::{JobPhase, JobQuery, JobSummary};
 use darner_api::overview::{ClusterHealth, HealthProblem, Overview, ServedBytes, Severity};
-use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
+use darner_api::page::List;
+use darner_api::pulls::query::PeriodQuery;
 use darner_api::pulls::totals::{BypassList, TrafficSums};
-use darner_api::pulls::views::PullView;
+use darner_api::pulls::views::{PullView, count_text};
 use darner_api::tasks::{TaskList, TaskQuery};
 use darner_api::users::UserRole;
 use maud::{Markup, html};
 use tokio::sync::Mutex;
 
-use super::layout::{
-    self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, table,
-};
+use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
 use super::picture::{self, BarPart, Traffic};
-use super::{jobs, pulls, tasks, text};
+use super::{pulls, tasks, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::jobs as api_jobs;
@@ -32,10 +31,12 @@ use crate::api::tasks as api_tasks;
 use crate::figures::history::{ChartSpan, Point};
 use crate::users::credentials::ApiCaller;
 
-/// Downloads and jobs on this page, at most.
-const RUNNING: usize = 8;
-/// Rows in each table of pulls.
-const PULLS: usize = 5;
+/// Further problems are folded.
+const PROBLEMS: usize = 3;
+/// Running jobs that are counted.
+const JOBS: usize = 8;
+/// Rows in the table of pulls.
+const PULLS: usize = 6;
 /// The page is updated twice a second, which is too often to sum a week of pulls.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(3);
 const SENT: (&str, Traffic) = ("Sent to clients", Traffic::Client);
@@ -47,7 +48,6 @@ struct PullDigest {
     read_at: Instant,
     saving: TrafficSums,
     recent: Vec<PullView>,
-    slowest: Vec<PullView>,
     bypasses: BypassList,
 }
 
@@ -59,21 +59,11 @@ impl PullDigest {
                 ..PeriodQuery::default()
             })
         };
-        let first = |sort, since: Option<&str>| {
-            let query = PullQuery {
-                limit: Some(PULLS),
-                sort: Some(sort),
-                since: since.map(str::to_owned),
-                ..PullQuery::default()
-            };
-            api_pulls::list(State(api.clone()), visit.extension(), Query(query))
-        };
         Ok(Self {
             saving: api_pulls::savings(State(api.clone()), visit.extension(), week())
                 .await?
                 .total,
-            recent: first(PullOrder::Started, None).await?.0.items,
-            slowest: first(PullOrder::Duration, Some("24h")).await?.0.items,
+            recent: pulls::latest(api, visit, None, PULLS).await?,
             bypasses: api_pulls::bypasses(State(api.clone()), week()).await?.0,
             read_at: Instant::now(),
         })
@@ -101,14 +91,13 @@ pub(super) async fn show(
             };
             let pulled = &*last.insert(pulled);
             let now = overview::overview(State(api.clone()), visit.extension()).await.0;
-            let row_limit = Some(RUNNING);
             let wanted = TaskQuery {
-                limit: row_limit,
+                limit: Some(1),
                 ..TaskQuery::default()
             };
             let tasks = api_tasks::list(State(api.clone()), Query(wanted)).await?.0;
             let wanted = JobQuery {
-                limit: row_limit,
+                limit: Some(JOBS),
                 phase: Some(JobPhase::Running),
                 ..JobQuery::default()
             };
@@ -120,10 +109,18 @@ pub(super) async fn show(
                 main: html! {
                     (health(&now))
                     (headline(&now, pulled.saving))
-                    (attention(&now.problems))
-                    (running(&tasks, &jobs.items))
-                    (pull_tables(&visit, pulled))
-                    (traffic(&now, pulled.saving, &history, span))
+                    div.glance {
+                        (attention(&now.problems, &pulled.bypasses))
+                        (throughput(&history, span))
+                    }
+                    div.halves {
+                        (saving_bar(pulled.saving))
+                        div {
+                            (running(&tasks, &jobs))
+                            (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
+                        }
+                    }
+                    (recent_pulls(&pulled.recent))
                 },
                 ..ConsolePage::default()
             })
@@ -186,60 +183,97 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
     ])
 }
 
-fn running(tasks: &TaskList, jobs: &[JobSummary]) -> Markup {
+fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Markup {
     html! {
-        @if !jobs.is_empty() { (jobs::summaries("Jobs", jobs, &html! {}, |_| None)) }
-        @if !tasks.items.is_empty() || tasks.answering == 0 { (tasks::downloads("Running tasks", tasks, |_| None)) }
-        @if tasks.tasks > u64::try_from(tasks.items.len()).unwrap_or(u64::MAX) {
-            p { a href="/tasks" { "All " (text::number(tasks.tasks)) " tasks" } }
+        p.running {
+            strong { "Running now" }
+            a href="/jobs?phase=running" { @if jobs.next.is_some() { "more than " } (text::count(jobs.items.len(), "job", "jobs")) }
+            @match tasks::why_unknown(tasks) {
+                Some(why) => { span { "Tasks: " (why) } }
+                None => { a href="/tasks" { (count_text(tasks.tasks, "task")) } }
+            }
         }
     }
 }
 
-fn pull_tables(visit: &PageVisit, pulled: &PullDigest) -> Markup {
+fn recent_pulls(recent: &[PullView]) -> Markup {
     let none = html! { "No node has reported a pull. Run " code { "sudo darner setup" } " on a node, and pull an image there." };
     html! {
-        @if pulled.bypasses.pulls > 0 { (pulls::bypass_table("Bypassed the mirrors in the last week", visit, &pulled.bypasses)) }
-        (pulls::pull_table("Recent pulls", &pulled.recent, &none, |_| None))
-        // With few pulls, this would repeat the table above.
-        @if pulled.recent.len() == PULLS && !pulled.slowest.is_empty() {
-            (pulls::pull_table("Slowest pulls of the last day", &pulled.slowest, &none, |_| None))
+        (pulls::pull_table("Recent pulls", recent, &none, |_| None))
+        @if !recent.is_empty() {
+            p.more {
+                a href="/pulls" { "All pulls" }
+                a href="/pulls?outcome=failed" { "Failed pulls" }
+                a href="/pulls?sort=duration&since=24h" { "Slowest of the last day" }
+            }
         }
     }
 }
 
-fn attention(problems: &[HealthProblem]) -> Markup {
-    let rows = problems.iter().map(|problem| {
-        let (tone, word) = match problem.severity {
-            Severity::Down => (BadgeTone::Bad, "down"),
-            Severity::Degraded => (BadgeTone::Warning, "degraded"),
-            Severity::Note => (BadgeTone::Calm, "note"),
-        };
-        [
-            html! {
-                @match &problem.page { Some(page) => { a href=(page) { (problem.what) } } None => { (problem.what) } }
-            },
-            badge(tone, word),
-            html! { (problem.next.as_deref().unwrap_or("–")) },
-        ]
+/// The problems, the worst first. The element is always there, so that updates keep the chart beside it as it is.
+fn attention(problems: &[HealthProblem], bypasses: &BypassList) -> Markup {
+    let problems = problems.iter().map(|it| {
+        problem_item(
+            it.severity,
+            &it.what,
+            it.page.as_deref(),
+            it.next.as_deref(),
+        )
     });
+    let bypassed = (bypasses.pulls > 0)
+        .then(|| problem_item(Severity::Note, &bypasses.summary, Some("/bypasses"), None));
+    let items: Vec<_> = problems.chain(bypassed).collect();
+    let (first, rest) = items.split_at(items.len().min(PROBLEMS));
     html! {
         div #attention {
-            @if !problems.is_empty() { (table(
-                "Needs attention",
-                [ConsoleColumn::Text("What"), ConsoleColumn::Text("State"), ConsoleColumn::Text("What to do")],
-                rows,
-                &html! {},
-            )) }
+            @if !first.is_empty() {
+                h2 { "Needs attention" }
+                ul { @for item in first { (item) } }
+            }
+            @if !rest.is_empty() {
+                details { summary { (rest.len()) " more" } ul { @for item in rest { (item) } } }
+            }
         }
     }
 }
 
-fn traffic(now: &Overview, saving: TrafficSums, history: &[Point<6>], span: PastSpan) -> Markup {
+fn problem_item(
+    severity: Severity,
+    what: &str,
+    page: Option<&str>,
+    remedy: Option<&str>,
+) -> Markup {
+    let (tone, word) = match severity {
+        Severity::Down => (BadgeTone::Bad, "down"),
+        Severity::Degraded => (BadgeTone::Warning, "degraded"),
+        Severity::Note => (BadgeTone::Calm, "note"),
+    };
+    html! {
+        li {
+            (badge(tone, word))
+            div {
+                @if let Some(page) = page { a href=(page) { (what) } } @else { (what) }
+                @if let Some(remedy) = remedy { p.reason { (remedy) } }
+            }
+        }
+    }
+}
+
+fn throughput(history: &[Point<6>], span: PastSpan) -> Markup {
     let points = history.iter().map(|(at, totals)| {
         let [store, peer, seed, upstream, read, _] = *totals;
         (*at, [store + peer + seed + upstream, read])
     });
+    let points: Vec<_> = points.collect();
+    html! {
+        div.throughput {
+            (spans("/", span))
+            (picture::chart("Throughput", [SENT, READ], span.into(), &points))
+        }
+    }
+}
+
+fn saving_bar(saving: TrafficSums) -> Markup {
     // The same bytes as in the hit ratio: what a seed reads for a mirror comes from the registry.
     let sources = [
         part(
@@ -253,18 +287,7 @@ fn traffic(now: &Overview, saving: TrafficSums, history: &[Point<6>], span: Past
             Traffic::Registry,
         ),
     ];
-    html! {
-        h2 { "Traffic" }
-        (spans("/", span))
-        (picture::chart(
-            "Throughput",
-            [SENT, READ],
-            span.into(),
-            &points.collect::<Vec<_>>(),
-        ))
-        (picture::bar("Saved and read in the last week", &sources))
-        (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
-    }
+    picture::bar("Saved and read in the last week", &sources)
 }
 
 /// Links to the same page with charts of other spans.

@@ -7,7 +7,7 @@ use axum::response::Response;
 use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
 use darner_api::pulls::totals::BypassList;
 use darner_api::pulls::views::{
-    PullView, bar_of, count_text, duration_text, layer_name, source_label,
+    PullView, bar_of, count_text, duration_text, layer_name, reason_text, source_label,
 };
 use darner_api::users::UserRole;
 use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
@@ -67,7 +67,9 @@ async fn list_page(
     visit: PageVisit,
     listing: ListQuery<PullQuery>,
 ) -> Result<ConsolePage, Problem> {
-    let found = pulls::list(State(api), visit.extension(), Query(listing.query.clone()))
+    let mut query = listing.query.clone();
+    let omits_checks = !*query.checks.get_or_insert(false) && query.outcome.is_none();
+    let found = pulls::list(State(api), visit.extension(), Query(query))
         .await?
         .0;
     let empty = if listing.is_filtered() {
@@ -82,7 +84,9 @@ async fn list_page(
     };
     Ok(ConsolePage {
         title: "Pulls".to_owned(),
-        actions: secondary_action("/bypasses", "Bypassed pulls"),
+        actions: html! {
+            @if omits_checks { (secondary_action(&listing.with("checks", Some("true".to_owned())), "Include checks of tags")) }
+        },
         filters: listing.filters(FILTERS),
         main: html! {
             (pull_table(caption, &found.items, &empty, |column| sort_link(&listing, column)))
@@ -90,6 +94,27 @@ async fn list_page(
         },
         ..ConsolePage::default()
     })
+}
+
+/// The latest pulls, or those with `name` in their name, without checks of tags.
+pub(super) async fn latest(
+    api: &Api,
+    visit: &PageVisit,
+    name: Option<&str>,
+    limit: usize,
+) -> Result<Vec<PullView>, Problem> {
+    let query = PullQuery {
+        limit: Some(limit),
+        name: name.map(str::to_owned),
+        checks: Some(false),
+        ..PullQuery::default()
+    };
+    Ok(
+        pulls::list(State(api.clone()), visit.extension(), Query(query))
+            .await?
+            .0
+            .items,
+    )
 }
 
 pub(super) fn pull_table(
@@ -114,6 +139,7 @@ pub(super) fn pull_table(
             html! {
                 a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
                 @if record.kind == PullKind::Preheat { span.note { " preheat" } }
+                @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
             },
             html! { (pull.node) },
             badge(tone(record.outcome), record.outcome.as_str()),
@@ -291,7 +317,7 @@ pub(super) async fn bypasses(
     Extension(caller): Extension<ApiCaller>,
     listing: Result<ListQuery<PeriodQuery>, Problem>,
 ) -> Response {
-    let visit = PageVisit::new(caller, "/pulls", &HeaderMap::new());
+    let visit = PageVisit::new(caller, "/bypasses", &HeaderMap::new());
     visit.result(async { bypasses_page(api, &visit, listing?.query).await }.await)
 }
 
@@ -312,14 +338,14 @@ async fn bypasses_page(
         filters: savings::periods("/bypasses", &query),
         main: html! {
             (layout::answer(tone, &found.summary))
-            @if found.pulls > 0 { (bypass_table("By registry", visit, &found)) }
+            @if found.pulls > 0 { (bypass_table(visit, &found)) }
             p.note { "A runtime that never asks its mirror leaves no record. " code { "darner doctor" } " on the node finds that." }
         },
         ..ConsolePage::default()
     })
 }
 
-pub(super) fn bypass_table(caption: &str, visit: &PageVisit, found: &BypassList) -> Markup {
+fn bypass_table(visit: &PageVisit, found: &BypassList) -> Markup {
     let columns = [
         Text("Registry"),
         Number("Pulls"),
@@ -340,7 +366,7 @@ pub(super) fn bypass_table(caption: &str, visit: &PageVisit, found: &BypassList)
             remedy(item.remedy.as_deref().unwrap_or("–")),
         ]
     });
-    layout::table(caption, columns, rows, &html! {})
+    layout::table("By registry", columns, rows, &html! {})
 }
 
 fn remedy(text: &str) -> Markup {

@@ -1,4 +1,4 @@
-//! Running downloads: all tasks, one task with its pieces, and the links between nodes.
+//! Running downloads: all tasks with the links between their nodes, and one task with its pieces.
 
 use axum::Extension;
 use axum::extract::{Path, State};
@@ -8,13 +8,12 @@ use darner_api::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskQuery, Ta
 use maud::{Markup, html};
 
 use super::layout::{
-    ConsoleColumn, ConsolePage, PageVisit, SortLink, next_page_link, secondary_action,
-    sortable_table, table,
+    ConsoleColumn, ConsolePage, PageVisit, SortLink, next_page_link, sortable_table, table,
 };
 use super::picture::pieces::{Bar, piece_map};
 use super::picture::topology::{self, TopologyLink, topology};
 use super::search::{Filter, ListQuery, SortKeys};
-use super::text;
+use super::{pulls, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::problem::Problem;
@@ -25,6 +24,8 @@ use crate::users::credentials::ApiCaller;
 const BARS: usize = 64;
 /// Maximum number of links in the table.
 const LINKS: usize = 500;
+/// Pulls that the list shows while no task runs.
+const PULLS: usize = 10;
 
 const FILTERS: &[Filter] = &[
     Filter::one_of("kind", "Kind", &["layer", "file"]),
@@ -48,23 +49,30 @@ pub(super) async fn list(
 ) -> Response {
     let visit = PageVisit::new(caller, "/tasks", &headers);
     visit
-        .search(&api, listing, move |api, _, listing| async move {
+        .search(&api, listing, move |api, visit, listing| async move {
             // One page of the API has the thousand downloads with the most nodes.
             let all = TaskQuery {
                 limit: None,
                 after: None,
                 ..listing.query.clone()
             };
-            let mut tasks = api_tasks::list(State(api), Query(all)).await?.0;
+            let mut tasks = api_tasks::list(State(api.clone()), Query(all)).await?.0;
+            let is_idle = tasks.items.is_empty() && !listing.is_filtered();
+            let below = if is_idle {
+                let pulled = pulls::latest(&api, &visit, None, PULLS).await?;
+                html! { @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, |_| None)) } }
+            } else {
+                topology_view(&api_tasks::swarm(State(api)).await.0)
+            };
             let page = listing.page(SORTS, tasks.items)?;
             (tasks.items, tasks.next) = (page.items, page.next);
             Ok(ConsolePage {
                 title: "Tasks".to_owned(),
-                actions: secondary_action("/swarm", "Links between nodes"),
                 filters: listing.filters(FILTERS),
                 main: html! {
                     (downloads("Running tasks", &tasks, |column| listing.sort_link(SORTS, column)))
                     (next_page_link(&listing.path(), tasks.next.as_deref()))
+                    (below)
                 },
                 ..ConsolePage::default()
             })
@@ -98,21 +106,25 @@ pub(super) fn downloads(
             html! { (text::count(usize::try_from(task.leases).unwrap_or(0), "node", "nodes")) },
         ]
     });
-    // Only schedulers know what is running.
-    let empty = match (tasks.answering, tasks.schedulers) {
-        (0, 0) => html! {
+    let empty = why_unknown(tasks).unwrap_or_else(|| html! {
+        "None. A task is a layer or file that nodes are downloading. To start one, pull an image through a mirror, or "
+        a href="/new/job" { "preheat one" } "."
+    });
+    sortable_table(caption, columns, rows, &empty, link)
+}
+
+/// Only schedulers know what is running. `None` if one has answered.
+pub(super) fn why_unknown(tasks: &TaskList) -> Option<Markup> {
+    (tasks.answering == 0).then(|| match tasks.schedulers {
+        0 => html! {
             "Not known: no scheduler is up, and nodes read from registries by themselves. Start one: "
             code { "darner scheduler" }
         },
-        (0, schedulers) => html! {
+        schedulers => html! {
             "Not known: none of " (text::count(schedulers, "scheduler", "schedulers")) " answers. "
             a href="/nodes" { "See the nodes" }
         },
-        _ => {
-            html! { "No node is downloading anything. Pull an image through a mirror, or " a href="/new/job" { "preheat one" } "." }
-        }
-    };
-    sortable_table(caption, columns, rows, &empty, link)
+    })
 }
 
 /// Schedulers learn no names of files and private layers.
@@ -207,25 +219,10 @@ fn bars(details: &ShownTask) -> Vec<Bar> {
     bars.collect()
 }
 
-pub(super) async fn swarm(
-    State(api): State<Api>,
-    Extension(caller): Extension<ApiCaller>,
-    headers: HeaderMap,
-) -> Response {
-    let visit = PageVisit::new(caller, "/tasks", &headers);
-    visit
-        .live(&api, (), move |api, _, _| async move {
-            let graph = api_tasks::swarm(State(api)).await.0;
-            Ok(ConsolePage {
-                title: "Links between nodes".to_owned(),
-                main: topology_view(&graph),
-                ..ConsolePage::default()
-            })
-        })
-        .await
-}
-
 fn topology_view(graph: &Topology) -> Markup {
+    if graph.links.is_empty() {
+        return html! {};
+    }
     let nodes = graph.nodes.iter().map(|node| topology::TopologyNode {
         name: node.node.clone(),
         seed: node.seed,
@@ -239,8 +236,8 @@ fn topology_view(graph: &Topology) -> Markup {
     let (nodes, links): (Vec<_>, Vec<_>) = (nodes.collect(), links.collect());
     let left = graph.links.len().saturating_sub(LINKS);
     html! {
-        @if !links.is_empty() { (topology("Which nodes send to which", &nodes, &links)) }
-        details open[links.is_empty()] {
+        (topology("Links between nodes", &nodes, &links))
+        details {
             summary { "Data" }
             (table(
                 "Links",
@@ -248,7 +245,7 @@ fn topology_view(graph: &Topology) -> Markup {
                 graph.links.iter().take(LINKS).map(|link| {
                     [html! { (link.from) }, html! { (link.to) }, html! { (link.tasks) }]
                 }),
-                &html! { "No node is downloading from another. Each " a href="/pulls" { "pull" } " shows where its bytes came from." },
+                &html! {},
             ))
             @if left > 0 { p { (left) " more are in the API's response." } }
         }

@@ -352,7 +352,13 @@ async fn a_resubmitted_form_creates_one_job() {
     let action = format!("{}/cancel", created.to);
     let cancelled = browser.fill(&created.to, &action, &[]).await;
     assert_eq!((cancelled.status, &cancelled.to), (303, &created.to));
-    assert!(browser.page(&created.to).await.contains("Retry"));
+    let page = browser.page(&created.to).await;
+    assert!(
+        page.contains("Retry") && !page.contains("<progress"),
+        "{page}"
+    );
+    let search = created.to.replace("/jobs/", "/search?q=");
+    assert_eq!(browser.get(&search).await.to, created.to);
     let wrong = browser
         .fill(
             "/new/job",
@@ -780,6 +786,99 @@ async fn an_images_page_names_the_nodes_that_lack_it_and_preheats_it() {
         .fill(&form, "/jobs", &[("images", name), ("to", "nodes")])
         .await;
     assert!(browser.page(&created.to).await.contains(name));
+}
+
+#[tokio::test]
+async fn the_search_finds_what_pages_print_and_hides_private_images_from_viewers() {
+    use crate::images::tests::{digest, facts, full_report, held, node};
+    let fixture = ApiFixture::with(&[("s-1", MemberRole::Seed)]).await;
+    let images = vec![held("x", "a/x", true, &[]), held("y", "a/y", false, &[])];
+    let report = full_report(images, vec![facts("x"), facts("y")]);
+    fixture.api.images.report(&node("m"), report);
+    let operator = Browser::of(&fixture, "operator").await;
+    let viewer = Browser::of(&fixture, "viewer").await;
+    let search = |typed: &str| super::search::link("/search", "q", typed);
+    let whole = digest("x").to_string();
+    let short = super::text::short(&whole);
+    for typed in [
+        &whole,
+        short,
+        &digest("x-2").hex()[..12],
+        &format!("docker.io/a/x@{short}"),
+        " docker.io/a/x:latest, 1.0 (private)",
+        "docker.io/a/x (no tag)",
+    ] {
+        let page = operator.page(&search(typed)).await;
+        assert!(
+            page.contains(&format!("/images/{whole}")),
+            "{typed}: {page}"
+        );
+        assert_eq!(page.matches("/images/").count(), 1, "{typed}");
+        assert!(
+            viewer
+                .page(&search(typed))
+                .await
+                .contains("Nothing matches"),
+            "{typed}"
+        );
+    }
+    for (typed, path) in [
+        ("s-1 (seed)", "/nodes/s-1"),
+        ("default", "/clusters/default"),
+    ] {
+        assert!(viewer.page(&search(typed)).await.contains(path), "{typed}");
+    }
+}
+
+#[tokio::test]
+async fn the_audit_log_shows_what_a_change_replaced() {
+    let fixture = ApiFixture::with(&[]).await;
+    let browser = Browser::of(&fixture, "admin").await;
+    let token = format!("Bearer {}", fixture.token(UserRole::Admin));
+    let headers = [
+        ("authorization", &*token),
+        ("content-type", "application/json"),
+        ("if-match", "*"),
+    ];
+    // A schedule may have a cluster's name.
+    let job = json!({ "images": ["a"], "to": "nodes" });
+    for (upload, method, path, schedule) in [
+        (
+            "50MB/s",
+            "POST",
+            "",
+            json!({ "name": "default", "cron": "0 3 * * *", "job": job }),
+        ),
+        (
+            "",
+            "PUT",
+            "/default",
+            json!({ "cron": "0 4 * * *", "job": job }),
+        ),
+    ] {
+        browser
+            .fill(
+                "/clusters/default",
+                "/clusters/default/limits",
+                &[("upload", upload)],
+            )
+            .await;
+        let uri = format!("/api/v1/schedules{path}");
+        let (head, body) = fixture
+            .send(method, &uri, &headers, schedule.to_string())
+            .await;
+        assert!(head.status().is_success(), "{body}");
+    }
+    let page = browser.page("/audit").await;
+    for part in [
+        "upload: added 50 MB/s",
+        "upload: removed 50 MB/s",
+        "before: 0 3",
+        "after: 0 4",
+    ] {
+        assert!(page.contains(part), "{part}: {page}");
+    }
+    assert!(!page.contains("position"), "{page}");
 }
 
 #[tokio::test]

@@ -19,6 +19,8 @@ use crate::users::credentials::ApiCaller;
 
 /// Registries with a chart: those with the most bytes.
 const CHARTS: usize = 12;
+/// Nodes report all hosts of plain files under this name.
+pub(super) const FILE_HOSTS: &str = "files";
 
 const SORTS: SortKeys<UpstreamInfo> = &[
     ("Registry", |it| it.registry.as_str().into()),
@@ -43,6 +45,7 @@ pub(super) async fn show(
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let upstreams = overview::upstreams(State(api.clone())).await.0.items;
+            let (files, upstreams): (Vec<_>, Vec<_>) = upstreams.into_iter().partition(|it| it.registry == FILE_HOSTS);
             let page = listing.page(SORTS, upstreams.clone())?;
             Ok(ConsolePage {
                 title: "Registries".to_owned(),
@@ -51,6 +54,7 @@ pub(super) async fn show(
                     (registries(&page.items, &listing))
                     (next_page_link(&listing.path(), page.next.as_deref()))
                     @if !upstreams.is_empty() { (charts(&api, upstreams, listing.query.span)) }
+                    @if let Some(files) = files.first() { (file_hosts(files)) }
                 },
                 ..ConsolePage::default()
             })
@@ -97,6 +101,18 @@ fn registries(upstreams: &[UpstreamInfo], listing: &ListQuery<RegistriesQuery>) 
         rows,
         &empty,
     )
+}
+
+/// Sums over many hosts, which have no common state or rate limit.
+fn file_hosts(files: &UpstreamInfo) -> Markup {
+    html! {
+        h2 { "Downloads of files from other servers" }
+        dl.facts {
+            div { dt { "Requests" } dd { (text::number(files.requests)) } }
+            div { dt { "Read" } dd { (text::bytes(files.bytes)) } }
+            div { dt { "Last error" } dd { (last_error(files)) } }
+        }
+    }
 }
 
 fn state(upstream: &UpstreamInfo, waits: bool) -> Markup {

@@ -13,6 +13,7 @@ use darner_proto::name::{Reference, RegistryName, Repository, RepositoryName, Ta
 use darner_proto::oci::ImageName;
 use darner_proto::pulls::display_name;
 
+use super::DigestPrefix;
 use super::catalog::{Catalog, CatalogImage};
 use crate::membership::MemberKey;
 
@@ -30,6 +31,8 @@ pub struct ImageFilter {
     /// Digests that must all match: of the manifest, of a blob, or of an index that lists the
     /// image.
     pub digests: Vec<Digest>,
+    /// The same for digests that a user has typed, and may have shortened.
+    pub prefixes: Vec<DigestPrefix>,
     /// A node that holds at least a part of it.
     pub node: Option<HostId>,
 }
@@ -343,13 +346,21 @@ impl Catalog {
     }
 
     fn matches_filter(&self, filter: &ImageFilter, image: &CatalogImage) -> bool {
-        let digested = filter.digests.iter().all(|wanted| {
-            let facts = image.facts.iter();
-            let mut blobs = facts.flat_map(|facts| &facts.blobs);
-            image.key.digest == *wanted
-                || blobs.any(|blob| blob.digest == *wanted)
-                || image.indexes.contains(wanted)
-        });
+        let own = || {
+            let blobs = image.facts.iter().flat_map(|facts| &facts.blobs);
+            blobs
+                .map(|blob| &blob.digest)
+                .chain(&image.indexes)
+                .chain([&image.key.digest])
+        };
+        let digested = filter
+            .digests
+            .iter()
+            .all(|wanted| own().any(|it| it == wanted))
+            && filter
+                .prefixes
+                .iter()
+                .all(|wanted| own().any(|it| wanted.matches(it)));
         let held = filter.node.as_ref().is_none_or(|wanted| {
             let mut holders = image.holders.keys().filter_map(|id| self.nodes.get(id));
             holders.any(|node| node.key.id == *wanted)

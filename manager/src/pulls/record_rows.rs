@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use darner_api::pulls::query::{DAY_HOURS, PullFilter, PullOrder};
+use darner_api::pulls::query::{DAY_HOURS, MAX_CHECK_MS, PullFilter, PullOrder};
 use darner_api::pulls::views::PullView;
 use darner_proto::id::HostId;
 use darner_proto::pulls::{HOUR_MS, PullId, PullOutcome, PullRecord};
@@ -170,6 +170,10 @@ pub(super) async fn list(
         .and("node =", filter.node.as_ref().map(HostId::as_str))
         .and("ring =", ring.map(|ring| ring.0))
         .and("outcome =", filter.outcome.map(PullOutcome::as_str))
+        .and_term(
+            "ring <> 'checked' AND (ring <> 'running' OR bytes > 0 OR duration_ms >= ?)",
+            filter.omits_checks.then_some([MAX_CHECK_MS]),
+        )
         .and("started_ms >=", filter.since_ms)
         .and("started_ms <", filter.until_ms)
         .and_term(after, filter.after.map(|(value, id)| [value, id.get()]));

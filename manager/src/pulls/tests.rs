@@ -231,6 +231,85 @@ async fn the_database_and_a_lone_node_filter_sort_and_page_alike() {
 }
 
 #[tokio::test]
+async fn checks_of_tags_are_left_out_on_request() {
+    let without_bytes = |id, outcome, duration_ms| PullRecord {
+        outcome,
+        duration_ms,
+        bytes: SourceBytes::default(),
+        ..record(id, "r.test/app")
+    };
+    let records = vec![
+        without_bytes(1, PullOutcome::Failed, 5),
+        without_bytes(2, PullOutcome::Checked, 5000),
+        without_bytes(3, PullOutcome::Running, 5),
+        without_bytes(4, PullOutcome::Running, 5000),
+        PullRecord {
+            bytes: SourceBytes::of(ByteSource::Seed, 1),
+            ..without_bytes(5, PullOutcome::Running, 5)
+        },
+    ];
+    for test_db in TestDatabase::each() {
+        let (mut writer, history) = manager(&test_db.open().await);
+        // Running pulls stay fresh however slow this test is.
+        let at = now_ms() + HOUR_MS;
+        writer
+            .store(&[report("a", 1, records.clone())], at)
+            .await
+            .unwrap();
+        for (query, expected) in [
+            (json!({}), &[5, 4, 3, 2, 1][..]),
+            (json!({ "checks": false }), &[5, 4, 1]),
+            (json!({ "checks": false, "outcome": "checked" }), &[2]),
+        ] {
+            let filter = from_value::<PullQuery>(query).unwrap().filter(at).unwrap();
+            let found = history.list(Visibility::All, &filter, 10).await.unwrap();
+            let local = records
+                .iter()
+                .map(|it| PullView::new("a".into(), it.clone()));
+            let mut local = local.collect();
+            filter.apply(&mut local);
+            assert_eq!([ids(&found), ids(&local)], [expected; 2], "{filter:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn pages_show_why_a_pull_failed_behind_a_flood_of_checks() {
+    let fixture = ApiFixture::with(&[]).await;
+    let mut records = vec![PullRecord {
+        outcome: PullOutcome::Failed,
+        problem: Some(PullProblem::Unavailable),
+        detail: "answered <503>".to_owned(),
+        ..record(1, "r.test/app")
+    }];
+    records.extend((2..200).map(|id| PullRecord {
+        outcome: PullOutcome::Checked,
+        ..record(id, "r.test/app")
+    }));
+    let (mut writer, _) = manager(&fixture.api.database);
+    writer
+        .store(&[report("a", 1, records)], now_ms())
+        .await
+        .unwrap();
+    let token = format!("Bearer {}", fixture.token(UserRole::Viewer));
+    for uri in [
+        "/",
+        "/pulls",
+        "/pulls?sort=duration",
+        "/tasks",
+        "/search?q=app",
+    ] {
+        let (_, text) = fixture
+            .send("GET", uri, &[("authorization", &token)], String::new())
+            .await;
+        assert!(
+            text.contains("no source delivered (answered &lt;503&gt;)"),
+            "{uri}: {text}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_pull_runs_until_it_ends_or_its_node_falls_silent() {
     let test_db = TestDatabase::file();
     let (mut writer, history) = manager(&test_db.open().await);
@@ -353,6 +432,12 @@ async fn viewers_get_the_sums_but_no_private_name() {
         .unwrap();
     for role in UserRole::ALL {
         let token = format!("Bearer {}", fixture.token(role));
+        for uri in ["/", "/tasks", "/search?q=merg"] {
+            let (_, text) = fixture
+                .send("GET", uri, &[("authorization", &token)], String::new())
+                .await;
+            assert_eq!(text.contains("merger"), role != UserRole::Viewer, "{uri}");
+        }
         for (path, for_all) in [
             ("/pulls", "r.test/app"),
             ("/pulls?name=merg", ""),

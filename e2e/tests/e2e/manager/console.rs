@@ -28,10 +28,10 @@ const MIRRORS: usize = 4;
 const NODES: usize = MIRRORS + 1;
 /// Pictures in the documentation, with their heights.
 const DOCUMENTED: &[(&str, u64)] = &[
-    ("overview", 1220),
+    ("overview", 1060),
     ("image", 800),
     ("task", 720),
-    ("swarm", 770),
+    ("swarm", 1080),
     ("registries", 760),
 ];
 const PAGES: &[&str] = &[
@@ -42,7 +42,6 @@ const PAGES: &[&str] = &[
     "/rollout?image=redis:7",
     "/removals",
     "/tasks",
-    "/swarm",
     "/jobs",
     "/pins",
     "/search?q=seed",
@@ -203,14 +202,13 @@ async fn watch_a_pull(
     let still = format!("{} === '0 B/s'", figure("Throughput now"));
     let moving = async {
         let moves = format!(
-            "!({still}) && [...document.querySelectorAll('td progress')].some((one) => one.value > 30)"
+            "!({still}) && /[1-9] tasks?/.test(document.querySelector('.running').textContent)"
         );
         browser.until("the pull to be seen", &moves).await?;
         let name = darner_e2e::preheating::name(&upstream.images.big);
-        let named = format!("{} !== undefined", cell(&name, "Layer"));
-        browser.until("downloads named by image", &named).await?;
-        let parts = texts(browser, "main :is(h2, caption)").await?;
-        ensure!(parts[..2] == ["Running tasks", "Recent pulls"], "{parts:?}");
+        let named = format!("{} === 'running'", cell(&name, "Outcome"));
+        browser.until("the pull to be listed", &named).await?;
+        check_first_screen(browser).await?;
         take_screenshots(browser, "overview").await?;
         upstream.throttle(None);
         anyhow::Ok(())
@@ -220,6 +218,13 @@ async fn watch_a_pull(
     pulled?;
     browser.until("the pull to be over", &still).await?;
     check_not_reloaded(browser).await
+}
+
+/// On a laptop, the overview needs no scrolling for its figures, its first problem and its chart.
+async fn check_first_screen(browser: &mut Browser) -> Result<()> {
+    resize(browser, 1280, 720).await?;
+    let fits = "[...['.figures', '.plot'].map((one) => document.querySelector(one)), ...document.querySelectorAll('#attention > ul > :first-child')].every((one) => one.getBoundingClientRect().bottom + scrollY <= innerHeight)";
+    check(browser, "the first screen has all that matters", fits).await
 }
 
 /// The cluster, a node and a registry each have a chart, whose time axis spans the chosen range.
@@ -375,7 +380,7 @@ async fn watch_a_task(
     upstream.throttle(Some(SLOW / 2));
     let watching = async {
         browser.open(&format!("{site}/tasks")).await?;
-        let link = "[...document.querySelectorAll('tbody tr')].find((one) => parseFloat(one.querySelector('[data-label=Size]').textContent) > 3 && one.querySelector('[data-label=Size]').textContent.endsWith('MiB'))?.querySelector('a').getAttribute('href')";
+        let link = "[...document.querySelectorAll('tbody tr:has(progress)')].find((one) => parseFloat(one.querySelector('[data-label=Size]').textContent) > 3 && one.querySelector('[data-label=Size]').textContent.endsWith('MiB'))?.querySelector('a').getAttribute('href')";
         let link = browser.until("a task", link).await?;
         let link = link.as_str().context("no link")?;
         browser.open(&format!("{site}{link}")).await?;
@@ -384,10 +389,13 @@ async fn watch_a_task(
         browser.until("some of the pieces on nodes", some).await?;
         take_screenshots(browser, "task").await?;
         check_accessibility(browser, &axe, "the page of a task").await?;
-        browser.open(&format!("{site}/swarm")).await?;
+        browser.open(&format!("{site}/tasks")).await?;
         wait_until_live(browser).await?;
         let fed = "document.querySelector('svg.topology .seed') && document.querySelector('svg.topology .mirror') && true";
         browser.until("a node that feeds another", fed).await?;
+        let name = darner_e2e::preheating::name(&upstream.images.middle);
+        let named = format!("{} !== undefined", cell(&name, "Layer"));
+        browser.until("downloads named by image", &named).await?;
         take_screenshots(browser, "swarm").await?;
         check_accessibility(browser, &axe, "the swarm").await?;
         upstream.throttle(None);
@@ -539,7 +547,12 @@ async fn open_the_menu(browser: &mut Browser, site: &str) -> Result<()> {
     ensure!(
         first
             == [
-                "Overview", "Nodes", "Images", "Pulls", "Savings", "Tasks", "Jobs", "Pins"
+                "Overview",
+                "Nodes",
+                "Images",
+                "Pulls",
+                "Savings",
+                "Preheating"
             ],
         "{first:?}"
     );
@@ -665,6 +678,7 @@ async fn watch_an_outage(
         (line.starts_with("Degraded") && line.contains(&format!("{NAME}: the last"))).then_some(())
     });
     failing.await?;
+    check_first_screen(browser).await?;
     take_screenshots(browser, "degraded").await?;
     let link = browser
         .evaluate("document.querySelector('.health a').href")
@@ -722,9 +736,11 @@ fn the_console_shows_registries_and_nodes_that_fail() {
         cluster.seeds[0].kill()?;
         cluster.scheduler.kill()?;
         wait_for_health(&mut browser, &site, "Down", "no node is up").await?;
-        let unknown = "document.querySelector('.nothing p').textContent.startsWith('Not known')";
+        let unknown = "document.querySelector('.running').textContent.includes('Not known')";
         browser.until("downloads to be unknown", unknown).await?;
         check_accessibility(&mut browser, &axe()?, "a cluster that is down").await?;
+        check_no_overflow(&mut browser, "a cluster that is down").await?;
+        check_first_screen(&mut browser).await?;
         take_screenshots(&mut browser, "down").await
     });
 }

@@ -87,7 +87,7 @@ mod timed {
             upstream.throttle(Some(rate / 2));
             let causes = [
                 ("node-1", "waiting for the registry"),
-                ("node-2", "waiting for a limit ([limits] download"),
+                ("node-2", "waiting for a limit (the download limit"),
             ];
             for (client, (node, cause)) in cluster.clients()?.iter().zip(causes) {
                 client.pull(image).await?;
@@ -132,6 +132,7 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
         }
         until(scene, "pulls bypassed", |it| it["pulls"] == 3).await?;
         let most = "2 of them to registry.example: the mirror does not serve this registry";
+        check_answer(scene, "savings", &["Not counted: 3 pulls", most])?;
         let shown = check_answer(scene, "pulls bypassed", &["3 pulls", most])?;
         ensure!(
             shown.contains("other.example") && !shown.contains(NAME),

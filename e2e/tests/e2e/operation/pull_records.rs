@@ -181,8 +181,8 @@ fn a_slow_registry_behind_a_seed_a_slow_seed_and_a_slow_client_are_told_apart() 
 #[test]
 fn a_limit_is_named_wherever_it_is_set() {
     for (limited, setting, name) in [
-        ("node", "limits.download", "[limits] download"),
-        ("seed", "limits.upload", "[limits] upload"),
+        ("node", "limits.download", "the download limit"),
+        ("seed", "limits.upload", "the upload limit"),
         ("seed", "limits.upstream", "node that reads the registry"),
     ] {
         scene::run(&format!("records_{setting}"), async |scene| {

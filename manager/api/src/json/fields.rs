@@ -7,8 +7,8 @@ use darner_proto::imports::{
     ChangedImports, ImportRow, ImportState, RecoveredImports, UnconfirmedImport,
 };
 use darner_proto::pulls::{
-    ByteSource, DiskItem, DiskItemKind, PullId, PullKind, PullOutcome, PulledLayer, SourceBytes,
-    WaitCause, WaitTimes,
+    ByteSource, DiskItem, DiskItemKind, PullId, PullKind, PullOutcome, PullProblem, PulledLayer,
+    SourceBytes, WaitCause, WaitTimes,
 };
 
 use super::ApiJson;
@@ -317,6 +317,8 @@ fields! {
         started_ms in record: u64,
         duration_ms in record: u64,
         outcome in record: PullOutcome,
+        problem in record: PullProblem,
+        detail in record: String,
         bytes in record: SourceBytes,
         waits_ms in record: WaitTimes,
         layers in record: Vec<PulledLayer>,

@@ -17,6 +17,8 @@ pub const HOURLY_RETENTION_HOURS: u64 = 8 * DAY_HOURS;
 /// How long totals of days are kept.
 pub const DAILY_RETENTION_HOURS: u64 = 400 * DAY_HOURS;
 pub const DEFAULT_SINCE: &str = "7d";
+/// A running pull without bytes counts as a check of a tag until it has taken this long.
+pub const MAX_CHECK_MS: u64 = 1000;
 const MAX_NAME: usize = 512;
 /// A smaller number is no Unix time in ms, but one in seconds or an age without its unit.
 const MIN_UNIX_MS: u64 = 100_000_000_000;
@@ -39,6 +41,8 @@ pub struct PullQuery {
     /// Only pulls with this outcome.
     #[cfg_attr(feature = "schema", param(inline))]
     pub outcome: Option<PullOutcome>,
+    /// `false` leaves out checks of tags, which need no layer. It has no effect with `outcome`.
+    pub checks: Option<bool>,
     /// Only pulls that started at this time or later: an age such as `2h`, a date or time in RFC 3339 (UTC if there is no
     /// offset), or Unix time in ms.
     pub since: Option<String>,
@@ -66,6 +70,7 @@ pub struct PullFilter {
     pub names: Option<[String; 2]>,
     pub node: Option<HostId>,
     pub outcome: Option<PullOutcome>,
+    pub omits_checks: bool,
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
     pub order: PullOrder,
@@ -112,6 +117,7 @@ impl PullQuery {
             names: self.name.as_deref().map(spellings).transpose()?,
             node: node.map_err(|error| format!("node: {error}"))?,
             outcome: self.outcome,
+            omits_checks: self.checks == Some(false) && self.outcome.is_none(),
             since_ms: parse_time("since", self.since.as_deref(), now_ms)?,
             until_ms: parse_time("until", self.until.as_deref(), now_ms)?,
             order: self.sort.unwrap_or_default(),
@@ -139,6 +145,7 @@ impl PullFilter {
         self.names.as_ref().is_none_or(is_named)
             && self.node.as_ref().is_none_or(|id| id.as_str() == pull.node)
             && self.outcome.is_none_or(|outcome| outcome == record.outcome)
+            && !(self.omits_checks && is_check(record))
             && self.since_ms.is_none_or(|ms| record.started_ms >= ms)
             && self.until_ms.is_none_or(|ms| record.started_ms < ms)
             && self.after.is_none_or(|after| self.sort_key(record) < after)
@@ -179,6 +186,14 @@ impl PeriodQuery {
             unit_hours,
             is_open: end_hour > now_hour,
         })
+    }
+}
+
+/// A check runs until its client has been quiet for a moment, so a busy cluster always has running ones.
+fn is_check(record: &PullRecord) -> bool {
+    match record.outcome {
+        PullOutcome::Running => record.bytes.total() == 0 && record.duration_ms < MAX_CHECK_MS,
+        outcome => outcome == PullOutcome::Checked,
     }
 }
 

@@ -367,6 +367,14 @@ fn savings_text(total: TrafficSums, period: &str) -> String {
 }
 
 impl BypassList {
+    /// A sentence to append to the summary of savings, whose sums lack these pulls; empty if there are none.
+    pub fn note_for_savings(&self) -> String {
+        match self.pulls {
+            0 => String::new(),
+            _ => format!(" Not counted: {}", self.summary),
+        }
+    }
+
     /// The bypasses by the totals of a single node.
     pub fn of_node(
         period: TotalsPeriod,

@@ -79,10 +79,6 @@ pub fn bar_of(layer: &PulledLayer, pull_duration_ms: u64, width: u64) -> (u64, u
 
 fn explanation(record: &PullRecord) -> String {
     let took = duration_text(record.duration_ms);
-    let detail = match record.detail.as_str() {
-        "" => String::new(),
-        detail => format!(" ({detail})"),
-    };
     let start = match record.outcome {
         PullOutcome::Running => format!("Running for {took}"),
         PullOutcome::Complete => format!("Took {took}"),
@@ -99,14 +95,14 @@ fn explanation(record: &PullRecord) -> String {
             }
             _ => "",
         };
-        return format!("{start}: {}{detail}{remedy}.", problem_text(problem));
+        return format!("{start}: {}{remedy}.", reason_text(problem, &record.detail));
     }
     let wait = record.waits_ms.largest().map(|cause| {
         let waited = duration_text(record.waits_ms[cause]);
         let limit = if cause == WaitCause::Limit {
-            detail.as_str()
+            in_brackets(&record.detail)
         } else {
-            ""
+            String::new()
         };
         format!(", {waited} of it waiting for {}{limit}", cause_text(cause))
     });
@@ -181,6 +177,18 @@ pub fn layer_name(layer: &PulledLayer) -> String {
     match layer.path.as_str() {
         "" => layer.digest.hex().chars().take(12).collect(),
         path => path.to_owned(),
+    }
+}
+
+/// Why the mirror did not serve a pull, with the error from its record.
+pub fn reason_text(problem: PullProblem, detail: &str) -> String {
+    format!("{}{}", problem_text(problem), in_brackets(detail))
+}
+
+fn in_brackets(detail: &str) -> String {
+    match detail {
+        "" => String::new(),
+        detail => format!(" ({detail})"),
     }
 }
 

@@ -121,7 +121,7 @@ async fn viewers_read_no_private_name_at_any_route_or_page() {
     ] {
         assert!(telling.contains(&*format!("/api/v1/{path}")), "{path}");
     }
-    for path in ["/", "/jobs", "/jobs/{id}", "/schedules", "/clusters/{name}"] {
+    for path in ["/jobs", "/jobs/{id}", "/schedules", "/clusters/{name}"] {
         assert!(telling.contains(path), "{path}");
     }
 }

@@ -24,17 +24,20 @@ pub(crate) enum Bottleneck {
 }
 
 impl Bottleneck {
-    pub(crate) const DOWNLOAD_LIMIT: Self = Self::Limit("[limits] download");
-    pub(crate) const UPSTREAM_LIMIT: Self = Self::Limit("[limits] upstream");
+    pub(crate) const DOWNLOAD_LIMIT: Self =
+        Self::Limit("the download limit in this node's settings or rules");
+    pub(crate) const UPSTREAM_LIMIT: Self =
+        Self::Limit("the upstream limit in this node's settings or rules");
     pub(crate) const JOB_LIMIT: Self = Self::Limit("the preheat's bandwidth limit");
-    pub(crate) const CONNECTION_LIMIT: Self = Self::Limit("[[upstream]] max_connections");
+    pub(crate) const CONNECTION_LIMIT: Self =
+        Self::Limit("max_connections in this node's settings or rules");
     pub(crate) const REQUEST_LIMIT: Self = Self::Limit("[registry] max_requests");
     pub(crate) const NODE_RATE_LIMIT: Self = Self::Limit("the registry's rate limit for this node");
     pub(crate) const CLIENT_RATE_LIMIT: Self =
         Self::Limit("the registry's rate limit for the client's account");
     const READER_RATE_LIMIT: Self =
         Self::Limit("the registry's rate limit for the node that reads it");
-    const UPLOAD_LIMIT: Self = Self::Limit("[limits] upload of a parent");
+    const UPLOAD_LIMIT: Self = Self::Limit("the upload limit in a parent's settings or rules");
     const READER_LIMIT: Self =
         Self::Limit("a limit in the settings or rules of the node that reads the registry");
     const PRIORITY: Self = Self::Limit("the priority of clients over background work");

@@ -100,7 +100,9 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
         .await?;
         check_looks(browser, "bypasses").await?;
         follow_link(browser, "registry.example").await?;
-        ensure!(texts(browser, "tbody th").await? == ["registry.example/team/app:v1"]);
+        ensure!(texts(browser, "tbody th a").await? == ["registry.example/team/app:v1"]);
+        let reason = texts(browser, "tbody .reason").await?.concat();
+        ensure!(reason.starts_with("the mirror does not serve"), "{reason}");
 
         open_until(
             browser,
@@ -116,15 +118,11 @@ fn the_console_explains_pulls_bypasses_savings_and_disks() {
 
         let saved = texts(browser, ".figures dd").await?;
         open_until(browser, &site, ".figures dd", &saved[4]).await?;
-        let tables = texts(browser, "caption").await?.join(", ");
-        ensure!(
-            ["Bypassed", "Recent pulls", "Slowest"]
-                .iter()
-                .all(|it| tables.contains(it)),
-            "{tables}"
-        );
+        let problems = texts(browser, "#attention li").await?.concat();
+        ensure!(problems.contains("1 pull bypassed"), "{problems}");
+        check_first_screen(browser).await?;
         check_looks(browser, "overview-pulls").await?;
-        for (wanted, found) in [("mirror-2", "Nodes"), (large.repository.as_str(), "Images")] {
+        for (wanted, found) in [("mirror-2", "Names"), (large.repository.as_str(), "Images")] {
             browser.fill(".find input", wanted).await?;
             browser
                 .evaluate("document.querySelector('.find').requestSubmit()")

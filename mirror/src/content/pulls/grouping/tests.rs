@@ -185,7 +185,10 @@ fn parallel_requests_share_the_time() {
         (record.waits_ms.peer / 1000, record.waits_ms.limit / 1000),
         (2, 8)
     );
-    assert_eq!(record.detail, "[limits] download");
+    assert_eq!(
+        record.detail,
+        "the download limit in this node's settings or rules"
+    );
 }
 
 #[test]

@@ -24,9 +24,8 @@ pub(super) async fn show(
         "mutual TLS 1.3"
     };
     visit.page(&ConsolePage {
-        title: "Settings".to_owned(),
+        title: "About".to_owned(),
         main: html! {
-            p { "Settings are in files and the environment of each process; " code { "darner config check" } " tells what is wrong with them." }
             dl.facts {
                 div { dt { "Schedulers" } dd { (published.schedulers) } }
                 div { dt { "Seeds" } dd { (published.seeds) } }
@@ -34,6 +33,10 @@ pub(super) async fn show(
                 div { dt { "Database" } dd { (database) } }
                 div { dt { "Version" } dd { (darner_service::version::full()) } }
                 div { dt { "API" } dd { a href="/api/openapi.json" { "OpenAPI document" } } }
+            }
+            p {
+                "Registries, limits and blocks are rules of " a href="/clusters" { "a cluster" } ". All other settings are in the files and the environment of each process; "
+                code { "darner config check" } " checks them."
             }
         },
         ..ConsolePage::default()
