@@ -52,7 +52,7 @@ use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::{ContentStore, StoreError};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
-use darner_proto::name::{RegistryName, Repository};
+use darner_proto::name::{RegistryName, Repository, Tag};
 use darner_proto::oci::manifest_digest;
 use darner_service::metrics::MetricsRegistry;
 use tokio::sync::Semaphore;
@@ -279,6 +279,10 @@ impl ContentService {
     pub(crate) fn downloaded_bytes(&self, content: &Descriptor) -> Option<u64> {
         let download = self.downloads_of(content).running(&content.digest)?;
         Some(download.held_bytes())
+    }
+
+    pub(crate) fn imported_tags(&self, repository: &Repository) -> Vec<Tag> {
+        self.0.imports.tags(repository)
     }
 
     pub(crate) fn has_imports_of(&self, registry: &RegistryName) -> bool {

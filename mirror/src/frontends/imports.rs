@@ -5,6 +5,7 @@
 //! POST   /darner/imports[?replace=true]               names content that was uploaded
 //! DELETE /darner/imports?image=NAME                   removes images
 //! POST   /darner/imports/uploads?id=N[&replace=true]  checks images, and lists the content that the cluster lacks
+//! GET    /darner/imports/uploads?digest=DIGEST        an imported manifest or configuration, which a bundle has left out
 //! PUT    /darner/imports/uploads?id=N&digest=DIGEST   takes a blob
 //! DELETE /darner/imports/uploads?id=N                 ends an upload
 //! GET    /darner/imports/copies                       the list with its copies, and this node's problems
@@ -40,6 +41,8 @@ use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
 
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// For other nodes to deliver a manifest.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(crate) struct ImportsFront {
@@ -90,6 +93,7 @@ impl ImportsFront {
                     .await
             }
             (&Method::POST, UPLOADS_PATH) => self.prepare_upload(request, body).await,
+            (&Method::GET, UPLOADS_PATH) => self.read_imported(request).await,
             (&Method::PUT, UPLOADS_PATH) => self.upload(request, body).await,
             (&Method::DELETE, UPLOADS_PATH) => {
                 self.uploads.end(parameter(request, "id")?).await;
@@ -135,6 +139,21 @@ impl ImportsFront {
             .prepare(parameter(request, "id")?, &images)
             .await?;
         Ok(Json(LackingContents { lacking }).into_response())
+    }
+
+    async fn read_imported(&self, request: &Parts) -> Result<Response<Body>, FileRefusal> {
+        let digest = parameter(request, "digest")?;
+        match timeout(READ_TIMEOUT, self.service.read_small(&digest)).await {
+            Ok(Some(bytes)) => Ok(bytes.into_response()),
+            Ok(None) => Err(FileRefusal::new(
+                StatusCode::NOT_FOUND,
+                "no node holds this as part of an import",
+            )),
+            Err(_) => Err(FileRefusal::new(
+                StatusCode::GATEWAY_TIMEOUT,
+                format!("the nodes that hold {digest} did not deliver it"),
+            )),
+        }
     }
 
     async fn upload(&self, request: &Parts, body: Body) -> Result<Response<Body>, FileRefusal> {

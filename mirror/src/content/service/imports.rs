@@ -51,6 +51,28 @@ impl ImportService {
         self.known.lists().confirmed().has_registry(registry)
     }
 
+    pub(super) fn tags(&self, repository: &Repository) -> Vec<Tag> {
+        let lists = self.known.lists();
+        lists
+            .confirmed()
+            .images_of(repository)
+            .filter_map(|it| it.tag.clone())
+            .collect()
+    }
+
+    /// A manifest or a configuration of any imported image.
+    pub(crate) async fn read_small(&self, digest: &Digest) -> Option<Bytes> {
+        self.check_digest(digest).ok()?;
+        let listed = self
+            .store
+            .listed(digest)
+            .filter(|it| it.is_confirmed && it.size <= MAX_MANIFEST as u64)?;
+        let (bytes, _) = self
+            .read_from_cluster(&Descriptor::public(*digest, listed.size, None))
+            .await?;
+        Some(bytes)
+    }
+
     /// The imported manifests that refer to `subject`; `None` if the subject is not imported.
     pub(super) fn with_subject(
         &self,

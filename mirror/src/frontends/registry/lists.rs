@@ -150,7 +150,10 @@ impl RegistryFront {
     }
 
     /// Upstream's list of tags, or the cached one while upstream is unreachable.
-    pub(super) async fn tag_list(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+    pub(super) async fn registry_tag_list(
+        &self,
+        call: &RegistryCall<'_>,
+    ) -> Result<Reply, RegistryRefusal> {
         let upstream = self.upstreams.get(&call.request.repository.registry);
         let is_unreachable = upstream.is_some_and(|upstream| upstream.all_endpoints_down());
         if is_unreachable && let Some(held) = self.cached_list(call).await {

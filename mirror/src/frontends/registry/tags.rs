@@ -4,6 +4,8 @@
 //! and `last`, or do not sort; if they send more than was requested, the page is cut here and gets
 //! a link to the next one.
 
+mod imported;
+
 use std::borrow::Cow;
 use std::fmt;
 
@@ -13,7 +15,6 @@ use darner_mirror_limits::tags::{MAX_LIST, MAX_TAGS};
 use darner_mirror_upstream::ForwardedList;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::RegistryFront;
 use super::forward::UpstreamRequest;
@@ -75,12 +76,12 @@ impl<'de> Visitor<'de> for BoundedTagsVisitor {
 }
 
 /// A list that is being sent, with its permit.
-struct SentList {
+struct SentList<P> {
     list: Vec<u8>,
-    _permit: OwnedSemaphorePermit,
+    _permit: P,
 }
 
-impl AsRef<[u8]> for SentList {
+impl<P> AsRef<[u8]> for SentList<P> {
     fn as_ref(&self) -> &[u8] {
         &self.list
     }
@@ -108,32 +109,10 @@ impl RegistryFront {
         let link = call.next_parameters(&forwarded)?;
         let link = link.and_then(|parameters| call.link_to(&parameters));
         let list = call.read_list(forwarded, MAX_LIST).await?;
-        let (list, link) = call.page(&list, link).map_err(|error| {
-            call.unavailable(&if error.to_string().starts_with(TOO_MANY) {
-                format!(
-                    "the registry's list has more than {MAX_TAGS} tags, the most that is passed on"
-                )
-            } else {
-                "the registry's list of tags is not valid".to_owned()
-            })
-        })?;
-        let mut response = Response::new(Body::empty());
-        let headers = response.headers_mut();
-        let json = HeaderValue::from_static("application/json");
-        headers.insert(header::CONTENT_TYPE, json);
-        headers.insert(header::CONTENT_LENGTH, HeaderValue::from(list.len()));
-        headers.extend(link.map(|link| (header::LINK, link)));
-        if !call.is_head() {
-            let sent = SentList {
-                list,
-                _permit: place,
-            };
-            *response.body_mut() = Body::from(Bytes::from_owner(sent));
-        }
-        Ok(Reply {
-            response,
-            source: None,
-        })
+        let (tags, link) = call
+            .page(&list, link)
+            .map_err(|error| call.invalid_tags(&error))?;
+        call.tags_reply(tags, link, place)
     }
 }
 
@@ -179,11 +158,11 @@ fn lexical(tag: &str) -> impl Iterator<Item = u8> {
 
 impl RegistryCall<'_> {
     /// The requested page of upstream's list, and the link to the next one.
-    fn page(
+    fn page<'a>(
         &self,
-        list: &[u8],
+        list: &'a [u8],
         link: Option<HeaderValue>,
-    ) -> serde_json::Result<(Vec<u8>, Option<HeaderValue>)> {
+    ) -> serde_json::Result<(Vec<&'a str>, Option<HeaderValue>)> {
         let list: TagList<'_> = serde_json::from_slice(list)?;
         let page = TagPage::of(self.request.query.as_deref());
         let tags = list.tags.map(|Tags(tags)| tags).unwrap_or_default();
@@ -193,12 +172,44 @@ impl RegistryCall<'_> {
         } else {
             link.filter(|_| page.count != Some(0))
         };
+        Ok((tags, link))
+    }
+
+    /// The response keeps `permit` until it is sent.
+    fn tags_reply(
+        &self,
+        tags: Vec<&str>,
+        link: Option<HeaderValue>,
+        permit: impl Send + 'static,
+    ) -> Result<Reply, RegistryRefusal> {
         let list = TagList {
             // Upstream may use a longer name.
             name: self.request.repository.name.as_str().into(),
             tags: Some(Tags(tags)),
         };
-        Ok((serde_json::to_vec(&list)?, link))
+        let list = serde_json::to_vec(&list).map_err(|error| self.invalid_tags(&error))?;
+        let mut response = Response::new(Body::empty());
+        let headers = response.headers_mut();
+        let json = HeaderValue::from_static("application/json");
+        headers.insert(header::CONTENT_TYPE, json);
+        headers.insert(header::CONTENT_LENGTH, HeaderValue::from(list.len()));
+        headers.extend(link.map(|link| (header::LINK, link)));
+        if !self.is_head() {
+            let sent = SentList {
+                list,
+                _permit: permit,
+            };
+            *response.body_mut() = Body::from(Bytes::from_owner(sent));
+        }
+        Ok(response.into())
+    }
+
+    fn invalid_tags(&self, error: &serde_json::Error) -> RegistryRefusal {
+        self.unavailable(&if error.to_string().starts_with(TOO_MANY) {
+            format!("the registry's list has more than {MAX_TAGS} tags, the most that is passed on")
+        } else {
+            "the registry's list of tags is not valid".to_owned()
+        })
     }
 
     fn next_page(&self, page: &TagPage, last: &str) -> Option<HeaderValue> {
