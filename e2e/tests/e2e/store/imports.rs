@@ -1,5 +1,7 @@
 //! `darner import`: nodes pull images from a disk under their own names, with no registry.
 
+mod bundles;
+
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
