@@ -26,7 +26,7 @@ mod jobs;
 pub(crate) mod live_names;
 mod login;
 mod mirror_client;
-mod name_list;
+pub(crate) mod name_list;
 mod nodes;
 mod output;
 mod paths;

@@ -80,7 +80,7 @@ enum DarnerCommand {
     Controller(run::RoleArgs),
     /// Show how a small cluster on this machine pulls an image
     Demo(demo::DemoArgs),
-    /// Pull an image through a mirror into an OCI image layout
+    /// Pull images into an OCI image layout, with or without a mirror
     Pull(pull::PullArgs),
     /// Download a file through a mirror, from a URL or from the cluster
     Get(Box<get::GetArgs>),

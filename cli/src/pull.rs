@@ -1,19 +1,20 @@
-//! `darner pull`: an image, through a mirror, into an OCI image-layout directory.
+//! `darner pull`: images, through a mirror or from their registries, into an OCI image-layout directory.
 //!
-//! Requests are those of a container runtime, with `?ns=` naming the registry. The mirror is not trusted: every
+//! Requests to a mirror are those of a container runtime, with `?ns=` naming the registry. No source is trusted: every
 //! manifest and blob is checked against its digest and size before it enters the layout. Blobs from an earlier pull are
-//! reused, and partial ones are resumed.
+//! reused, and partial ones are resumed. `verify`, `setup` and `demo` use [`pull`] and [`check`], for one image alone.
 //!
 //! ```text
-//! run --> pull --> client   one request to the mirror, over `connection`
-//!          |--> manifests   what an image consists of, on which platform
-//!          |--> blob        one blob, by `crate::transfer`
-//!          |--> layout      the directory, changed through `locked_directory`
-//!          '--> progress    what the user sees
+//! command --> bundle --> client   one request, over `connection` to a mirror or `direct` to a registry
+//!    |          |--> manifests    what an image consists of, on which platform
+//!    |          |--> signatures   what is attached to a manifest
+//!    |          |--> blob         one blob, by `crate::transfer`
+//!    |          '--> layout       the directory, changed through `locked_directory`, with each `import_index`
+//!    |--> earlier                 the layers to leave out
+//!    '--> progress                what the user sees
 //! ```
 
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::path::Path;
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
@@ -22,51 +23,35 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use reqwest::Url;
 
 mod blob;
+mod bundle;
 pub(crate) mod client;
+mod command;
 pub(crate) mod connection;
+mod direct;
+mod earlier;
 mod error;
+mod import_index;
 mod layout;
 mod locked_directory;
 mod manifests;
 pub(crate) mod progress;
+mod signatures;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use command::{PullArgs, run};
 pub(crate) use connection::MirrorConnection;
+pub(crate) use direct::docker_config;
 pub(crate) use error::PullError;
 pub(crate) use manifests::PullBlob;
 
-use crate::run::{result, say};
-use client::{PullClient, RegistryNaming};
+use client::{PullClient, PullSource};
 use layout::Layout;
 use manifests::PullImageContent;
-use progress::{PullEvent, PullObserver, PullProgress};
+use progress::{PullEvent, PullObserver};
 
 /// Blobs fetched at once, as containerd does; the mirror fetches each from many sides at once.
 const MAX_CONCURRENT_BLOBS: usize = 3;
-
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Prints the digest of the image's manifest or index. Exit status: 0 done, 1 failed, \
-                  2 wrong usage, 4 the mirror cannot be reached, 5 access denied."
-)]
-pub(crate) struct PullArgs {
-    /// The image, such as debian:12, ghcr.io/owner/name or name@sha256:…
-    #[arg(add = crate::cluster::live_names::images())]
-    image: ImageName,
-    /// The mirror to pull through
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7420", value_parser = client::parse_mirror)]
-    via: Box<Url>,
-    /// Directory for the OCI image layout; created if it is missing
-    #[arg(long, short, value_name = "DIR")]
-    output: PathBuf,
-    /// Platform, as OS/ARCH[/VARIANT] [default: this machine's]
-    #[arg(long, value_name = "PLATFORM", conflicts_with = "all_platforms")]
-    platform: Option<Platform>,
-    /// Pull the images of all platforms, with their index
-    #[arg(long)]
-    all_platforms: bool,
-}
 
 /// Which images of an index are meant.
 #[derive(Debug, Clone)]
@@ -90,24 +75,13 @@ pub(crate) struct ImagePullRequest<'a> {
     pub(crate) choice: PlatformChoice,
 }
 
-impl ImagePullRequest<'_> {
-    fn client(&self) -> Result<PullClient, PullError> {
-        let mirror = MirrorConnection::new(self.via.as_str(), self.ca)?;
-        Ok(PullClient::new(
-            &mirror,
-            &self.image.repository,
-            RegistryNaming::Parameter,
-        ))
-    }
-}
-
 #[derive(Debug)]
 pub(crate) struct Pulled {
     /// The digest of the manifest or index that `index.json` names.
     pub(crate) digest: Digest,
     /// The total size of all blobs.
     pub(crate) bytes: u64,
-    /// Bytes fetched through the mirror in this run; the rest was in the layout.
+    /// Bytes fetched in this run; the rest was in the layout.
     pub(crate) fetched: u64,
 }
 
@@ -127,36 +101,6 @@ pub(crate) async fn check(
     fetch_image(request, PullBlobMode::Checked, observer).await
 }
 
-/// Pulls the image and returns the exit status.
-pub(crate) async fn run(args: PullArgs) -> ExitCode {
-    let choice = match args.platform {
-        Some(platform) => PlatformChoice::Only(platform),
-        None if args.all_platforms => PlatformChoice::All,
-        None => PlatformChoice::Host,
-    };
-    let request = ImagePullRequest {
-        image: &args.image,
-        via: &args.via,
-        ca: None,
-        output: &args.output,
-        choice,
-    };
-    let pulled = pull(&request, &PullProgress::new()).await;
-    match pulled {
-        Ok(pulled) => result(format_args!("{}\n", pulled.digest)),
-        Err(error) => {
-            say(format_args!("error: {}", error.full_message()));
-            if layout::has_partials(&args.output) {
-                say(format_args!(
-                    "The partial download is in {}: run the same command to resume.",
-                    args.output.display()
-                ));
-            }
-            ExitCode::from(error.exit_status())
-        }
-    }
-}
-
 /// Pulls the image and reports progress to `observer`. The layout names the image only once it is complete.
 pub(crate) async fn pull(
     request: &ImagePullRequest<'_>,
@@ -167,18 +111,17 @@ pub(crate) async fn pull(
     Ok(pulled)
 }
 
-/// The commit whose files are meant, if the request names a branch of a model.
-async fn latest_commit(request: &ImagePullRequest<'_>) -> Result<Option<ImageName>, PullError> {
-    let ImageName {
-        repository,
-        reference,
-        ..
-    } = request.image;
-    let Some(branch) = Revision::of_repository(repository).filter(|it| !it.is_commit()) else {
+/// The commit whose files are meant, if `image` is a branch of a model.
+async fn latest_commit(
+    source: &mut PullSource,
+    image: &ImageName,
+) -> Result<Option<ImageName>, PullError> {
+    let Some(branch) = Revision::of_repository(&image.repository).filter(|it| !it.is_commit())
+    else {
         return Ok(None);
     };
-    let client = request.client()?;
-    let commit = branch.commit_in(&client.manifest(reference).await?.bytes);
+    let client = source.client(&image.repository)?;
+    let commit = branch.commit_in(&client.manifest(&image.reference).await?.bytes);
     Ok(commit.as_ref().and_then(ImageName::of_model))
 }
 
@@ -199,31 +142,60 @@ async fn fill_layout(
     mode: PullBlobMode,
     observer: &impl PullObserver,
 ) -> Result<Pulled, PullError> {
-    let commit = latest_commit(request).await?;
-    let at_commit = &ImagePullRequest {
-        image: commit.as_ref().unwrap_or(request.image),
-        choice: request.choice.clone(),
-        ..*request
-    };
-    let client = at_commit.client()?;
-    let content = manifests::fetch(&client, layout, at_commit, observer).await?;
+    let mut source = PullSource::Mirror(MirrorConnection::new(request.via.as_str(), request.ca)?);
+    let (client, content) = resolve(
+        &mut source,
+        layout,
+        request.image,
+        &request.choice,
+        observer,
+    )
+    .await?;
+    let PullImageContent { top, blobs, .. } = &content;
+    let pulled = fetch_blobs(&client, layout, top.digest, blobs, mode, observer).await?;
+    if let PullBlobMode::Kept = mode {
+        layout.name(top, request.image, &[]).await?;
+    }
+    Ok(pulled)
+}
+
+/// Fetches the image's manifests, and returns the client for its blobs.
+async fn resolve(
+    source: &mut PullSource,
+    layout: &Layout,
+    image: &ImageName,
+    choice: &PlatformChoice,
+    observer: &impl PullObserver,
+) -> Result<(PullClient, PullImageContent), PullError> {
+    let commit = latest_commit(source, image).await?;
+    let image = commit.as_ref().unwrap_or(image);
+    let client = source.client(&image.repository)?;
+    let content = manifests::fetch(&client, layout, image, choice, observer).await?;
     layout.keep();
-    let PullImageContent { top, blobs } = &content;
+    Ok((client, content))
+}
+
+/// Fetches these blobs of the image with `digest`.
+async fn fetch_blobs(
+    client: &PullClient,
+    layout: &Layout,
+    digest: Digest,
+    blobs: &[PullBlob],
+    mode: PullBlobMode,
+    observer: &impl PullObserver,
+) -> Result<Pulled, PullError> {
     observer.on_event(PullEvent::Planned { blobs });
     let one = async |blob| match mode {
-        PullBlobMode::Kept => blob::fetch(&client, layout, blob, observer).await,
-        PullBlobMode::Checked => blob::check(&client, blob, observer).await,
+        PullBlobMode::Kept => blob::fetch(client, layout, blob, observer).await,
+        PullBlobMode::Checked => blob::check(client, blob, observer).await,
     };
     let fetched = stream::iter(blobs)
         .map(one)
         .buffer_unordered(MAX_CONCURRENT_BLOBS)
         .try_fold(0, async |sum, bytes| Ok(sum + bytes))
         .await?;
-    if let PullBlobMode::Kept = mode {
-        layout.name(top, request.image).await?;
-    }
     Ok(Pulled {
-        digest: top.digest,
+        digest,
         bytes: blobs.iter().map(|blob: &PullBlob| blob.size).sum(),
         fetched,
     })

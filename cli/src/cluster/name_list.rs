@@ -27,17 +27,19 @@ impl NameListArgs {
     pub(super) fn read(&self) -> Result<Vec<String>, ClientError> {
         let mut names = self.names.clone();
         for path in &self.from {
-            let listed = read_text(path)
-                .map_err(|error| error.to_string())
-                .and_then(|text| parse(&text));
-            names.extend(
-                listed.map_err(|why| ClientError::Usage(format!("{}: {why}", path.display())))?,
-            );
+            names.extend(read_file(path).map_err(ClientError::Usage)?);
         }
         let mut seen = HashSet::new();
         names.retain(|name| seen.insert(name.clone()));
         Ok(names)
     }
+}
+
+/// The names in a file, or with `-` in standard input.
+pub(crate) fn read_file(path: &Path) -> Result<Vec<String>, String> {
+    let text = read_text(path).map_err(|error| error.to_string());
+    let names = text.and_then(|text| parse(&text));
+    names.map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Comments may be in any encoding.

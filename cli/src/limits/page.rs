@@ -31,6 +31,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("nesting of indexes", count(oci::MAX_DEPTH), "the same"),
         ("manifests below an index", count(oci::MAX_MANIFESTS), "the same"),
         ("blobs of an image", count(super::MAX_BLOBS), "`darner pull` refuses it"),
+        ("signatures and referrers of an image", count(super::MAX_ATTACHED), "`darner pull` warns; with `--direct` it refuses the image"),
         ("size of a layer or file", size(geometry::MAX_SIZE), "it is not stored or shared; `darner preheat`, `pull` and `put` refuse it"),
         ("path and query of a request", size(mirror::requests::MAX_URI), "414"),
         ("headers of a request", count(mirror::requests::MAX_HEADERS), "431; above 100 without a text"),

@@ -1,4 +1,4 @@
-//! Downloads one blob from the mirror. The blob is stored in the layout, or only verified.
+//! Downloads one blob. The blob is stored in the layout, or only verified.
 
 use bytes::Bytes;
 

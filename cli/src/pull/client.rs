@@ -1,14 +1,17 @@
 //! Requests for the manifests and blobs of one repository, as a container runtime makes them.
 
 use bytes::Bytes;
+use darner_mirror_upstream::{ForwardedRequest, UpstreamOfUser};
 use darner_proto::digest::Digest;
+use darner_proto::link::next_target;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::MAX_MANIFEST;
 use parking_lot::Mutex;
-use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, RANGE};
+use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, LINK, RANGE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 
 use super::connection::{MirrorConnection, authorized, read_all, successful};
+use super::direct::{self, DirectRegistries};
 use super::error::PullError;
 
 /// A mirror may challenge for a token of its own, and then pass on the registry's challenge.
@@ -19,10 +22,23 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, \
      application/vnd.docker.distribution.manifest.v2+json";
 
-/// A client for one repository on a mirror.
+/// Where a command reads its images.
+#[derive(Debug)]
+pub(super) enum PullSource {
+    Mirror(MirrorConnection),
+    Registries(DirectRegistries),
+}
+
+#[derive(Debug)]
+enum PullServer {
+    Mirror(MirrorConnection),
+    Registry(UpstreamOfUser),
+}
+
+/// A client for one repository, on a mirror or at its registry.
 #[derive(Debug)]
 pub(crate) struct PullClient {
-    mirror: MirrorConnection,
+    server: PullServer,
     repository: Repository,
     naming: RegistryNaming,
     token: Mutex<Option<HeaderValue>>,
@@ -63,6 +79,20 @@ pub(crate) fn parse_mirror(text: &str) -> Result<Box<Url>, String> {
     Ok(Box::new(url))
 }
 
+impl PullSource {
+    pub(super) fn client(&mut self, repository: &Repository) -> Result<PullClient, PullError> {
+        Ok(match self {
+            Self::Mirror(mirror) => PullClient::new(mirror, repository, RegistryNaming::Parameter),
+            Self::Registries(registries) => PullClient {
+                server: PullServer::Registry(registries.get(&repository.registry)?),
+                repository: repository.clone(),
+                naming: RegistryNaming::Implied,
+                token: Mutex::default(),
+            },
+        })
+    }
+}
+
 impl PullClient {
     pub(crate) fn new(
         mirror: &MirrorConnection,
@@ -70,11 +100,15 @@ impl PullClient {
         naming: RegistryNaming,
     ) -> Self {
         Self {
-            mirror: mirror.clone(),
+            server: PullServer::Mirror(mirror.clone()),
             repository: repository.clone(),
             naming,
             token: Mutex::default(),
         }
+    }
+
+    pub(super) fn is_direct(&self) -> bool {
+        matches!(self.server, PullServer::Registry(_))
     }
 
     /// The digest of a manifest, by the request with which runtimes of this naming begin a pull.
@@ -82,10 +116,7 @@ impl PullClient {
         if self.naming == RegistryNaming::Path {
             return Ok(self.manifest(reference).await?.digest);
         }
-        let request = || {
-            self.request(Method::HEAD, "manifests", reference)
-                .header(ACCEPT, MANIFEST_TYPES)
-        };
+        let request = self.request(Method::HEAD, "manifests", reference);
         match self.send(&self.manifest_name(reference), request).await {
             Ok(response) => match claimed_digest(response.headers()) {
                 Some(digest) => Ok(digest),
@@ -105,10 +136,7 @@ impl PullClient {
         reference: &Reference,
     ) -> Result<PullManifestResponse, PullError> {
         let subject = self.manifest_name(reference);
-        let request = || {
-            self.request(Method::GET, "manifests", reference)
-                .header(ACCEPT, MANIFEST_TYPES)
-        };
+        let request = self.request(Method::GET, "manifests", reference);
         let response = self.send(&subject, request).await?;
         let headers = response.headers().clone();
         let bytes = read_all(&subject, response, MAX_MANIFEST).await?;
@@ -137,16 +165,39 @@ impl PullClient {
         digest: &Digest,
         at: Option<u64>,
     ) -> Result<Response, PullError> {
-        let request = || {
-            let request = self
-                .request(Method::GET, "blobs", digest)
-                .header(ACCEPT_ENCODING, "identity");
-            match at {
-                Some(at) => request.header(RANGE, format!("bytes={at}-")),
-                None => request,
-            }
-        };
+        let mut request = self.request(Method::GET, "blobs", digest);
+        request.headers =
+            HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
+        let range = at.and_then(|at| HeaderValue::try_from(format!("bytes={at}-")).ok());
+        request.headers.extend(range.map(|range| (RANGE, range)));
         self.send(&blob_name(digest), request).await
+    }
+
+    /// A page of a manifest's referrers, and the query for the next one. A link cannot lead to another host or path.
+    pub(super) async fn referrers(
+        &self,
+        digest: &Digest,
+        query: Option<String>,
+    ) -> Result<(Bytes, Option<String>), PullError> {
+        let subject = format!("the list of referrers of {}@{digest}", self.repository);
+        let request = ForwardedRequest {
+            query,
+            ..self.request(Method::GET, "referrers", digest)
+        };
+        let response = self.send(&subject, request).await?;
+        let mut links = response.headers().get_all(LINK).iter();
+        let next = links.find_map(|link| next_target(link.to_str().ok()?));
+        let next = next.map(|target| match target.split_once('?') {
+            Some((_, query)) => Ok(query.to_owned()),
+            None => Err(PullError::Malformed {
+                subject: subject.clone(),
+                why: "its link to the next page has no query".to_owned(),
+            }),
+        });
+        Ok((
+            read_all(&subject, response, MAX_MANIFEST).await?,
+            next.transpose()?,
+        ))
     }
 
     /// A manifest, for messages.
@@ -157,14 +208,34 @@ impl PullClient {
         }
     }
 
-    fn request(&self, method: Method, kind: &str, item: &impl ToString) -> RequestBuilder {
-        let path = format!("/v2/{}/{kind}/{}", self.name(), item.to_string());
-        let request = self.mirror.request(method, &path);
-        match self.naming {
-            RegistryNaming::Parameter => {
-                request.query(&[("ns", self.repository.registry.as_str())])
+    fn request(&self, method: Method, kind: &str, item: &impl ToString) -> ForwardedRequest {
+        ForwardedRequest {
+            method,
+            path: format!("{}/{kind}/{}", self.name(), item.to_string()),
+            query: None,
+            headers: HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES))]),
+        }
+    }
+
+    fn to_mirror(&self, mirror: &MirrorConnection, request: &ForwardedRequest) -> RequestBuilder {
+        let ForwardedRequest {
+            method,
+            path,
+            query,
+            headers,
+        } = request.clone();
+        let request = |query: &str| {
+            mirror
+                .request(method, &format!("/v2/{path}{query}"))
+                .headers(headers)
+        };
+        match (query, self.naming) {
+            // A mirror's link names the registry itself.
+            (Some(query), _) => request(&format!("?{query}")),
+            (None, RegistryNaming::Parameter) => {
+                request("").query(&[("ns", self.repository.registry.as_str())])
             }
-            RegistryNaming::Path | RegistryNaming::Implied => request,
+            (None, RegistryNaming::Path | RegistryNaming::Implied) => request(""),
         }
     }
 
@@ -178,23 +249,26 @@ impl PullClient {
     }
 
     /// Sends a request with the last token, and again with a new one if the mirror challenges it.
-    async fn send(
-        &self,
-        subject: &str,
-        request: impl Fn() -> RequestBuilder,
-    ) -> Result<Response, PullError> {
-        let with_token = || authorized(request(), self.token.lock().as_ref());
-        let mut response = self.mirror.send(subject, with_token()).await?;
+    async fn send(&self, subject: &str, request: ForwardedRequest) -> Result<Response, PullError> {
+        let mirror = match &self.server {
+            PullServer::Mirror(mirror) => mirror,
+            PullServer::Registry(registry) => {
+                return Box::pin(direct::send(registry, subject, &request)).await;
+            }
+        };
+        let with_token =
+            || authorized(self.to_mirror(mirror, &request), self.token.lock().as_ref());
+        let mut response = mirror.send(subject, with_token()).await?;
         for _ in 0..MAX_CHALLENGES {
             if response.status() != StatusCode::UNAUTHORIZED {
                 break;
             }
             let scope = format!("repository:{}:pull", self.name());
-            let Some(token) = self.mirror.token(response.headers(), &scope).await? else {
+            let Some(token) = mirror.token(response.headers(), &scope).await? else {
                 break;
             };
             *self.token.lock() = Some(token);
-            response = self.mirror.send(subject, with_token()).await?;
+            response = mirror.send(subject, with_token()).await?;
         }
         successful(subject, response).await
     }
@@ -242,7 +316,8 @@ mod tests {
         ] {
             let mirror = MirrorConnection::new(via, None).unwrap();
             let client = PullClient::new(&mirror, &source, RegistryNaming::Parameter);
-            let request = client.request(Method::GET, "blobs", &"x").build().unwrap();
+            let request = client.request(Method::GET, "blobs", &"x");
+            let request = client.to_mirror(&mirror, &request).build().unwrap();
             assert_eq!(request.url().as_str(), expected);
         }
     }

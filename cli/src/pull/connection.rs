@@ -282,7 +282,7 @@ pub(super) async fn read_all(
 }
 
 /// The message of an error response, sanitised for a terminal.
-async fn detail(subject: &str, response: Response) -> Detail {
+pub(super) async fn detail(subject: &str, response: Response) -> Detail {
     let body = read_all(subject, response, MAX_ERROR_BODY).await;
     let body = body.unwrap_or_default();
     let envelope = serde_json::from_slice::<OciEnvelope>(&body).ok();

@@ -3,9 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use darner_mirror_upstream::UpstreamError;
 use darner_proto::digest::Digest;
+use darner_proto::peer::FailureCause;
 use darner_service::telemetry::with_causes;
 use reqwest::StatusCode;
+
+use crate::limits::MAX_ATTACHED;
 
 /// Exit status: connection failed or timed out.
 const UNREACHABLE: u8 = 4;
@@ -29,7 +33,7 @@ pub(crate) enum PullError {
     },
     /// 401.
     #[error(
-        "{subject}: access is denied ({status}{detail}); `darner pull` has no credentials to show, so it cannot get private images"
+        "{subject}: access is denied ({status}{detail}); this command has no credentials to show to a mirror, so it cannot get private images"
     )]
     Private {
         /// The requested item.
@@ -77,8 +81,27 @@ pub(crate) enum PullError {
         /// Its reason, if it gives one.
         detail: Detail,
     },
+    /// A direct request has got no usable response.
+    #[error("{subject} cannot be read")]
+    Registry {
+        subject: String,
+        #[source]
+        source: Box<UpstreamError>,
+    },
+    #[error("{subject} is refused by its registry ({status}{detail})")]
+    RegistryRefusal {
+        subject: String,
+        status: StatusCode,
+        detail: Detail,
+    },
+    #[error(
+        "{0} has more than {MAX_ATTACHED} signatures and referrers; remove old ones at the registry"
+    )]
+    TooManyAttached(String),
     /// The connection broke or stalled during a response.
-    #[error("{subject} was interrupted; pull again to resume, and see the mirror's log")]
+    #[error(
+        "{subject} was interrupted; pull again to resume, and see the log of the mirror if you use one"
+    )]
     Cut {
         /// The requested item.
         subject: String,
@@ -88,7 +111,7 @@ pub(crate) enum PullError {
     },
     /// Digest mismatch. The bytes are discarded.
     #[error(
-        "{subject} came with the wrong bytes: their digest is {found}; nothing of it was kept. The mirror or what is behind it is broken"
+        "{subject} came with the wrong bytes: their digest is {found}; nothing of it was kept. The server or what is behind it is broken"
     )]
     DigestMismatch {
         /// The requested item.
@@ -209,6 +232,7 @@ impl PullError {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Cut { .. } => true,
+            Self::Registry { source, .. } => source.is_retryable(),
             Self::Status { status, .. } => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
             }
@@ -221,7 +245,61 @@ impl PullError {
         match self {
             Self::Unreachable { .. } => UNREACHABLE,
             Self::Private { .. } | Self::Denied { .. } | Self::TokenService { .. } => DENIED,
+            Self::Registry { source, .. }
+                if source.is_about_credentials() || source.is_of_own_credentials() =>
+            {
+                DENIED
+            }
+            Self::Registry { source, .. } => match source.failure_cause() {
+                FailureCause::Unreachable | FailureCause::TimedOut => UNREACHABLE,
+                _ => 1,
+            },
+            Self::RegistryRefusal {
+                status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
+                ..
+            } => DENIED,
             _ => 1,
+        }
+    }
+
+    /// The status of the response that has caused this.
+    pub(super) fn status(&self) -> Option<u16> {
+        match self {
+            Self::Private { status, .. }
+            | Self::Denied { status, .. }
+            | Self::NotFound { status, .. }
+            | Self::Status { status, .. }
+            | Self::RegistryRefusal { status, .. } => Some(status.as_u16()),
+            Self::Registry { source, .. } => source.status(),
+            _ => None,
+        }
+    }
+
+    /// Whether the next image would fail in the same way.
+    pub(super) fn concerns_all_images(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable { .. } | Self::File { .. } | Self::Damaged { .. }
+        )
+    }
+
+    /// What the user of `darner pull` can do. The messages are also those of other commands.
+    pub(super) fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::Unreachable { .. } | Self::Private { .. } => {
+                Some("To read the registries without a mirror, with Docker's logins, use --direct.")
+            }
+            Self::Registry { .. } | Self::RegistryRefusal { .. } => {
+                Some(match (self.exit_status(), self.status()) {
+                    (DENIED, _) => "Check the name, and log in with `docker login`.",
+                    (UNREACHABLE, _) => {
+                        "Check HTTPS_PROXY. Name your company's authority in SSL_CERT_FILE, or a registry without TLS in --plain-http."
+                    }
+                    (_, Some(404)) => "Check the spelling of the name.",
+                    _ => "Run the same command later: it adds only what is missing.",
+                })
+            }
+            _ => None,
         }
     }
 

@@ -15,6 +15,7 @@ use darner_service::file_lock::FileLock;
 use serde_json::{Value, json};
 
 use super::PullError;
+use super::import_index::{self, IMPORT_INDEX};
 use super::locked_directory::LockedDirectory;
 use super::manifests::RootDescriptor;
 use crate::created::CreatedPaths;
@@ -23,7 +24,7 @@ use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, b
 /// The version of the layout that this is, by the image specification.
 const VERSION: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 const VERSION_FILE: &str = "oci-layout";
-const INDEX_FILE: &str = "index.json";
+pub(super) const INDEX_FILE: &str = "index.json";
 const PARTIAL_DIR: &str = ".partial";
 /// Names the image within the layout.
 const REF_NAME: &str = "org.opencontainers.image.ref.name";
@@ -152,15 +153,23 @@ impl Layout {
         })
     }
 
-    /// Adds the image to `index.json`, replacing any entry of the same name.
+    /// Adds the image to `index.json`, replacing any entry of the same name. `imported` has the entries of its
+    /// [`import_index`], if it needs one.
     pub(super) async fn name(
         &self,
         top: &RootDescriptor,
         image: &ImageName,
+        imported: &[Value],
     ) -> Result<(), PullError> {
         let path = self.root.join(INDEX_FILE);
         let partial = self.root.join(PARTIAL_DIR).join(INDEX_FILE);
-        let entry = entry(top, image);
+        let mut entry = entry(top, Some(image));
+        if !imported.is_empty() {
+            let index = import_index::of(imported).to_string();
+            let digest = Digest::sha256(index.as_bytes());
+            self.put(&digest, index.as_bytes()).await?;
+            entry["annotations"][IMPORT_INDEX] = json!(digest);
+        }
         let named = self.directory.spawn(move |created| {
             let mut index = read_index(&path)?;
             let Some(manifests) = manifests(&mut index) else {
@@ -181,8 +190,7 @@ impl Layout {
     }
 
     fn blob(&self, digest: &Digest) -> PathBuf {
-        let blobs = self.root.join("blobs");
-        blobs.join(digest.algorithm()).join(digest.hex())
+        blob_path(&self.root, digest)
     }
 
     fn partial(&self, digest: &Digest) -> PathBuf {
@@ -229,6 +237,12 @@ impl TransferSink for PartialLayoutBlob<'_> {
         let written = writing.await;
         written.map_err(PullError::file(&self.path, "written"))
     }
+}
+
+pub(super) fn blob_path(root: &Path, digest: &Digest) -> PathBuf {
+    root.join("blobs")
+        .join(digest.algorithm())
+        .join(digest.hex())
 }
 
 fn open(root: PathBuf) -> Result<Layout, PullError> {
@@ -297,11 +311,7 @@ fn read_index(path: &Path) -> Result<Value, PullError> {
             path: path.to_owned(),
             why: error.to_string(),
         }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(json!({
-            "schemaVersion": 2,
-            "mediaType": darner_proto::oci::media_type::OCI_INDEX,
-            "manifests": [],
-        })),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(import_index::of(&[])),
         Err(error) => Err(PullError::file(path, "read")(error)),
     }
 }
@@ -310,14 +320,17 @@ fn manifests(index: &mut Value) -> Option<&mut Vec<Value>> {
     index.get_mut("manifests")?.as_array_mut()
 }
 
-/// The descriptor of `top`, named.
-fn entry(top: &RootDescriptor, image: &ImageName) -> Value {
+/// The descriptor of `top`. A referrer has no name.
+pub(super) fn entry(top: &RootDescriptor, image: Option<&ImageName>) -> Value {
     let mut entry = json!({
         "mediaType": top.media_type,
         "digest": top.digest.to_string(),
         "size": top.size,
-        "annotations": { REF_NAME: image.short_name(), FULL_NAME: image.to_string() },
     });
+    if let Some(image) = image {
+        entry["annotations"] =
+            json!({ REF_NAME: image.short_name(), FULL_NAME: image.to_string() });
+    }
     if let Some(platform) = &top.platform {
         entry["platform"] = platform.clone();
     }

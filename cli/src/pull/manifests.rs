@@ -1,7 +1,7 @@
 //! What an image consists of: from its name through an index to manifests, and from these to blobs.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashSet};
 
 use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
@@ -17,7 +17,7 @@ use super::blob;
 use super::client::{PullClient, PullManifestResponse};
 use super::layout::Layout;
 use super::progress::{PullEvent, PullObserver};
-use super::{ImagePullRequest, PlatformChoice, PullError};
+use super::{PlatformChoice, PullError};
 use crate::limits::MAX_BLOBS;
 
 /// A larger configuration is not read to see its platform.
@@ -30,7 +30,7 @@ pub(crate) struct PullBlob {
 }
 
 /// The descriptor to list in `index.json`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct RootDescriptor {
     pub(super) digest: Digest,
     pub(super) media_type: String,
@@ -43,6 +43,10 @@ pub(super) struct RootDescriptor {
 #[derive(Debug)]
 pub(super) struct PullImageContent {
     pub(super) top: RootDescriptor,
+    /// What the name means at the registry: `top`, or the index that it was chosen from.
+    pub(super) named: RootDescriptor,
+    pub(super) manifests: Vec<Digest>,
+    pub(super) configs: HashSet<Digest>,
     /// Each once, in the order of the manifests: the configuration, then the layers.
     pub(super) blobs: Vec<PullBlob>,
 }
@@ -51,7 +55,8 @@ pub(super) struct PullImageContent {
 pub(super) async fn fetch(
     client: &PullClient,
     layout: &Layout,
-    request: &ImagePullRequest<'_>,
+    image: &ImageName,
+    choice: &PlatformChoice,
     observer: &impl PullObserver,
 ) -> Result<PullImageContent, PullError> {
     let fetcher = PullManifestFetcher {
@@ -59,9 +64,15 @@ pub(super) async fn fetch(
         layout,
         observer,
     };
-    let image = request.image;
-    let top = fetcher.manifest(&image.reference, None).await?;
-    match &request.choice {
+    let reference = match &image.reference {
+        // Docker Hub counts each `GET` of a manifest towards its rate limit, and the layout may have this one.
+        tag @ Reference::Tag(_) if client.is_direct() => {
+            Reference::Digest(client.resolve(tag).await?)
+        }
+        reference => reference.clone(),
+    };
+    let top = fetcher.manifest(&reference, None).await?;
+    match choice {
         PlatformChoice::All => fetcher.all(image, top).await,
         PlatformChoice::Only(wanted) => fetcher.one(image, top, wanted, true).await,
         PlatformChoice::Host => fetcher.one(image, top, &Platform::host(), false).await,
@@ -75,7 +86,7 @@ struct PullManifestFetcher<'a, W> {
 }
 
 impl<W: PullObserver> PullManifestFetcher<'_, W> {
-    /// From the layout if it is there, else through the mirror and into the layout.
+    /// From the layout if it is there, else from the source and into the layout.
     async fn manifest(
         &self,
         reference: &Reference,
@@ -105,7 +116,10 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
     ) -> Result<PullImageContent, PullError> {
         let (mut walk, mut platform) = (IndexWalk::for_platform(wanted.clone()), None);
         let mut manifest = self.parse(&response)?;
+        let named = RootDescriptor::of(&response, &manifest, None);
+        let mut blobs = PullBlobSet::default();
         while manifest.lists_manifests() {
+            blobs.manifests.push(response.digest);
             walk.enter(&manifest).map_err(malformed(image))?;
             let entry = walk.next_entry();
             let entry = entry.ok_or_else(|| no_platform_error(image, wanted, &walk))?;
@@ -113,14 +127,13 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
             manifest = self.parse(&response)?;
             platform = entry.platform;
         }
-        let mut blobs = PullBlobSet::default();
         self.add_blobs(&response, &manifest, &mut blobs)?;
         if strict && platform.is_none() {
             self.check_platform(image, manifest.config(), wanted)
                 .await?;
         }
         let top = RootDescriptor::of(&response, &manifest, platform);
-        Ok(self.resolved(image, top, blobs))
+        Ok(self.resolved(image, named, top, blobs))
     }
 
     /// The index with everything it names, or a single image. Only one manifest is in memory at a time.
@@ -138,7 +151,7 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
                 walk.enter(&manifest).map_err(malformed(image))?;
             }
             let Some(entry) = walk.next_entry() else {
-                return Ok(self.resolved(image, top, blobs));
+                return Ok(self.resolved(image, top.clone(), top, blobs));
             };
             response = self.child(&entry).await?;
             manifest = self.parse(&response)?;
@@ -148,6 +161,7 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
     fn resolved(
         &self,
         image: &ImageName,
+        named: RootDescriptor,
         top: RootDescriptor,
         blobs: PullBlobSet,
     ) -> PullImageContent {
@@ -156,6 +170,9 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
             .on_event(PullEvent::Resolved { image, digest });
         PullImageContent {
             top,
+            named,
+            manifests: blobs.manifests,
+            configs: blobs.configs,
             blobs: blobs.in_order,
         }
     }
@@ -193,6 +210,10 @@ impl<W: PullObserver> PullManifestFetcher<'_, W> {
         if let Some(invalid) = &manifest.left_out {
             return Err(malformed(subject)(invalid.clone()));
         }
+        blobs.manifests.push(response.digest);
+        blobs
+            .configs
+            .extend(manifest.config().map(|config| config.digest));
         for entry in &manifest.entries {
             let blob = PullBlob::from(entry);
             match entry.kind {
@@ -240,9 +261,11 @@ impl From<&Descriptor> for PullBlob {
     }
 }
 
-/// Blobs without duplicates.
+/// Blobs without duplicates, and the manifests that lead to them.
 #[derive(Default)]
 struct PullBlobSet {
+    manifests: Vec<Digest>,
+    configs: HashSet<Digest>,
     in_order: Vec<PullBlob>,
     sizes: BTreeMap<String, u64>,
 }

@@ -6,8 +6,8 @@ use darner_proto::digest::Digest;
 use darner_proto::oci::ImageName;
 use indicatif::BinaryBytes;
 
-use super::Pulled;
 use super::manifests::PullBlob;
+use super::{PullError, Pulled};
 use crate::transfer::TransferEvent;
 use crate::transfer::progress::Progress;
 
@@ -27,6 +27,14 @@ pub(crate) enum PullEvent<'a> {
     /// A non-distributable layer is skipped.
     Foreign {
         blob: &'a PullBlob,
+    },
+    /// An earlier bundle has these blobs.
+    LeftOut {
+        blobs: &'a [PullBlob],
+    },
+    SignaturesUnknown {
+        image: &'a ImageName,
+        error: &'a PullError,
     },
     /// The image's blobs are known.
     Planned {
@@ -86,6 +94,18 @@ impl PullObserver for PullProgress {
             }
             PullEvent::Foreign { blob } => {
                 progress.say(format_args!("{}  {FOREIGN}", short(&blob.digest)));
+            }
+            PullEvent::LeftOut { blobs } => {
+                let size = BinaryBytes(blobs.iter().map(|blob| blob.size).sum());
+                progress.say(format_args!(
+                    "{size} left out: an earlier bundle has these layers"
+                ));
+            }
+            PullEvent::SignaturesUnknown { image, error } => {
+                let why = error.full_message();
+                progress.say(format_args!(
+                    "warning: the layout may lack signatures of {image}: {why}"
+                ));
             }
             PullEvent::Planned { blobs } => {
                 let size = blobs.iter().map(|blob| blob.size).sum();

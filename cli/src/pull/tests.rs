@@ -9,6 +9,7 @@ use darner_mock::{INDEX, InjectedFault, MANIFEST, MockResponse};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+mod bundles;
 mod fixture;
 
 use super::*;

@@ -1,7 +1,6 @@
 //! Pulls with a runtime's own client, so that its mirrors, logins and signature policy apply.
 
-use std::env::{home_dir, var_os};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +12,8 @@ use darner_service::unpacker::PULL_TIMEOUT;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::timeout;
+
+use crate::pull::docker_config;
 
 /// Bytes of a client's error that fit into a report to the manager.
 const MAX_ERROR: usize = 200;
@@ -69,13 +70,7 @@ impl RuntimeClient {
 
 /// The user and password of `docker login` or `nerdctl login`.
 async fn docker_login(image: &ImageName) -> Result<Option<(String, Secret)>> {
-    let directory = var_os("DOCKER_CONFIG")
-        .map(PathBuf::from)
-        .or_else(|| Some(home_dir()?.join(".docker")));
-    let Some(file) = directory
-        .map(|it| it.join("config.json"))
-        .filter(|file| file.exists())
-    else {
+    let Some(file) = docker_config() else {
         return Ok(None);
     };
     let login = password_in(&file, &image.repository).await;

@@ -27,7 +27,9 @@ use cloud::CloudIdentity;
 use config::{DockerConfig, DockerConfigEntry};
 
 /// Short, because a client is waiting for the request that needs the credentials.
-const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A user may have to unlock a keyring.
+const USER_HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Tokens of cloud registries have some kilobytes.
 const MAX_REPLY: u64 = 64 << 10;
 const HELPER_PREFIX: &str = "docker-credential-";
@@ -50,6 +52,7 @@ pub(super) struct Keyring {
     hosts: Vec<String>,
     /// The server name that is passed to credential helpers.
     server: String,
+    pub(super) is_of_user: bool,
 }
 
 /// Credentials for a registry or its token service.
@@ -87,6 +90,7 @@ impl Keyring {
             cloud: CloudIdentity::new(setup, origin),
             hosts,
             server,
+            is_of_user: setup.is_of_user,
         }
     }
 
@@ -129,14 +133,29 @@ impl Keyring {
         if let Some(path) = &self.file {
             match read_config(path)?.find(&self.hosts, repository) {
                 Some(DockerConfigEntry::Login(login)) => return Ok(Some(login)),
-                Some(DockerConfigEntry::Helper(name)) => return ask(&name, &self.server).await,
+                Some(DockerConfigEntry::Helper(name)) => return self.ask(&name).await,
                 None => {}
             }
         }
         match &self.helper {
-            Some(name) => ask(name, &self.server).await,
+            Some(name) => self.ask(name).await,
             None => Ok(None),
         }
+    }
+
+    /// Runs `docker-credential-<name> get`. A helper without credentials exits with a failure status.
+    async fn ask(&self, name: &str) -> Result<Option<RegistryCredential>, UpstreamFault> {
+        let limit = if self.is_of_user {
+            USER_HELPER_TIMEOUT
+        } else {
+            HELPER_TIMEOUT
+        };
+        ask_program(
+            format!("{HELPER_PREFIX}{name}").as_ref(),
+            &self.server,
+            limit,
+        )
+        .await
     }
 }
 
@@ -234,16 +253,12 @@ fn is_address_of_name(settings: &settings::UpstreamSettings, origin: &RegistryOr
         && known_url(&settings.name).is_none()
 }
 
-/// Runs `docker-credential-<name> get`. A helper without credentials exits with a failure status.
-async fn ask(name: &str, server: &str) -> Result<Option<RegistryCredential>, UpstreamFault> {
-    ask_program(format!("{HELPER_PREFIX}{name}").as_ref(), server).await
-}
-
 pub(super) async fn ask_program(
     program: &Path,
     server: &str,
+    limit: Duration,
 ) -> Result<Option<RegistryCredential>, UpstreamFault> {
-    let outcome = timeout(HELPER_TIMEOUT, run(program, server)).await;
+    let outcome = timeout(limit, run(program, server)).await;
     let outcome =
         outcome.map_err(|_| UpstreamFault::Credentials("the credential helper does not answer"))?;
     let Some(reply) = outcome.map_err(UpstreamFault::CredentialHelper)? else {

@@ -81,11 +81,21 @@ pub(super) async fn forward(
     requester: &RegistryRequester,
     request: ForwardedRequest,
 ) -> Result<ForwardedParts, UpstreamFault> {
-    let (ask, reference) = ask(requester, request)?;
-    match reference {
-        Some(reference) => manifest(requester, ask, &reference).await,
-        None => passed(requester, requester.ask(&ask).await?),
-    }
+    let (outgoing, reference) = ask(requester, request)?;
+    send(requester, outgoing, reference).await
+}
+
+/// Sends a request with the configured credentials. A refusal is a response.
+pub(super) async fn signed_in(
+    requester: &RegistryRequester,
+    request: ForwardedRequest,
+) -> Result<ForwardedParts, UpstreamFault> {
+    let (repository, ..) = parsed(&request.path)?;
+    let repository = requester.transport.origin.repository(&repository);
+    let (mut outgoing, reference) = ask(requester, request)?;
+    outgoing.identity =
+        RequestCredentials::OwnForClient(requester.tokens.key(&repository, Access::Configured));
+    send(requester, outgoing, reference).await
 }
 
 /// Sends a client's request without the client's credentials.
@@ -99,6 +109,14 @@ pub(super) async fn anonymously(
     let (mut outgoing, reference) = ask(requester, request)?;
     outgoing.identity = requester.own(&repository, Access::Anonymous);
     outgoing.retry_policy = retry_policy;
+    send(requester, outgoing, reference).await
+}
+
+async fn send(
+    requester: &RegistryRequester,
+    outgoing: OutgoingRegistryRequest,
+    reference: Option<Reference>,
+) -> Result<ForwardedParts, UpstreamFault> {
     match reference {
         Some(reference) => manifest(requester, outgoing, &reference).await,
         None => passed(requester, requester.ask(&outgoing).await?),

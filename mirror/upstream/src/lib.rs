@@ -42,6 +42,7 @@ mod limit;
 mod lists;
 mod metrics;
 mod name_lookup;
+mod of_user;
 mod operator;
 mod origin;
 pub mod parts;
@@ -101,6 +102,7 @@ use health::EndpointFailover;
 pub use hub::listing::present_name;
 pub use lists::ForwardedList;
 use metrics::UpstreamMetrics;
+pub use of_user::UpstreamOfUser;
 use operator::OperatorHeaders;
 pub use properties::{RefusalGroup, serves_models};
 pub use referrers::{

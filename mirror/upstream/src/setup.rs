@@ -22,6 +22,8 @@ pub struct UpstreamSetup {
     pub login: Option<Login>,
     /// Whether it stands for the registries that no setting names.
     pub is_unnamed: bool,
+    /// Whether the credentials are those of a user who runs a command, and not the operator's.
+    pub is_of_user: bool,
 }
 
 /// The certificate authorities that are trusted for a server.
@@ -41,6 +43,7 @@ impl From<&settings::UpstreamSettings> for UpstreamSetup {
             ca: None,
             login: None,
             is_unnamed: false,
+            is_of_user: false,
         }
     }
 }
@@ -69,6 +72,7 @@ impl UpstreamSetup {
             ca: self.ca.clone(),
             login: None,
             is_unnamed: false,
+            is_of_user: false,
         }
     }
 

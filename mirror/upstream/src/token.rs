@@ -336,7 +336,7 @@ impl Tokens {
         login: Option<RegistryCredential>,
     ) -> Result<(HeaderValue, Duration), UpstreamFault> {
         // A client's login goes where the client itself would send it.
-        if login.is_some() && account.is_some() && !service.is_own {
+        if login.is_some() && account.is_some() && !self.keyring.is_of_user && !service.is_own {
             return Err(UpstreamFault::Realm(
                 service.url.origin().ascii_serialization(),
             ));

@@ -39,6 +39,7 @@ fn setup(rule: &UpstreamRule, connections: usize) -> Option<UpstreamSetup> {
     let defaults = UpstreamSettings::new(rule.registry.clone(), url, connections);
     Some(UpstreamSetup {
         is_unnamed: false,
+        is_of_user: false,
         settings: UpstreamSettings {
             mirrors: rule.mirrors.clone(),
             token_service: given(&rule.token_service),

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::super::credentials::{RegistryCredential, ask_program};
+use super::super::credentials::{HELPER_TIMEOUT, RegistryCredential, ask_program};
 use super::*;
 
 const TYPE: (&str, &str) = ("content-type", "application/vnd.oci.image.manifest.v1+json");
@@ -154,16 +154,24 @@ async fn helpers_are_asked_with_the_servers_name() {
     let missing = ask(&missing.upstream).await.unwrap_err();
     assert_eq!(missing.kind(), UpstreamErrorKind::Unavailable);
     let program = directory.path().join("docker-credential-test");
-    let login = ask_program(&program, &host).await.unwrap().unwrap();
+    let login = ask_program(&program, &host, HELPER_TIMEOUT)
+        .await
+        .unwrap()
+        .unwrap();
     assert!(matches!(&login, RegistryCredential::Password { username, .. } if username == "me"));
     assert!(!format!("{login:?}").contains("one"));
-    assert!(ask_program(&program, "else").await.unwrap().is_none());
+    assert!(
+        ask_program(&program, "else", HELPER_TIMEOUT)
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_helper_that_hangs_is_given_up() {
     let directory = helper("sleep 1000");
     let program = directory.path().join("docker-credential-test");
-    let error = ask_program(&program, "r.example");
+    let error = ask_program(&program, "r.example", HELPER_TIMEOUT);
     assert!(matches!(error.await, Err(UpstreamFault::Credentials(_))));
 }

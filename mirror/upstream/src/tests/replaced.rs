@@ -34,6 +34,7 @@ async fn clones_follow_and_a_login_is_shown_to_the_registry_alone() {
     assert!(ask(&clone).await.is_err(), "it has nothing to show");
     let setup = UpstreamSetup {
         is_unnamed: false,
+        is_of_user: false,
         settings: settings::UpstreamSettings {
             mirrors: vec![mirror.url()],
             ..settings(second.url())
@@ -92,6 +93,7 @@ async fn a_registry_that_cannot_be_set_up_is_left_out_and_the_others_are_not() {
     let upstreams = client(settings(registry.url())).upstreams;
     let bad = UpstreamSetup {
         is_unnamed: false,
+        is_of_user: false,
         settings: settings::UpstreamSettings::new(
             "bad.example".parse().unwrap(),
             "https://bad.example",

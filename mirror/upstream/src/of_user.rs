@@ -1,0 +1,56 @@
+//! A registry as a command reads it, with the login of the user who runs it.
+//!
+//! The guards are those of a mirror, with two differences that follow Docker. The login goes to the token service that the
+//! registry names, also on another host. A credential helper has time to ask for a passphrase.
+
+use std::sync::Arc;
+
+use darner_mirror_limits::bandwidth::Bandwidth;
+use darner_proto::name::RegistryName;
+use darner_service::metrics::MetricsRegistry;
+use darner_service::settings::UpstreamSettings;
+use darner_service::shutdown::ProcessShutdown;
+
+use super::forward::{self, ForwardedRequest, ForwardedResponse};
+use super::metrics::UpstreamMetrics;
+use super::table::RegistryClientFactory;
+use super::{RuntimeAuthorities, Upstream, UpstreamError, UpstreamSetup};
+
+/// Clones share their connections and tokens.
+#[derive(Debug, Clone)]
+pub struct UpstreamOfUser(Upstream);
+
+impl UpstreamOfUser {
+    pub fn new(
+        name: &RegistryName,
+        settings: &UpstreamSettings,
+        authorities: Arc<dyn RuntimeAuthorities>,
+    ) -> Result<Self, UpstreamError> {
+        let factory = RegistryClientFactory {
+            authorities: Some(authorities),
+            metrics: UpstreamMetrics::new(&MetricsRegistry::default()),
+            shutdown: ProcessShutdown::default(),
+        };
+        let setup = UpstreamSetup {
+            is_of_user: true,
+            ..settings.into()
+        };
+        let counts = factory.metrics.of(&settings.name);
+        Ok(Self(Upstream {
+            inner: Arc::new(factory.inner(name, setup, None, counts)?),
+            bandwidth: Bandwidth::default(),
+        }))
+    }
+
+    /// Sends a request, and answers the registry's challenges.
+    pub async fn send(
+        &self,
+        request: ForwardedRequest,
+    ) -> Result<ForwardedResponse, UpstreamError> {
+        let inner = &self.0.inner;
+        let passed = Box::pin(forward::signed_in(&inner.registry.requester, request)).await;
+        Ok(self
+            .0
+            .forwarded(passed.map_err(|fault| inner.to_error(fault))?))
+    }
+}
