@@ -21,6 +21,8 @@ pub enum RegistryAccess {
     Open,
     /// The users in this file, which has the format of Apache's htpasswd with bcrypt.
     Password(PathBuf),
+    /// The same, and the registry uses TLS.
+    PasswordWithTls { users: PathBuf, server: Pair },
     /// Clients with a token.
     Token {
         /// The URL of the token server.
@@ -46,7 +48,7 @@ impl RegistryAccess {
     pub fn settings(&self) -> String {
         match self {
             Self::Open | Self::Certificate { .. } => String::new(),
-            Self::Password(file) => format!(
+            Self::Password(file) | Self::PasswordWithTls { users: file, .. } => format!(
                 "auth: {{htpasswd: {{realm: registry, path: '{}'}}}}\n",
                 file.display()
             ),
@@ -66,6 +68,11 @@ impl RegistryAccess {
                 server.certificate.display(),
                 server.key.display(),
                 clients.display()
+            ),
+            Self::PasswordWithTls { server, .. } => format!(
+                ", tls: {{certificate: '{}', key: '{}'}}",
+                server.certificate.display(),
+                server.key.display()
             ),
             Self::Open | Self::Password(_) | Self::Token { .. } => String::new(),
         }

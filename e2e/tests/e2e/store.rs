@@ -1,6 +1,7 @@
 //! What a node keeps on its disk.
 
 mod capacity;
+mod closed_network;
 mod crash;
 mod disk_full;
 mod import_histories;
