@@ -55,7 +55,11 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
             process::run(command).await?;
             check_layout(&out, image)?;
         }
-        Ok(())
+        wait::until("no record of the searches for signatures", async || {
+            let mut records = up.pulls().await.ok()?.items.into_iter();
+            records.all(|it| it.digest.is_some()).then_some(())
+        })
+        .await
     });
 }
 

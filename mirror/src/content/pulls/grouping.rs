@@ -129,12 +129,18 @@ impl PullGrouping {
             return None;
         }
         let oldest = self.pulls.iter().rposition(TrackedPull::is_idle)?;
-        self.pulls.remove(oldest)?.end_if_quiet(u64::MAX)
+        self.pulls
+            .remove(oldest)?
+            .end_if_quiet(u64::MAX)
+            .filter(EndedPull::is_recorded)
     }
 
     pub(super) fn end_quiet_pulls(&mut self, now: u64) -> Vec<EndedPull> {
         let pulls = self.pulls.iter_mut().rev();
-        let ended = pulls.filter_map(|pull| pull.end_if_quiet(now)).collect();
+        let ended = pulls
+            .filter_map(|pull| pull.end_if_quiet(now))
+            .filter(EndedPull::is_recorded)
+            .collect();
         self.pulls.retain(|pull| !pull.is_expired(now));
         ended
     }
@@ -151,6 +157,20 @@ impl PullGrouping {
 
     fn find(&mut self, id: PullId) -> Option<&mut TrackedPull> {
         self.pulls.iter_mut().find(|pull| pull.id() == id)
+    }
+}
+
+impl EndedPull {
+    /// Clients look for signatures under tags such as `sha256-….sig`, which most images lack. Such a miss is no pull.
+    fn is_recorded(&self) -> bool {
+        let PullRecord {
+            tag, digest, index, ..
+        } = &self.record;
+        digest.is_some()
+            || index.is_some()
+            || tag
+                .as_ref()
+                .is_none_or(|it| !it.as_str().starts_with("sha256-"))
     }
 }
 
