@@ -177,6 +177,9 @@ console:
   gateway: { parentRefs: [], caConfigMap: "" }
 
 manager:
+  # For a first administrator `admin` without the setup link, name the Secret with its password:
+  # files:
+  #   manager.admin_password_file: { secret: darner-admin, key: password }
   # More than one manager needs PostgreSQL: give `files` a manager.postgres_url_file. They then use no volume.
   replicas: 1
   resources:

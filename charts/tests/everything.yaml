@@ -45,6 +45,7 @@ manager:
   replicas: 2
   priorityClassName: important
   files:
+    manager.admin_password_file: { secret: darner-admin, key: password }
     manager.seal_key_file: { secret: darner-keys, key: seal.key }
     manager.postgres_url_file: { secret: darner-keys, key: postgres }
     oidc.client_secret_file: { secret: darner-keys, key: oidc }

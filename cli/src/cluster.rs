@@ -25,6 +25,7 @@ mod job_target;
 mod jobs;
 pub(crate) mod live_names;
 mod login;
+mod login_variables;
 mod mirror_client;
 pub(crate) mod name_list;
 mod nodes;
@@ -45,7 +46,7 @@ mod triggers;
 mod users;
 mod waiting;
 
-pub(crate) use login::LoginArgs;
+pub(crate) use login::{LoginArgs, read_password};
 pub(crate) use output::OutputFlags;
 pub(crate) use tokens::{JoinTokenOutput, LOCAL_JOIN_TOKENS};
 

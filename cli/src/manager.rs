@@ -11,6 +11,7 @@ use darner_service::config::ProcessCommand;
 use serde_json::json;
 
 mod authority;
+mod password;
 
 use crate::run::{self, OutputFormat, RoleArgs, RoleProcess};
 
@@ -37,6 +38,8 @@ enum ManagerSubcommand {
         #[arg(long, short, value_name = "FORM", default_value = "text")]
         output: OutputFormat,
     },
+    /// Replace a lost password; the new one is read from standard input
+    ResetPassword(password::ResetPassword),
     /// Create, list and remove join tokens
     #[command(subcommand)]
     Token(authority::ManagerTokenSubcommand),
@@ -55,6 +58,7 @@ pub(crate) async fn run(manage: Manage) -> ExitCode {
             to,
             output,
         }) => copy(settings, to, output).await,
+        Some(ManagerSubcommand::ResetPassword(reset)) => reset.run().await,
         Some(ManagerSubcommand::Token(token)) => authority::token(token).await,
         Some(ManagerSubcommand::Revoke(revoke)) => authority::revoke(revoke).await,
         Some(ManagerSubcommand::RotateAuthority(rotate)) => authority::rotate(rotate).await,

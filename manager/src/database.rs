@@ -93,7 +93,29 @@ struct OpenDatabase {
 #[derive(Debug)]
 pub struct WriteTransaction {
     transaction: Transaction<'static, Any>,
+    /// Its lines of the audit log, which go to the process's log after the commit.
+    pub(crate) audited: Vec<PendingAuditLine>,
     generation: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingAuditLine {
+    pub(crate) actor: String,
+    pub(crate) action: String,
+    pub(crate) object: String,
+    pub(crate) detail: String,
+}
+
+impl PendingAuditLine {
+    fn log(&self) {
+        let Self {
+            actor,
+            action,
+            object,
+            detail,
+        } = self;
+        tracing::info!(target: "audit", actor, action, object, detail, "audited change");
+    }
 }
 
 impl DatabaseLocation {
@@ -172,6 +194,7 @@ impl ManagerDatabase {
             };
             let started = pool.begin_with(statement).await;
             Ok(WriteTransaction {
+                audited: Vec::new(),
                 transaction: started.map_err(|error| self.failed(error))?,
                 generation,
             })
@@ -327,7 +350,9 @@ impl WriteTransaction {
     /// The commit failed; as far as we know nothing was written.
     pub async fn commit(self, database: &ManagerDatabase) -> Result<(), DatabaseError> {
         let committed = self.transaction.commit().await;
-        committed.map_err(|error| database.failed(error))
+        committed.map_err(|error| database.failed(error))?;
+        self.audited.iter().for_each(PendingAuditLine::log);
+        Ok(())
     }
 }
 

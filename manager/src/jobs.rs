@@ -14,6 +14,7 @@ use darner_api::jobs::{Job, JobPhase, JobSummary};
 use darner_api::members::NodePresence;
 use darner_proto::id::{Host, Role};
 use darner_proto::invalid::Invalid;
+use darner_proto::name::Repository;
 use darner_proto::preheat::{MAX_ORDERS, Order, OrderReport};
 use darner_service::clock::now_ms;
 use parking_lot::Mutex;
@@ -25,6 +26,7 @@ use crate::random;
 
 pub mod board;
 pub mod cron;
+mod just_ended;
 pub mod kubelet;
 pub mod name_list;
 pub mod pins;
@@ -40,6 +42,7 @@ mod tests;
 pub mod unpack;
 
 use board::{BoardAction, BoardEvent, JobBoard};
+use just_ended::JustEndedJobs;
 use pins::board::PinBoard;
 pub use request::{CreatedJob, IdempotencyKey, JobRequest, Requester};
 use rows::JobAuditEntry;
@@ -65,6 +68,7 @@ struct JobsShared {
     board: Mutex<JobBoard>,
     pins: Mutex<PinBoard>,
     tag_checks: Mutex<TagChecks>,
+    just_ended: Mutex<JustEndedJobs>,
     /// Locked before the members and the pins.
     node_labels: Mutex<NodeObjectLabels>,
     /// Jobs that have changed since the last write.
@@ -124,6 +128,7 @@ impl Jobs {
                 board: Mutex::default(),
                 pins: Mutex::default(),
                 tag_checks: Mutex::default(),
+                just_ended: Mutex::default(),
                 node_labels: Mutex::default(),
                 changed: Mutex::default(),
                 unwritten: Mutex::default(),
@@ -300,6 +305,11 @@ impl Jobs {
         self.change(id, by, "job.retry", Job::retry).await
     }
 
+    /// The nodes to which a job has brought an image of `repository` so recently that they may not have reported it yet.
+    pub fn just_preheated(&self, repository: &Repository) -> BTreeSet<String> {
+        self.shared.just_ended.lock().nodes(now_ms(), repository)
+    }
+
     /// The number of unfinished jobs.
     pub fn running(&self) -> usize {
         self.shared.board.lock().count()
@@ -384,6 +394,11 @@ impl Jobs {
 
     /// Applies an event; returns the orders for the node whose keep-alive it was.
     fn apply(&self, event: BoardEvent) -> Vec<Order> {
+        if let BoardEvent::Take(job) = &event
+            && job.is_ended()
+        {
+            self.shared.just_ended.lock().add(now_ms(), job);
+        }
         let actions = self.shared.board.lock().apply(now_ms(), event);
         let mut orders = Vec::new();
         for action in actions {

@@ -66,8 +66,8 @@ impl PullHistory {
         self.list(visibility, &filter, MAX_RUNNING).await
     }
 
-    /// The latest pulls from a repository that bypassed the mirrors.
-    pub async fn bypassing(
+    /// The latest pulls from a repository, and from those whose names contain its name.
+    pub async fn of_repository(
         &self,
         visibility: Visibility,
         repository: &Repository,
@@ -75,7 +75,6 @@ impl PullHistory {
         let name = repository.to_string().to_lowercase();
         let filter = PullFilter {
             names: Some([name.clone(), name]),
-            outcome: Some(PullOutcome::Bypassed),
             ..PullFilter::default()
         };
         self.list(visibility, &filter, MAX_RUNNING).await

@@ -41,7 +41,8 @@ use crate::pulls::writer::PullReportWriter;
 use crate::removals::Removals;
 use crate::swarms::SwarmsCache;
 use crate::users::credentials;
-use crate::users::password::{PasswordError, PasswordHasher};
+use crate::users::local::{LocalAccountError, create_first_admin};
+use crate::users::password::{PasswordError, PasswordHasher, check_length};
 use crate::{api, kubernetes, rpc};
 
 #[cfg(test)]
@@ -89,6 +90,8 @@ pub enum ManagerStartError {
     Identity(#[source] IdentityError),
     #[error("passwords cannot be hashed")]
     PasswordHasher(#[source] PasswordError),
+    #[error("the first administrator cannot be created from [manager] admin_password_file")]
+    FirstAdmin(#[from] LocalAccountError),
     /// The listener for members cannot be bound.
     #[error("the manager cannot listen on {listen}; set [manager] listen to a free address")]
     Listen {
@@ -157,6 +160,10 @@ impl ManagerInstance {
                     .map_err(ManagerStartError::Authority)?,
             );
         }
+        let passwords = PasswordHasher::new().map_err(ManagerStartError::PasswordHasher)?;
+        if let Some(password) = &manager.admin_password {
+            create_first_admin(&database, &passwords, password).await?;
+        }
         let invited = credentials::invite(&database).await;
         let invitation = invited.map_err(ManagerStartError::Database)?;
         let seal = seal(manager)?;
@@ -165,7 +172,6 @@ impl ManagerInstance {
             .reload()
             .await
             .map_err(ManagerStartError::Clusters)?;
-        let passwords = PasswordHasher::new().map_err(ManagerStartError::PasswordHasher)?;
         let jobs = Jobs::new(database.clone(), members.clone());
         let oidc = settings.oidc.clone();
         let oidc = oidc.map(|oidc| OidcLogin::new(oidc, database.clone()));
@@ -349,6 +355,10 @@ pub fn start_faults(settings: &Settings) -> Vec<StartFault> {
         database,
         own,
         StartFault::of("pin", ConfiguredPins::new(&settings.pins)),
+        StartFault::of(
+            "manager.admin_password_file",
+            manager.admin_password.iter().try_for_each(check_length),
+        ),
         StartFault::of("manager.seal_key_file", seal(manager)),
         StartFault::of("manager.api_certificate", tls(manager)),
     ];

@@ -15,6 +15,7 @@ pub mod accounts;
 pub mod audit;
 pub mod credentials;
 pub mod external;
+pub mod local;
 pub mod password;
 pub mod throttle;
 

@@ -366,11 +366,12 @@ impl MirrorServer {
         shutdown.spawn(rules.follow(shutdown.clone()));
         shutdown.spawn(repair.run(shutdown.clone()));
         shutdown.spawn(preheat.carry_out(orders, shutdown.clone()));
+        let holdings = held_images_reporter.holdings();
         shutdown.spawn(held_images_reporter.report_changes(shutdown.clone()));
         shutdown.spawn(remover.carry_out(shutdown.clone()));
         let handed_over = shutdown.spawn(imports.run());
         if let Some((content, images, health)) = runtime {
-            shutdown.spawn(content.follow(health, shutdown.clone()));
+            shutdown.spawn(content.follow(health, holdings, shutdown.clone()));
             shutdown.spawn(images.learn(shutdown.clone()));
         }
         part.ready();

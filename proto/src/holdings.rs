@@ -4,6 +4,7 @@
 //! reports at most [`MAX_IMAGES`] images, and changes in reports of bounded size. The contents of
 //! an image are the same on all nodes, so the manager requests them from one node only.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::digest::Digest;
@@ -17,6 +18,8 @@ mod tests;
 /// Images that a node reports, those of the most recently used repositories: more than a store of
 /// usual size holds. For 5,000 nodes the manager keeps some hundred megabytes.
 pub const MAX_IMAGES: usize = 512;
+/// Manifests and indexes of containerd that a node reports.
+pub const MAX_RUNTIME_IMAGES: usize = 1024;
 /// Changed images in one report.
 pub const MAX_HELD: usize = 64;
 /// Removed images in one report.
@@ -94,6 +97,24 @@ pub struct HeldImageBlob {
     pub config: bool,
 }
 
+/// The manifests and indexes in containerd's content folder, whether or not they came through the mirror.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RuntimeImages {
+    /// False if the node does not read such a folder.
+    pub is_readable: bool,
+    pub whole: Vec<Digest>,
+    pub without_layers: Vec<Digest>,
+}
+
+/// What containerd's content folder has of an image, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RuntimeCopy {
+    Absent,
+    /// The manifest and the configuration. containerd has discarded the unpacked layers, or has not finished its pull.
+    WithoutLayers,
+    Whole,
+}
+
 /// One part of what a node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HoldingsReport {
@@ -109,6 +130,8 @@ pub struct HoldingsReport {
     pub facts: Vec<Arc<ImageFacts>>,
     /// How many images above [`MAX_IMAGES`] were left out.
     pub omitted: u32,
+    /// `None` if the list has not changed.
+    pub runtime: Option<RuntimeImages>,
 }
 
 /// The manager's reply to a report.
@@ -132,6 +155,21 @@ impl HeldImage {
             names
         };
         self.key == other.key && self.blobs == other.blobs && names(self) == names(other)
+    }
+}
+
+impl RuntimeImages {
+    /// The best copy of any of `digests`; `None` if the node cannot tell.
+    pub fn copy_of(&self, digests: &BTreeSet<Digest>) -> Option<RuntimeCopy> {
+        let has_any = |listed: &[Digest]| listed.iter().any(|it| digests.contains(it));
+        if has_any(&self.whole) {
+            Some(RuntimeCopy::Whole)
+        } else if has_any(&self.without_layers) {
+            Some(RuntimeCopy::WithoutLayers)
+        } else {
+            let is_cut_off = self.whole.len() + self.without_layers.len() >= MAX_RUNTIME_IMAGES;
+            (self.is_readable && !is_cut_off).then_some(RuntimeCopy::Absent)
+        }
     }
 }
 
@@ -178,6 +216,7 @@ impl From<&HoldingsReport> for wire::HoldingsReport {
             gone: report.removed.iter().map(Into::into).collect(),
             facts: report.facts.iter().map(|facts| (&**facts).into()).collect(),
             left_off: report.omitted,
+            runtime: report.runtime.as_ref().map(Into::into),
         }
     }
 }
@@ -193,6 +232,30 @@ impl TryFrom<wire::HoldingsReport> for HoldingsReport {
             removed: all(report.gone, MAX_GONE)?,
             facts: shared(all(report.facts, MAX_FACTS)?),
             omitted: report.left_off,
+            runtime: report.runtime.map(TryInto::try_into).transpose()?,
+        })
+    }
+}
+
+impl From<&RuntimeImages> for wire::RuntimeImages {
+    fn from(images: &RuntimeImages) -> Self {
+        Self {
+            readable: images.is_readable,
+            whole: images.whole.iter().map(digest).collect(),
+            without_layers: images.without_layers.iter().map(digest).collect(),
+        }
+    }
+}
+
+impl TryFrom<wire::RuntimeImages> for RuntimeImages {
+    type Error = Invalid;
+
+    fn try_from(images: wire::RuntimeImages) -> Result<Self, Invalid> {
+        let whole = digests(&images.whole, MAX_RUNTIME_IMAGES)?;
+        Ok(Self {
+            is_readable: images.readable,
+            without_layers: digests(&images.without_layers, MAX_RUNTIME_IMAGES - whole.len())?,
+            whole,
         })
     }
 }

@@ -2746,6 +2746,22 @@ pub struct HoldingsReport {
     /// How many of its images the node left out.
     #[prost(uint32, tag = "8")]
     pub left_off: u32,
+    /// Replaces the earlier list; missing if that has not changed.
+    #[prost(message, optional, tag = "9")]
+    pub runtime: ::core::option::Option<RuntimeImages>,
+}
+/// The digests of the manifests and indexes in containerd's content folder.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RuntimeImages {
+    /// False if the node does not read such a folder.
+    #[prost(bool, tag = "1")]
+    pub readable: bool,
+    /// With their configurations and all layers.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub whole: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// With their configurations, but not all layers.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub without_layers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HoldingsReply {

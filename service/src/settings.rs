@@ -372,6 +372,9 @@ pub struct ManagerSettings {
     /// 5 seconds: if a key is deleted, its token stops working and a new one is made. The pod's service
     /// account needs the rights to get, create and patch `secrets`.
     pub join_tokens_secret: Option<String>,
+    /// File with a password of at least 12 characters. A manager without accounts creates the administrator
+    /// `admin` with it, and prints no setup link. It changes no existing account.
+    pub admin_password: Option<Secret>,
     /// File with 64 hexadecimal digits, as `openssl rand -hex 32` prints. With this key the manager encrypts
     /// secrets in its database: the key of the certificate authority, secrets of webhooks, passwords of
     /// registries. Without it nothing is encrypted, and passwords of registries are refused.

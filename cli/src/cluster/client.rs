@@ -1,4 +1,4 @@
-//! A client of the manager's API, with the token of `darner login`.
+//! A client of the manager's API, with the token of `darner login` or of the environment.
 
 use std::error::Error;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -16,6 +16,8 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::login_variables;
+
 const UNREACHABLE: u8 = 4;
 const DENIED: u8 = 5;
 /// The manager responds well within this time, even if its database hangs.
@@ -32,7 +34,7 @@ pub(super) struct LoginFile {
     /// `http://host:port`
     pub(super) manager: String,
     pub(super) user: String,
-    /// The token's id, to revoke it by.
+    /// The token's id, to revoke it by; empty if the user gave the token.
     pub(super) id: String,
     pub(super) token: String,
 }
@@ -55,9 +57,11 @@ pub(crate) enum ClientError {
         cause: reqwest::Error,
     },
     #[error(
-        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup LINK, with the link that Darner printed at its start"
+        "you are not logged in: run darner login [URL] --user NAME; the first time, darner login --setup LINK, with the link that Darner printed at its start; in a pipeline, set DARNER_API_TOKEN"
     )]
     NoLogin,
+    #[error("{0}")]
+    BadToken(String),
     #[error("{path} cannot be read: {cause}; log in first: darner login [URL] --user NAME")]
     NotLoggedIn { path: PathBuf, cause: io::Error },
     #[error(
@@ -149,7 +153,9 @@ impl ClientError {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 ..
             } => UNREACHABLE,
-            Self::NoLogin | Self::NotLoggedIn { .. } | Self::Exposed { .. } => DENIED,
+            Self::NoLogin | Self::BadToken(_) | Self::NotLoggedIn { .. } | Self::Exposed { .. } => {
+                DENIED
+            }
             Self::Refused {
                 status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
                 ..
@@ -174,12 +180,25 @@ impl ManagerApiClient {
         })
     }
 
-    /// A client with the token of the login file.
+    pub(super) fn with_token(manager: &str, token: String) -> Result<Self, ClientError> {
+        Ok(Self {
+            token: Some(token),
+            ..Self::anonymous(manager)?
+        })
+    }
+
+    /// A client with the token of the given login file, else of the environment, else of the default login file.
     pub(super) fn logged_in(file: Option<&Path>) -> Result<Self, ClientError> {
+        if file.is_none() && login_variables::are_set() {
+            let (manager, token) = login_variables::read().map_err(ClientError::BadToken)?;
+            return Self::with_token(&manager, token);
+        }
         let login = LoginFile::read(&login_file(file)?)?;
-        let mut client = Self::anonymous(&login.manager)?;
-        client.token = Some(login.token);
-        Ok(client)
+        Self::with_token(&login.manager, login.token)
+    }
+
+    pub(super) fn manager(&self) -> &str {
+        &self.manager
     }
 
     pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {

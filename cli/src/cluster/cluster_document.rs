@@ -1,15 +1,20 @@
 //! The API's document of a cluster, of which each command changes a part.
 
+use std::path::Path;
+
 use clap_complete::ArgValueCompleter;
 use darner_api::ApiJson;
 use darner_api::clusters::{ChangedCluster, StoredCluster};
 use reqwest::{Method, StatusCode};
+use serde_json::Value;
 
 use super::client::ClientError;
 use super::collection::{ApiCollection, ApiSession};
+use super::name_list::read_text;
 use super::table::ColumnFit::{Keep, Shorten};
 use super::table::{CliTable, column};
 use super::{cells, live_names};
+use crate::run::say;
 
 pub(super) const CLUSTERS: ApiCollection<StoredCluster> = ApiCollection {
     path: "/api/v1/clusters",
@@ -51,6 +56,47 @@ pub(super) async fn edit(
             detail: format!("there is no cluster {name}; create it with darner cluster set"),
         }),
         edited => edited,
+    }
+}
+
+/// Creates or replaces each cluster of a file, and stops at the first that the manager refuses.
+pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientError> {
+    let text = read_text(file).map_err(|error| error.to_string());
+    let clusters = text.and_then(|text| parse(&text));
+    let clusters =
+        clusters.map_err(|why| ClientError::Usage(format!("{}: {why}", file.display())))?;
+    let mut applied = Vec::new();
+    for mut cluster in clusters {
+        let name = cluster.name().text();
+        // Managers of earlier versions refuse `by`, and the name in a change.
+        cluster.set(|it| it.by(), ApiJson::default());
+        let mut change = ApiJson::<ChangedCluster>::new(cluster.raw().clone());
+        change.set(|it| it.name(), ApiJson::default());
+        let stored = match api.update(&CLUSTERS, &name, Method::PUT, |_| change).await {
+            Err(error) if error.is_not_found() => api.create(&CLUSTERS, &cluster).await,
+            replaced => replaced,
+        };
+        applied.push(stored.inspect_err(|_| say(format_args!("stopped at the cluster {name:?}")))?);
+    }
+    api.output.list(&CLUSTERS.table, applied);
+    Ok(())
+}
+
+/// The manager checks all fields but the name, since it may know more of them.
+fn parse(text: &str) -> Result<Vec<ApiJson<ChangedCluster>>, String> {
+    let documents =
+        match serde_json::from_str(text).map_err(|error| format!("is not JSON: {error}"))? {
+            Value::Array(documents) => documents,
+            document => vec![document],
+        };
+    let clusters: Vec<ApiJson<ChangedCluster>> = documents.into_iter().map(ApiJson::new).collect();
+    if clusters.iter().all(|it| it.name().get().is_some()) {
+        Ok(clusters)
+    } else {
+        Err(
+            "has a cluster without a name; darner cluster show default -o json prints an example"
+                .to_owned(),
+        )
     }
 }
 

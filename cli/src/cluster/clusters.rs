@@ -1,6 +1,8 @@
 //! `darner cluster`: groups hosts with their schedulers and seeds. The settings for their nodes are in
 //! [`super::rules`].
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use darner_api::ApiJson;
 use darner_api::clusters::{ChangedCluster, GivenPasswords, MemberRule, NewCluster, NodeRules};
@@ -8,7 +10,7 @@ use darner_api::overview::Overview;
 
 use super::cells::printable;
 use super::client::{ClientError, NO_FILTER, parse_name};
-use super::cluster_document::{CLUSTERS, cluster_names, edit};
+use super::cluster_document::{CLUSTERS, apply, cluster_names, edit};
 use super::collection::ApiSession;
 use super::paths::OVERVIEW;
 use super::{live_names, rules};
@@ -29,6 +31,11 @@ pub(crate) enum ClusterSubcommand {
         /// The cluster; `default` has the hosts that match no other
         #[arg(add = cluster_names())]
         name: String,
+    },
+    /// Create or replace clusters from the JSON that `show` or `list` prints
+    Apply {
+        /// The file, or - for standard input
+        file: PathBuf,
     },
     /// Limit the bytes per second of each node, such as 50MiB; a limit that is not given stays as it is
     Limit(rules::ClusterLimitArgs),
@@ -73,6 +80,7 @@ impl ClusterSubcommand {
                 rules::print(api, &api.get(&CLUSTERS, &name).await?);
                 Ok(())
             }
+            Self::Apply { file } => apply(api, &file).await,
             Self::Limit(limit) => limit.run(api).await,
             Self::Block(block) => block.run(api).await,
             Self::Registry(registry) => registry.run(api).await,
@@ -108,6 +116,7 @@ impl ClusterSetArgs {
             Err(error) if error.is_not_found() => {
                 let cluster = NewCluster {
                     name: parse_name(&self.name)?,
+                    by: None,
                     position: self.position,
                     members,
                     rules: NodeRules::default(),

@@ -1,28 +1,29 @@
 //! `darner login`: exchanges a password, or the link of a first start, for a token that is kept in a
-//! file of mode 0600.
+//! file of mode 0600. It also takes a token that the user has already.
 
 use std::io::{self, BufRead as _, IsTerminal as _};
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
 use darner_api::ApiJson;
-use darner_api::users::{LogIn, MadeToken, NewToken, SetupRequest, StartedSession, UserRole};
+use darner_api::users::{LogIn, MadeToken, Me, NewToken, SetupRequest, StartedSession, UserRole};
 use darner_service::config::Machine;
 use darner_service::secret::Secret;
-use reqwest::{Method, Url, header};
+use reqwest::{Method, header};
 
 use super::client::{ClientError, LoginFile, ManagerApiClient, login_file, parse_name};
+use super::login_variables::{DEFAULT_MANAGER, parse_token, with_scheme};
 use super::terminal::TerminalMode;
 
-/// The API of a manager on this machine.
-const DEFAULT_MANAGER: &str = "http://127.0.0.1:7424";
 /// Thirty days; then users log in again.
 const TOKEN_LIFETIME_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Log in to the manager; the password is read from standard input
 #[derive(Debug, Args)]
+#[command(
+    after_help = "Programs need no login: set DARNER_API_URL, and DARNER_API_TOKEN or DARNER_API_TOKEN_FILE."
+)]
 pub(crate) struct LoginArgs {
     /// The manager's API, as URL or HOST:PORT [default: http://127.0.0.1:7424, or the one in the --setup link]
     manager: Option<String>,
@@ -32,6 +33,9 @@ pub(crate) struct LoginArgs {
     /// Create the first administrator with the link that the manager printed
     #[arg(long, value_name = "LINK")]
     setup: Option<String>,
+    /// Read an API token instead of a password, as users of single sign-on must
+    #[arg(long, conflicts_with_all = ["user", "setup"])]
+    with_token: bool,
     /// Where to store the token [default: ~/.config/darner/login.json]
     #[arg(long, value_name = "FILE")]
     login_file: Option<PathBuf>,
@@ -52,16 +56,94 @@ impl LoginArgs {
             .unwrap_or(DEFAULT_MANAGER);
         let manager = &with_scheme(manager);
         let path = login_file(self.login_file.as_deref())?;
+        let login = if self.with_token {
+            login_with_token(manager).await?
+        } else {
+            login_with_password(manager, &self.user, link.map(|(_, secret)| secret)).await?
+        };
+        login.write(&path)?;
+        crate::run::say(format_args!(
+            "logged in to {manager} as {}; the token is in {}",
+            login.user,
+            path.display()
+        ));
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+async fn login_with_token(manager: &str) -> Result<LoginFile, ClientError> {
+    let token = parse_token(read_password("API token")?.reveal())
+        .map_err(|why| ClientError::BadToken(format!("standard input {why}")))?;
+    let client = ManagerApiClient::with_token(manager, token.clone())?;
+    Ok(LoginFile {
+        manager: manager.to_owned(),
+        user: account_of(&client).await?,
+        id: String::new(),
+        token,
+    })
+}
+
+async fn login_with_password(
+    manager: &str,
+    user: &str,
+    setup_secret: Option<&str>,
+) -> Result<LoginFile, ClientError> {
+    let session = CliLoginSession::start(manager, user, setup_secret).await?;
+    let host = Machine::here().host_name.unwrap_or_default();
+    let mut body = ApiJson::of(&NewToken {
+        label: format!("darner login on {host}"),
+        role: UserRole::Viewer,
+        expires_in_seconds: TOKEN_LIFETIME_SECONDS,
+    });
+    // The account may have a role that only a later manager knows.
+    body.set(|it| it.role(), session.started.role());
+    let token = session.into_token(&body).await?;
+    Ok(LoginFile {
+        manager: manager.to_owned(),
+        user: user.to_owned(),
+        id: token.id().text(),
+        token: token.token().text(),
+    })
+}
+
+/// Creates another token for the client's account. That needs its password, so that no token can renew itself.
+pub(super) async fn create_token(
+    client: &ManagerApiClient,
+    new: &NewToken,
+) -> Result<ApiJson<MadeToken>, ClientError> {
+    let session =
+        CliLoginSession::start(client.manager(), &account_of(client).await?, None).await?;
+    session.into_token(&ApiJson::of(new)).await
+}
+
+async fn account_of(client: &ManagerApiClient) -> Result<String, ClientError> {
+    Ok(client.get::<Me>("/api/v1/me").await?.user().text())
+}
+
+/// A short-lived session, used only to create a token.
+struct CliLoginSession {
+    client: ManagerApiClient,
+    cookie: String,
+    started: ApiJson<StartedSession>,
+}
+
+impl CliLoginSession {
+    /// Reads the password from standard input.
+    async fn start(
+        manager: &str,
+        user: &str,
+        setup_secret: Option<&str>,
+    ) -> Result<Self, ClientError> {
         let client = ManagerApiClient::anonymous(manager)?;
-        let password = read_password(match link {
+        let password = read_password(match setup_secret {
             Some(_) => "New password, of at least 12 characters",
             None => "Password",
         })?;
-        let name = parse_name(&self.user)?;
+        let name = parse_name(user)?;
         let password = password.reveal().to_owned();
         let post = |path| client.request(Method::POST, path);
-        let request = match link {
-            Some((_, token)) => post("/api/v1/setup").json(&SetupRequest {
+        let request = match setup_secret {
+            Some(token) => post("/api/v1/setup").json(&SetupRequest {
                 token: token.to_owned(),
                 name,
                 password,
@@ -69,86 +151,30 @@ impl LoginArgs {
             None => post("/api/v1/session").json(&LogIn { name, password }),
         };
         let response = client.send(request).await?;
-        let session = CliLoginSession::of(response).await?;
-        let login = session.token(&client, manager, &self.user).await?;
-        login.write(&path)?;
-        crate::run::say(format_args!(
-            "logged in to {manager} as {}; the token is in {}",
-            self.user,
-            path.display()
-        ));
-        Ok(ExitCode::SUCCESS)
-    }
-}
-
-/// A short-lived session, used only to create a token.
-struct CliLoginSession {
-    cookie: String,
-    csrf: String,
-    role: ApiJson<UserRole>,
-}
-
-impl CliLoginSession {
-    async fn of(response: reqwest::Response) -> Result<Self, ClientError> {
         let cookie = response.headers().get(header::SET_COOKIE);
         let cookie = cookie.and_then(|set| set.to_str().ok()?.split(';').next());
-        let cookie = cookie.unwrap_or_default().to_owned();
-        let session = response.json().await.map_err(ClientError::Http)?;
-        let session = ApiJson::<StartedSession>::new(session);
         Ok(Self {
-            cookie,
-            csrf: session.csrf().text(),
-            role: session.role(),
+            cookie: cookie.unwrap_or_default().to_owned(),
+            started: client.read(response).await?,
+            client,
         })
     }
 
-    async fn token(
-        self,
-        client: &ManagerApiClient,
-        manager: &str,
-        user: &str,
-    ) -> Result<LoginFile, ClientError> {
-        let host = Machine::here().host_name.unwrap_or_default();
-        let mut body = ApiJson::of(&NewToken {
-            label: format!("darner login on {host}"),
-            role: UserRole::Viewer,
-            expires_in_seconds: TOKEN_LIFETIME_SECONDS,
-        });
-        // The account may have a role that only a later manager knows.
-        body.set(|it| it.role(), self.role);
+    async fn into_token(self, body: &ApiJson<NewToken>) -> Result<ApiJson<MadeToken>, ClientError> {
         let with = |method: Method, path: &str| {
-            let request = client.request(method, path);
+            let request = self.client.request(method, path);
             let request = request.header(header::COOKIE, &self.cookie);
-            request.header("x-csrf-token", &self.csrf)
+            request.header("x-csrf-token", self.started.csrf().text())
         };
-        let request = with(Method::POST, "/api/v1/tokens").json(&body);
-        let token: ApiJson<MadeToken> = client.json(request).await?;
-        // The token replaces the session.
-        let _ = client.send(with(Method::DELETE, "/api/v1/session")).await;
-        Ok(LoginFile {
-            manager: manager.to_owned(),
-            user: user.to_owned(),
-            id: token.id().text(),
-            token: token.token().text(),
-        })
-    }
-}
-
-/// Adds a missing scheme: `https` unless the manager is on loopback, so that passwords never cross the network in plain
-/// text.
-fn with_scheme(manager: &str) -> String {
-    if manager.contains("://") {
-        return manager.to_owned();
-    }
-    let plain = format!("http://{manager}");
-    let url = Url::parse(&plain).ok();
-    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
-    let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
-    let is_loopback = host == "localhost" || address.is_some_and(|address| address.is_loopback());
-    if is_loopback {
-        plain
-    } else {
-        format!("https://{manager}")
+        let token = self
+            .client
+            .json(with(Method::POST, "/api/v1/tokens").json(body))
+            .await;
+        let _ = self
+            .client
+            .send(with(Method::DELETE, "/api/v1/session"))
+            .await;
+        token
     }
 }
 
@@ -160,7 +186,7 @@ fn parse_link(link: &str) -> Result<(&str, &str), ClientError> {
 }
 
 /// One line of standard input; a terminal shows `prompt`, and not what is typed.
-pub(super) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
+pub(crate) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
     let unreadable = |error| ClientError::Usage(format!("no password can be read: {error}"));
     let no_echo = io::stdin().is_terminal().then(TerminalMode::no_echo);
     let _no_echo = no_echo.transpose().map_err(unreadable)?.inspect(|_| {
@@ -172,23 +198,4 @@ pub(super) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
         .read_line(&mut line)
         .map_err(unreadable)?;
     Ok(Secret::new(line.trim_end_matches(['\r', '\n'])))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_manager_may_be_named_without_a_scheme() {
-        for (given, url) in [
-            ("127.0.0.1:7424", "http://127.0.0.1:7424"),
-            ("localhost:7424", "http://localhost:7424"),
-            ("[::1]:7424", "http://[::1]:7424"),
-            ("manager.example:7424", "https://manager.example:7424"),
-            ("10.0.0.1", "https://10.0.0.1"),
-            ("http://10.0.0.1:7424", "http://10.0.0.1:7424"),
-        ] {
-            assert_eq!(with_scheme(given), url);
-        }
-    }
 }

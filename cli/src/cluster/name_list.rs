@@ -43,7 +43,7 @@ pub(crate) fn read_file(path: &Path) -> Result<Vec<String>, String> {
 }
 
 /// Comments may be in any encoding.
-fn read_text(path: &Path) -> Result<String, TextFileError> {
+pub(super) fn read_text(path: &Path) -> Result<String, TextFileError> {
     let input: Box<dyn io::Read> = if path == Path::new("-") {
         Box::new(io::stdin())
     } else {

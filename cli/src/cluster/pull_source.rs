@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::client::{ClientError, ManagerApiClient, login_file};
 use super::mirror_client::{MirrorClient, MirrorFlags};
-use super::paths;
+use super::{login_variables, paths};
 use crate::run::say;
 
 pub(super) const PULLS: &str = "/api/v1/pulls";
@@ -30,7 +30,7 @@ pub(super) enum PullSource {
 impl MirrorFlags {
     /// The manager, unless a flag names a mirror or the user has never logged in.
     pub(super) fn open(&self, login: Option<&Path>) -> Result<PullSource, ClientError> {
-        if !self.names_a_mirror() && login_file(login).is_ok() {
+        if !self.names_a_mirror() && (login_variables::are_set() || login_file(login).is_ok()) {
             match ManagerApiClient::logged_in(login) {
                 Err(ClientError::NoLogin) if login.is_none() => {}
                 client => return client.map(PullSource::Manager),

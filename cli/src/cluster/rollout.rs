@@ -1,11 +1,15 @@
 //! `darner rollout`: whether an image has reached all nodes. Exit status 1 if it has not.
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use darner_api::ApiJson;
-use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutTag};
+use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery};
+use darner_service::backoff::Pauses;
+use darner_service::values::show_duration;
 use reqwest::Method;
+use tokio::time::{sleep, timeout};
 
 use super::cells::printable;
 use super::client::ClientError;
@@ -15,6 +19,10 @@ use super::nodes::NodeSelection;
 use super::output::print_line;
 use super::table::ColumnFit::Keep;
 use super::table::{ApiTable, CliTable, column};
+use crate::run::say;
+
+/// Between requests. Each one for a tag makes nodes ask the registry.
+const PAUSES: Pauses = Pauses::new(Duration::from_millis(500), Duration::from_secs(5));
 
 const NODES: ApiTable<RolloutNode> = CliTable {
     id: |it| it.node().text(),
@@ -33,6 +41,12 @@ pub(crate) struct RolloutArgs {
     /// List each node with its state
     #[arg(long)]
     nodes: bool,
+    /// Wait until the rollout is done; a tag that the registry lacks fails at once
+    #[arg(long)]
+    wait: bool,
+    /// How long to wait
+    #[arg(long, value_name = "TIME", default_value = "10m", requires = "wait", value_parser = crate::flags::nonzero_seconds)]
+    timeout: Duration,
     #[command(flatten)]
     selection: NodeSelection,
 }
@@ -44,26 +58,86 @@ impl RolloutArgs {
             label: self.selection.label(),
             cluster: self.selection.cluster,
         };
-        let request = api.client.request(Method::GET, "/api/v1/rollout");
-        let rollout: ApiJson<ImageRollout> = api.client.json(request.query(&query)).await?;
-        let (answer, status) = if rollout.done().is(true) {
-            ("done", ExitCode::SUCCESS)
-        } else if rollout.tag().is(RolloutTag::NotFound) {
-            ("no such image", ExitCode::FAILURE)
-        } else if rollout.certain().is(false) {
-            ("not known", ExitCode::FAILURE)
+        let mut rollout = if self.wait {
+            wait(api, &query, self.timeout).await?
         } else {
-            ("not done", ExitCode::FAILURE)
+            ask(api, &query).await?
         };
+        let answer = answer_of(&rollout);
+        if rollout.answer().is_null() {
+            rollout.set(|it| it.answer(), ApiJson::of(&answer));
+        }
         api.output.custom(&rollout, &rollout.done().text(), || {
             if self.nodes {
                 NODES.print(&rollout.items().elements());
             }
-            print_line(&format!(
-                "{answer}: {}",
-                printable(&rollout.summary().text())
-            ));
+            print_line(&line(&rollout));
         });
-        Ok(status)
+        Ok(match answer {
+            RolloutAnswer::Done => ExitCode::SUCCESS,
+            _ => ExitCode::FAILURE,
+        })
     }
+}
+
+async fn ask(api: &ApiSession, query: &RolloutQuery) -> Result<ApiJson<ImageRollout>, ClientError> {
+    let request = api.client.request(Method::GET, "/api/v1/rollout");
+    api.client.json(request.query(query)).await
+}
+
+/// Asks until the answer is final, also while the manager restarts. After `limit` it returns the last response, of which
+/// there is always one.
+async fn wait(
+    api: &ApiSession,
+    query: &RolloutQuery,
+    limit: Duration,
+) -> Result<ApiJson<ImageRollout>, ClientError> {
+    let began = Instant::now();
+    let (mut pause, mut shown) = (PAUSES.first, String::new());
+    let mut last = ask(api, query).await;
+    loop {
+        let progress = match &last {
+            Ok(rollout) => match answer_of(rollout) {
+                RolloutAnswer::Done | RolloutAnswer::NoSuchImage => return last,
+                RolloutAnswer::NotDone | RolloutAnswer::NotKnown => line(rollout),
+            },
+            Err(error) if error.is_transient() => error.to_string(),
+            Err(_) => return last,
+        };
+        if progress != shown {
+            say(format_args!("waiting; {progress}"));
+            shown = progress;
+        }
+        let next = async {
+            sleep(pause).await;
+            ask(api, query).await
+        };
+        let Ok(next) = timeout(limit.saturating_sub(began.elapsed()), next).await else {
+            say(format_args!(
+                "the wait has timed out after {}",
+                show_duration(limit)
+            ));
+            return last;
+        };
+        (last, pause) = (next, PAUSES.after(pause));
+    }
+}
+
+/// Managers of earlier versions send no `answer`.
+fn answer_of(rollout: &ApiJson<ImageRollout>) -> RolloutAnswer {
+    RolloutAnswer::of(
+        rollout.done().is(true),
+        !rollout.certain().is(false),
+        rollout.tag().get(),
+    )
+}
+
+fn line(rollout: &ApiJson<ImageRollout>) -> String {
+    let answer = match answer_of(rollout) {
+        RolloutAnswer::Done => "done",
+        RolloutAnswer::NotDone => "not done",
+        RolloutAnswer::NoSuchImage => "no such image",
+        RolloutAnswer::NotKnown => "not known",
+    };
+    format!("{answer}: {}", printable(&rollout.summary().text()))
 }

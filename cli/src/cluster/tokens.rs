@@ -6,16 +6,18 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use darner_api::ApiJson;
 use darner_api::members::{JOIN_TOKEN_SECONDS, JoinTokenInfo, MadeJoinToken, NewJoinToken};
-use darner_api::users::TokenInfo;
+use darner_api::users::{NewToken, TokenInfo};
 
 use super::cells;
 use super::client::{ClientError, NO_FILTER};
 use super::collection::{ApiCollection, ApiSession};
 use super::live_names;
+use super::login::create_token;
 use super::nodes::MemberRoleArg;
 use super::output::OutputFlags;
 use super::table::ColumnFit::{Keep, Shorten};
 use super::table::{ApiTable, CliTable, column};
+use super::users::AccountRoleArg;
 use crate::run::say;
 
 const TOKENS: ApiCollection<TokenInfo> = ApiCollection {
@@ -56,9 +58,9 @@ pub(crate) const LOCAL_JOIN_TOKENS: ApiTable<JoinTokenInfo> = CliTable {
 };
 
 /// Says when a new token expires. Standard output has only the token.
-fn say_expiry(token: &ApiJson<MadeJoinToken>, lifetime: Duration) {
+fn say_expiry(expires_ms: Option<u64>, lifetime: Duration) {
     let lifetime = darner_service::values::show_duration(lifetime);
-    let end = cells::time(token.expires_ms().get());
+    let end = cells::time(expires_ms);
     say(format_args!(
         "the token is valid for {lifetime}, until {end}"
     ));
@@ -93,7 +95,7 @@ impl JoinTokenOutput {
             token.token()
         };
         output.bare(token, &shown.text());
-        say_expiry(token, lifetime);
+        say_expiry(token.expires_ms().get(), lifetime);
         let explains = !self.print_join_command && output.is_text() && io::stdout().is_terminal();
         if let Some(command) = token.command().get().filter(|_| explains) {
             super::output::print_line(&format!(
@@ -112,6 +114,17 @@ pub(crate) enum TokenSubcommand {
     /// Manage the tokens that processes join the cluster with
     #[command(subcommand)]
     Join(JoinTokenSubcommand),
+    /// Create an API token for your account, and print it; your password is read from standard input
+    Create {
+        /// What the token is for
+        label: String,
+        /// The highest role that it gives; a preheat needs operator
+        #[arg(long, default_value = "viewer")]
+        role: AccountRoleArg,
+        /// How long it is valid, at most 366 days
+        #[arg(long, value_name = "TIME", default_value = "90d", value_parser = crate::flags::seconds)]
+        expires: Duration,
+    },
     /// List your API tokens; for an administrator, those of all accounts
     #[command(alias = "ls")]
     List,
@@ -155,6 +168,21 @@ pub(crate) enum JoinTokenSubcommand {
 impl TokenSubcommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         match self {
+            Self::Create {
+                label,
+                role,
+                expires,
+            } => {
+                let new = NewToken {
+                    label,
+                    role: role.into(),
+                    expires_in_seconds: expires.as_secs(),
+                };
+                let token = create_token(&api.client, &new).await?;
+                api.output.bare(&token, &token.token().text());
+                say_expiry(token.expires_ms().raw().as_u64(), expires);
+                Ok(())
+            }
             Self::List => api.print_list(&TOKENS, NO_FILTER).await,
             Self::Revoke { id } => api.remove(&TOKENS, &id).await,
             Self::Join(join) => join.run(api).await,

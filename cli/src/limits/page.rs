@@ -66,6 +66,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("window of its zstd compression", size(import::compression::MAX_ZSTD_WINDOW), "the same"),
         ("compression ratio of a layer in Docker's archive", count(import::docker::MAX_LAYER_RATIO), "the same, unless the layer's file is named by its digest"),
         ("tags that `darner rollout` checks at a time", count(manager::jobs::tag_checks::MAX_TAG_CHECKS), "the answer is never `done`"),
+        ("manifests and indexes of containerd that a node reports", count(darner_proto::holdings::MAX_RUNTIME_IMAGES), "`darner rollout` judges the others by the store and by pulls"),
         ("absent nodes", count(manager::membership::MAX_MIRRORS), "the manager forgets those that went first"),
         ("records of pulls in the manager", size(manager::pulls::MAX_RECORD_BYTES), "the oldest are removed, as after 30 days; checks and refusals never displace served pulls"),
         ("repositories in the totals of an hour or day", count(manager::pulls::MAX_REPOSITORIES), "the smallest count as others; so do bypassed registries beyond 25"),

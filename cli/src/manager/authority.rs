@@ -21,7 +21,7 @@ use crate::cluster::{JoinTokenOutput, LOCAL_JOIN_TOKENS, OutputFlags, live_names
 use crate::run::{self, RoleArgs};
 
 /// The actor in the audit log. No account is involved: access to the manager's data is enough.
-const AUDIT_ACTOR: &str = "darner manager";
+pub(super) const AUDIT_ACTOR: &str = "darner manager";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ManagerTokenSubcommand {

@@ -5,6 +5,7 @@ mod api_description;
 mod console;
 mod images;
 mod manager_api;
+mod pipeline;
 mod preheat;
 mod preheat_progress;
 mod pull_answers;

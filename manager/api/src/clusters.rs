@@ -13,6 +13,9 @@ use crate::name::Name;
 pub struct NewCluster {
     /// Its name.
     pub name: Name,
+    /// Ignored, so that a response can be sent back as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
     /// Hosts are matched against clusters in this order, the lowest position first and then by
     /// name. A host belongs to the first cluster that it matches, or to `default`.
     #[serde(default)]
@@ -35,6 +38,12 @@ pub struct NewCluster {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ChangedCluster {
+    /// If it is given, it must be the name in the path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Ignored, so that a response can be sent back as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<String>,
     /// As for a new cluster.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(maximum = 1000000))]

@@ -132,6 +132,8 @@ pub struct ImageRollout {
     pub digest: Option<String>,
     /// Null unless the image is named by a tag.
     pub tag: Option<RolloutTag>,
+    /// The result in one word.
+    pub answer: RolloutAnswer,
     /// Every mirror has it, and no node is pulling it. Seeds need it only if there is no mirror.
     pub done: bool,
     /// False if the rollout may be done, but this manager or this user cannot see that.
@@ -140,12 +142,39 @@ pub struct ImageRollout {
     pub summary: String,
     /// All selected nodes, also those that are away or down.
     pub nodes: usize,
-    /// Nodes that hold all of it.
+    /// Nodes that have it.
     pub complete: usize,
     /// Nodes that are pulling it.
     pub pulling: usize,
     /// The nodes, those that have it last.
     pub items: Vec<RolloutNode>,
+}
+
+/// Whether a rollout is done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub enum RolloutAnswer {
+    /// The nodes have the image.
+    Done,
+    /// Some nodes do not have it yet.
+    NotDone,
+    /// The registry has no such tag.
+    NoSuchImage,
+    /// The rollout may be done, but this manager or this user cannot see that.
+    NotKnown,
+}
+
+impl RolloutAnswer {
+    /// From the fields of [`ImageRollout`] that managers of all versions send.
+    pub fn of(done: bool, certain: bool, tag: Option<RolloutTag>) -> Self {
+        match (done, certain, tag) {
+            (true, ..) => Self::Done,
+            (_, _, Some(RolloutTag::NotFound)) => Self::NoSuchImage,
+            (_, false, _) => Self::NotKnown,
+            (_, true, _) => Self::NotDone,
+        }
+    }
 }
 
 /// A node in a rollout.
@@ -181,7 +210,9 @@ pub enum RolloutState {
     Elsewhere,
     /// The node has not reported its images yet.
     Unknown,
-    /// The node holds all of it.
+    /// The node's runtime may have it, but its mirror cannot confirm that.
+    Unconfirmed,
+    /// The node's mirror or its runtime has all of it.
     Complete,
 }
 
@@ -244,6 +275,7 @@ impl fmt::Display for RolloutState {
             Self::Away => f.write_str("away"),
             Self::Elsewhere => f.write_str("at another manager"),
             Self::Unknown => f.write_str("unknown"),
+            Self::Unconfirmed => f.write_str("unconfirmed"),
             Self::Complete => f.write_str("complete"),
         }
     }

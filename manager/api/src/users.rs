@@ -34,6 +34,16 @@ pub struct Account {
     pub version: i64,
 }
 
+/// The authenticated caller.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Me {
+    /// The account.
+    pub user: String,
+    /// The role of this request.
+    pub role: UserRole,
+}
+
 /// A request to create an account.
 #[derive(Serialize, Deserialize)]
 #[allow(missing_debug_implementations, reason = "holds a secret")]

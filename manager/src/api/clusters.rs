@@ -45,6 +45,7 @@ pub(crate) async fn create(
 ) -> Result<Response, Problem> {
     let NewCluster {
         name,
+        by: _,
         position,
         members,
         rules,
@@ -89,11 +90,20 @@ pub(crate) async fn replace(
     Json(changed_to): Json<ChangedCluster>,
 ) -> Result<Response, Problem> {
     let ChangedCluster {
+        name,
+        by: _,
         position,
         members,
         rules,
         passwords,
     } = changed_to;
+    if let Some(name) = name.filter(|name| name != change.name.as_str()) {
+        let why = format!(
+            "name: is {name:?}, but the path names {}; a cluster cannot be renamed",
+            change.name
+        );
+        return Err(Problem::bad_request(why));
+    }
     let settings = ClusterSettings {
         position,
         members,

@@ -42,7 +42,7 @@ impl Problem {
     }
 
     pub(crate) fn unauthorized() -> Self {
-        let why = "log in, or send a token: Authorization: Bearer …";
+        let why = "the token or session is missing, expired or revoked; log in, or send a token: Authorization: Bearer …";
         Self::new(StatusCode::UNAUTHORIZED, why)
     }
 

@@ -1,23 +1,36 @@
 //! The rollout of an image. For a viewer, a private image is on no node.
+//!
+//! A node reports the end of a preheat at once, and its images some seconds later. In between, the response waits for those
+//! reports. The job itself is no evidence, since the node may have evicted the image meanwhile.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::{Extension, Json};
-use darner_api::images::{ImageRollout, RolloutQuery};
+use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutState, RolloutTag};
 use darner_api::members::{MemberQuery, NodeRole};
+use darner_api::pulls::views::PullView;
 use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
-use darner_proto::name::Reference;
+use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
+use tokio::time::{Instant, sleep};
 
 use super::Api;
+use super::access::RESPONSE_TIMEOUT;
 use super::body::Query;
 use super::images::visibility_of;
 use super::members;
 use super::problem::Problem;
 use crate::images::Visibility;
-use crate::images::rollout::{RolloutPulls, RolloutTarget, parse_name};
+use crate::images::rollout::{RolloutTarget, parse_name};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::users::credentials::ApiCaller;
+
+/// Leaves time for the last answer.
+const MAX_WAIT: Duration = RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(3));
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Which nodes have an image, are pulling it, and lack it. A node first asks the registry what a tag means
 #[cfg_attr(test, utoipa::path(get, path = "/api/v1/rollout", tag = "images", params(RolloutQuery),
@@ -27,8 +40,37 @@ pub(crate) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Query(query): Query<RolloutQuery>,
 ) -> Result<Json<ImageRollout>, Problem> {
+    let deadline = Instant::now() + MAX_WAIT;
     let meaning = check_tag(&api, &caller, &query.image).await?;
-    Ok(Json(answer(&api, &caller, query, meaning).await?))
+    let visibility = visibility_of(&caller);
+    let repository = parse(&api, visibility, &query.image)?.repository;
+    loop {
+        let rollout = answer(&api, &caller, query.clone(), meaning.clone()).await?;
+        let is_early = may_know_of(&api, visibility, &repository)
+            && lacks_reports(&rollout, &api.jobs.just_preheated(&repository));
+        if !is_early || Instant::now() >= deadline {
+            return Ok(Json(rollout));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether one of the `preheated` nodes has yet to report the image, and that could change the answer.
+fn lacks_reports(rollout: &ImageRollout, preheated: &BTreeSet<String>) -> bool {
+    use RolloutState::{Away, Complete, Down, Elsewhere};
+    let is_awaited = |it: &RolloutNode| {
+        preheated.contains(&it.node) && !matches!(it.state, Complete | Down | Away | Elsewhere)
+    };
+    !rollout.done
+        && rollout.tag.is_none_or(|tag| tag == RolloutTag::Confirmed)
+        && rollout.items.iter().any(is_awaited)
+}
+
+fn may_know_of(api: &Api, visibility: Visibility, repository: &Repository) -> bool {
+    visibility == Visibility::All
+        || api
+            .images
+            .with_state(|it| it.holds_any_of(visibility, repository))
 }
 
 fn parse(api: &Api, visibility: Visibility, image: &str) -> Result<ImageName, Problem> {
@@ -55,10 +97,7 @@ pub(crate) async fn check_tag(
         return Ok(None);
     }
     // Nodes ask with their own credentials, which must show a viewer no private name.
-    let may_ask = visibility == Visibility::All
-        || api
-            .images
-            .with_state(|it| it.holds_any_of(visibility, &name.repository));
+    let may_ask = may_know_of(api, visibility, &name.repository);
     Ok(Some(if may_ask {
         api.jobs.check_tag(name).await
     } else {
@@ -81,16 +120,22 @@ pub(crate) async fn answer(
         ..MemberQuery::default()
     };
     let (nodes, _) = members::select(api, NodeRole::or_both(None), &filter)?;
-    let running = api.pulls.running(visibility).await?;
-    let bypassed = api.pulls.bypassing(visibility, &name.repository).await?;
     let elsewhere = api.members.with_state(|it| it.nodes_elsewhere());
-    api.images.with_state(|catalog| {
-        let target = RolloutTarget::find(catalog, visibility, name, meaning).map_err(bad_image)?;
-        let [running, bypassed] = [&running, &bypassed].map(|pulls| {
-            let of_image = pulls.iter().filter(|it| target.is_pulled_by(&it.record));
-            of_image.map(|it| it.node.as_str()).collect()
-        });
-        let pulls = RolloutPulls { running, bypassed };
-        Ok(target.rollout(catalog, visibility, &nodes, &elsewhere, &pulls))
-    })
+    let repository = name.repository.clone();
+    let target = api
+        .images
+        .with_state(|catalog| RolloutTarget::find(catalog, visibility, name, meaning));
+    let target = target.map_err(bad_image)?;
+    let rollout_with = |pulls: &[PullView]| {
+        api.images
+            .with_state(|catalog| target.rollout(catalog, visibility, &nodes, &elsewhere, pulls))
+    };
+    // The records cost a search of the database, and change nothing for a node that holds the image.
+    let rollout = rollout_with(&[]);
+    if rollout.complete == rollout.nodes {
+        return Ok(rollout);
+    }
+    let mut pulls = api.pulls.running(visibility).await?;
+    pulls.extend(api.pulls.of_repository(visibility, &repository).await?);
+    Ok(rollout_with(&pulls))
 }

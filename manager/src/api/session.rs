@@ -5,9 +5,8 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json as JsonResponse};
 use darner_api::name::Name;
-use darner_api::users::{LogIn, NewPassword, SetupRequest, StartedSession, UserRole};
+use darner_api::users::{LogIn, Me, NewPassword, SetupRequest, StartedSession, UserRole};
 use darner_service::secret::Secret;
-use serde::Serialize;
 
 use super::Api;
 use super::access::{self, COOKIE};
@@ -17,16 +16,6 @@ use super::problem::Problem;
 use crate::users::SESSION;
 use crate::users::accounts::{self, AccountChange, AccountOutcome};
 use crate::users::credentials::{self, ApiCaller, NewSession};
-
-/// The authenticated caller.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Me {
-    /// The account.
-    user: String,
-    /// The role of this request.
-    role: UserRole,
-}
 
 /// Create the first administrator, with the setup link that the manager printed
 #[cfg_attr(test, utoipa::path(post, path = "/api/v1/setup", tag = "people", security(()),

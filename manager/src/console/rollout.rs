@@ -6,7 +6,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutState, RolloutTag};
+use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutQuery, RolloutState};
 use maud::{Markup, html};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
@@ -97,12 +97,12 @@ async fn page(
 
 /// The answer in one line, followed by `link`.
 pub(super) fn answer(rollout: &ImageRollout, link: &Markup) -> Markup {
-    let (tone, word) = match (rollout.done, rollout.pulling) {
-        (true, _) => (BadgeTone::Good, "Rolled out"),
-        _ if rollout.tag == Some(RolloutTag::NotFound) => (BadgeTone::Warning, "No such image"),
-        _ if !rollout.certain => (BadgeTone::Calm, "Not known"),
-        (false, 0) => (BadgeTone::Calm, "Not on all nodes"),
-        (false, _) => (BadgeTone::Busy, "Rolling out"),
+    let (tone, word) = match (rollout.answer, rollout.pulling) {
+        (RolloutAnswer::Done, _) => (BadgeTone::Good, "Rolled out"),
+        (RolloutAnswer::NoSuchImage, _) => (BadgeTone::Warning, "No such image"),
+        (RolloutAnswer::NotKnown, _) => (BadgeTone::Calm, "Not known"),
+        (RolloutAnswer::NotDone, 0) => (BadgeTone::Calm, "Not on all nodes"),
+        (RolloutAnswer::NotDone, _) => (BadgeTone::Busy, "Rolling out"),
     };
     banner(tone, word, &html! { (rollout.summary) " " (link) })
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
     HeldBlobMask, HeldImage, HeldImageName, HoldingsReply, HoldingsReport, ImageFacts, ImageKey,
-    MAX_FACTS, MAX_IMAGES,
+    MAX_FACTS, MAX_IMAGES, RuntimeImages,
 };
 use darner_proto::name::{Repository, Tag};
 
@@ -48,6 +48,7 @@ pub(super) struct CatalogNode {
     sequence: u64,
     pub(super) images: BTreeSet<ImageId>,
     pub(super) left_off: u32,
+    runtime: RuntimeImages,
 }
 
 #[derive(Debug)]
@@ -85,6 +86,9 @@ impl Catalog {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.sequence = report.sequence;
             node.left_off = report.omitted;
+            if let Some(runtime) = report.runtime {
+                node.runtime = runtime;
+            }
         }
         for gone in &report.removed {
             if let Some(image) = self.ids.get(gone).copied() {
@@ -108,6 +112,16 @@ impl Catalog {
         let id = self.node_ids.get(key);
         let node = id.and_then(|id| self.nodes.get(id));
         node.map_or(0, |node| node.sequence)
+    }
+
+    /// The images of a node's containerd, private ones included.
+    pub(super) fn runtime_images(&self, key: &MemberKey) -> Option<&RuntimeImages> {
+        Some(&self.nodes.get(self.node_ids.get(key)?)?.runtime)
+    }
+
+    pub(super) fn has_runtime_images(&self) -> bool {
+        let mut lists = self.nodes.values().map(|node| &node.runtime);
+        lists.any(|it| !it.whole.is_empty() || !it.without_layers.is_empty())
     }
 
     /// Drops all nodes that are not members.
@@ -153,6 +167,7 @@ impl Catalog {
             sequence: 0,
             images: BTreeSet::new(),
             left_off: 0,
+            runtime: RuntimeImages::default(),
         };
         self.nodes.insert(self.last_node, node);
         self.node_ids.insert(key.clone(), self.last_node);

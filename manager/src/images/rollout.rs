@@ -1,18 +1,21 @@
 //! Whether an image has reached all nodes: from the catalog, the records of pulls and the roster.
+//! [`super::evidence`] decides for each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use darner_api::images::{ImageRollout, RolloutNode, RolloutState, RolloutTag};
+use darner_api::images::{ImageRollout, RolloutAnswer, RolloutNode, RolloutState, RolloutTag};
 use darner_api::members::NodePresence;
+use darner_api::pulls::views::PullView;
 use darner_proto::digest::Digest;
 use darner_proto::hub::{self, Revision};
 use darner_proto::id::Role;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Reference;
 use darner_proto::oci::ImageName;
-use darner_proto::pulls::PullRecord;
+use darner_proto::pulls::{PullOutcome, PullRecord};
 
 use super::catalog::Catalog;
+use super::evidence::{PullEvidence, StoredCopy};
 use super::{ImageFilter, Visibility};
 use crate::jobs::tag_checks::TagMeaning;
 use crate::membership::unheard::summarise;
@@ -31,13 +34,8 @@ pub(crate) struct RolloutTarget {
     is_repository_held: bool,
     /// The tag may then have moved back, which a node that never saw it move does not report.
     has_tag_moved: bool,
-}
-
-/// The nodes that have pulled an image, by the records of pulls.
-#[derive(Debug, Default)]
-pub(crate) struct RolloutPulls<'a> {
-    pub(crate) running: BTreeSet<&'a str>,
-    pub(crate) bypassed: BTreeSet<&'a str>,
+    /// Whether any node reports images of its containerd, which have no names.
+    has_runtime_images: bool,
 }
 
 impl RolloutTarget {
@@ -85,6 +83,7 @@ impl RolloutTarget {
         let manifests = rows.iter().map(|row| row.digest()).collect();
         Ok(Self {
             is_repository_held: catalog.holds_any_of(visibility, &name.repository),
+            has_runtime_images: catalog.has_runtime_images(),
             has_tag_moved: match &name.reference {
                 Reference::Tag(tag) => catalog.has_moved(visibility, &name.repository, tag),
                 Reference::Digest(_) => false,
@@ -96,24 +95,39 @@ impl RolloutTarget {
         })
     }
 
-    pub(crate) fn is_pulled_by(&self, pull: &PullRecord) -> bool {
-        let is_named = match &self.name.reference {
-            Reference::Tag(tag) => self.model.is_some() || pull.tag.as_ref() == Some(tag),
-            Reference::Digest(digest) => [pull.digest, pull.index].contains(&Some(*digest)),
-        };
-        (is_named && pull.repository == self.name.repository)
-            || pull
-                .digest
-                .is_some_and(|digest| self.manifests.contains(&digest))
+    /// The digest in the name, or the one that the registry has confirmed.
+    fn digest(&self) -> Option<Digest> {
+        match (&self.name.reference, &self.meaning) {
+            (Reference::Digest(digest), _) | (_, Some(TagMeaning::Digest(digest))) => Some(*digest),
+            _ => None,
+        }
     }
 
+    /// `digests` are those that the name is known to stand for.
+    fn is_pulled_by(&self, pull: &PullRecord, digests: &BTreeSet<Digest>) -> bool {
+        let is_named = match &self.name.reference {
+            Reference::Tag(tag) => self.model.is_some() || pull.tag.as_ref() == Some(tag),
+            Reference::Digest(_) => false,
+        };
+        // The tag may have moved since a pull that has ended with another digest.
+        let name_suffices = digests.is_empty()
+            || matches!(pull.outcome, PullOutcome::Running | PullOutcome::Bypassed);
+        (is_named && name_suffices && pull.repository == self.name.repository)
+            || pull
+                .digest
+                .iter()
+                .chain(&pull.index)
+                .any(|it| digests.contains(it))
+    }
+
+    /// `pulls` are records of any images, the latest first.
     pub(crate) fn rollout(
         &self,
         catalog: &Catalog,
         visibility: Visibility,
         nodes: &[(MemberRecord, NodePresence)],
         elsewhere: &BTreeSet<MemberKey>,
-        pulls: &RolloutPulls<'_>,
+        pulls: &[PullView],
     ) -> ImageRollout {
         // For each node that holds a blob: how many of the manifests it holds whole.
         let mut held = BTreeMap::new();
@@ -130,17 +144,44 @@ impl RolloutTarget {
         } else {
             1
         };
+        let digests: BTreeSet<_> = self
+            .manifests
+            .iter()
+            .copied()
+            .chain(self.digest())
+            .collect();
+        let mut pulled: BTreeMap<&str, PullEvidence> = BTreeMap::new();
+        for pull in pulls
+            .iter()
+            .rev()
+            .filter(|it| self.is_pulled_by(&it.record, &digests))
+        {
+            pulled.entry(&pull.node).or_default().add(&pull.record);
+        }
+        let may_be_hidden = visibility == Visibility::Public && self.manifests.is_empty();
+        // The runtimes' lists do not tell public images from private ones.
+        let asks_runtimes = !may_be_hidden && !digests.is_empty();
         let items = nodes.iter().map(|(MemberRecord { host, .. }, presence)| {
-            let seed = host.role == Role::Seed;
-            let state = match (presence, held.get(&(host.id.clone(), seed))) {
+            let (key, seed) = (MemberKey::of(host), host.role == Role::Seed);
+            let stored = match held.get(&(host.id.clone(), seed)) {
+                Some(whole) if *whole >= needed => StoredCopy::Whole,
+                Some(_) => StoredCopy::Partial,
+                None => StoredCopy::Absent,
+            };
+            let runtime = catalog.runtime_images(&key).filter(|_| asks_runtimes);
+            let folder = runtime.and_then(|images| images.copy_of(&digests));
+            let pulls = pulled.get(host.id.as_str()).copied().unwrap_or_default();
+            let state = match (presence, pulls.state(stored, folder)) {
                 (NodePresence::Down, _) => RolloutState::Down,
                 (NodePresence::Away, _) => RolloutState::Away,
-                (_, Some(whole)) if *whole >= needed => RolloutState::Complete,
-                _ if pulls.running.contains(host.id.as_str()) => RolloutState::Pulling,
-                _ if pulls.bypassed.contains(host.id.as_str()) => RolloutState::Bypassed,
-                _ if elsewhere.contains(&MemberKey::of(host)) => RolloutState::Elsewhere,
-                (_, Some(_)) => RolloutState::Partial,
-                _ if catalog.has_report_of(&MemberKey::of(host)) => RolloutState::Missing,
+                (
+                    _,
+                    state @ (RolloutState::Complete
+                    | RolloutState::Pulling
+                    | RolloutState::Bypassed),
+                ) => state,
+                _ if elsewhere.contains(&key) => RolloutState::Elsewhere,
+                (_, state) if catalog.has_report_of(&key) => state,
                 _ => RolloutState::Unknown,
             };
             RolloutNode {
@@ -153,9 +194,10 @@ impl RolloutTarget {
         let mut rollout = rollout_of(
             image.unwrap_or_else(|| self.name.to_string()),
             items.collect(),
-            visibility == Visibility::Public && self.manifests.is_empty(),
+            may_be_hidden,
         );
         self.add_meaning(&mut rollout);
+        rollout.answer = RolloutAnswer::of(rollout.done, rollout.certain, rollout.tag);
         rollout
     }
 
@@ -175,8 +217,12 @@ impl RolloutTarget {
             (Some(TagMeaning::Unknown(why)), _) => {
                 rollout.tag = Some(RolloutTag::Unconfirmed);
                 rollout.certain &= !std::mem::take(&mut rollout.done) && !self.has_tag_moved;
+                // Without a digest, the runtimes' own images cannot be searched.
+                rollout.certain &= !(self.manifests.is_empty() && self.has_runtime_images);
                 let advice = if self.is_repository_held {
                     "name its digest instead"
+                } else if self.has_runtime_images {
+                    "check the name, or name its digest instead"
                 } else {
                     "no node holds any image of this repository, so check the name"
                 };
@@ -260,7 +306,10 @@ fn rollout_of(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -
         .collect();
     let done = complete > 0 && pulling == 0 && needing.is_empty();
     let may_have_it = |state: RolloutState| match state {
-        RolloutState::Elsewhere | RolloutState::Unknown | RolloutState::Bypassed => true,
+        RolloutState::Elsewhere
+        | RolloutState::Unknown
+        | RolloutState::Bypassed
+        | RolloutState::Unconfirmed => true,
         RolloutState::Missing => may_be_hidden,
         _ => false,
     };
@@ -277,6 +326,7 @@ fn rollout_of(image: String, mut items: Vec<RolloutNode>, may_be_hidden: bool) -
         image,
         digest: None,
         tag: None,
+        answer: RolloutAnswer::of(done, certain, None),
         done,
         certain,
         summary,

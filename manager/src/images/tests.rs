@@ -11,7 +11,7 @@ use darner_proto::name::Repository;
 use proptest::prelude::*;
 
 use super::catalog::Catalog;
-use super::rollout::{RolloutPulls, RolloutTarget};
+use super::rollout::RolloutTarget;
 use super::*;
 use crate::jobs::tag_checks::TagMeaning;
 
@@ -284,8 +284,7 @@ fn the_rollout_of_a_moved_tag_is_uncertain_without_the_registry() {
         let meaning = TagMeaning::Unknown("upstream is unavailable".to_owned());
         let name = "team/a:latest".parse().unwrap();
         let target = RolloutTarget::find(catalog, Visibility::All, name, Some(meaning)).unwrap();
-        let pulls = RolloutPulls::default();
-        let rollout = target.rollout(catalog, Visibility::All, &[], &BTreeSet::new(), &pulls);
+        let rollout = target.rollout(catalog, Visibility::All, &[], &BTreeSet::new(), &[]);
         rollout.certain
     };
     let report = |image| full_report(vec![held(image, "team/a", false, &[])], Vec::new());

@@ -1,10 +1,10 @@
-//! The audit log: who changed what. Lines are only ever added.
+//! The audit log: who changed what. Lines are only ever added. Each also goes to the log of the process that commits it.
 
 use serde::Serialize;
 use sqlx::{AnyConnection, Row as _};
 
 use crate::database::conditions::SqlConditions;
-use crate::database::{DatabaseError, ManagerDatabase, WriteTransaction};
+use crate::database::{DatabaseError, ManagerDatabase, PendingAuditLine, WriteTransaction};
 
 /// A line of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -68,6 +68,12 @@ pub(crate) async fn add(
         .bind(detail.to_owned())
         .execute(connection)
         .await?;
+    tx.audited.push(PendingAuditLine {
+        actor: actor.to_owned(),
+        action: action.to_owned(),
+        object: object.to_owned(),
+        detail: detail.to_owned(),
+    });
     Ok(())
 }
 

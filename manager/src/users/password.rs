@@ -39,6 +39,11 @@ fn char_count(password: &Secret) -> usize {
     password.reveal().chars().count()
 }
 
+pub(crate) fn check_length(password: &Secret) -> Result<(), PasswordError> {
+    let fits = (MIN_LENGTH..=MAX_LENGTH).contains(&char_count(password));
+    fits.then_some(()).ok_or(PasswordError::Length)
+}
+
 impl PasswordHasher {
     /// Creates a hasher.
     ///
@@ -57,9 +62,7 @@ impl PasswordHasher {
     /// # Errors
     /// The password is too short or too long.
     pub async fn hash(&self, password: &Secret) -> Result<String, PasswordError> {
-        if !(MIN_LENGTH..=MAX_LENGTH).contains(&char_count(password)) {
-            return Err(PasswordError::Length);
-        }
+        check_length(password)?;
         let password = password.clone();
         self.work(move || hash(password.reveal())).await?
     }

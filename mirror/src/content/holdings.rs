@@ -40,7 +40,7 @@ pub(crate) use manifest::HeldManifest;
 /// Debounces changes, so that a pull causes only a few scans.
 const DEBOUNCE: Duration = Duration::from_secs(1);
 /// The platform that buildx gives to attestations, which are not runnable images.
-const ATTESTATION_PLATFORM: &str = "unknown/unknown";
+pub(super) const ATTESTATION_PLATFORM: &str = "unknown/unknown";
 /// The periodic scan finds changes that store nothing, such as a moved tag.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two reports of what fills the disk.
@@ -106,6 +106,10 @@ impl HeldImagesReporter {
             holdings: directory.holdings().clone(),
             pulls: directory.pulls().clone(),
         }
+    }
+
+    pub(crate) fn holdings(&self) -> ReportedHoldings {
+        self.holdings.clone()
     }
 
     /// Scans whenever a store has changed, until the process drains.

@@ -12,6 +12,7 @@
 
 pub(crate) mod folder;
 pub(crate) mod images;
+mod inventory;
 mod origins;
 mod retention;
 #[cfg(test)]
@@ -29,7 +30,9 @@ use darner_mirror_limits::runtime::SHARE_OF_FILES;
 use darner_mirror_store::{ContentStore, RuntimeFileOutcome};
 use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
+use darner_proto::holdings::RuntimeImages;
 use darner_proto::name::{RegistryName, Repository};
+use darner_service::directory::holdings::ReportedHoldings;
 use darner_service::health::HealthPart;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::select_all;
@@ -41,6 +44,7 @@ use tokio::sync::Notify;
 use crate::content::access::links::PrivateLinks;
 use crate::content::names::public_horizon_ms;
 use folder::{RuntimeFolder, RuntimeFolderError};
+use inventory::RuntimeInventory;
 use origins::RuntimeBlobOrigins;
 use retention::LayerRetention;
 
@@ -59,6 +63,7 @@ pub(crate) struct RuntimeContent {
     private: Option<PrivateLinks>,
     upstreams: Upstreams,
     files: HashMap<Digest, RuntimeFile>,
+    inventory: RuntimeInventory,
     origins: RuntimeBlobOrigins,
     retention: LayerRetention,
     has_scanned: bool,
@@ -109,6 +114,7 @@ impl RuntimeContent {
             private,
             upstreams,
             files: HashMap::new(),
+            inventory: RuntimeInventory::default(),
             origins,
             retention: LayerRetention::default(),
             has_scanned: false,
@@ -118,12 +124,24 @@ impl RuntimeContent {
         }
     }
 
-    /// Lists the folder every few seconds until the process drains, and reports what is wrong with it.
-    pub(crate) async fn follow(mut self, health: HealthPart, shutdown: ProcessShutdown) {
+    /// Lists the folder every few seconds until the process drains, and reports its images and what is wrong with it.
+    pub(crate) async fn follow(
+        mut self,
+        health: HealthPart,
+        holdings: ReportedHoldings,
+        shutdown: ProcessShutdown,
+    ) {
         let mut last_problem = None;
         loop {
+            let holdings = holdings.clone();
             let scan = tokio::task::spawn_blocking(move || {
                 let outcome = self.scan(Instant::now());
+                holdings.set_runtime(match outcome {
+                    Ok(()) | Err(RuntimeFolderError::TooMany(_)) => {
+                        self.inventory.list(&self.folder.blobs(), &self.files)
+                    }
+                    Err(_) => RuntimeImages::default(),
+                });
                 (self, outcome)
             });
             let Ok((content, outcome)) = scan.await else {

@@ -42,6 +42,11 @@ fn a_report_survives_the_wire() {
         removed: vec![held().key],
         facts: vec![Arc::new(facts)],
         omitted: 2,
+        runtime: Some(RuntimeImages {
+            is_readable: true,
+            whole: vec![held().key.digest],
+            without_layers: vec![Digest::sha256(b"index")],
+        }),
     };
     let decoded = HoldingsReport::try_from(wire::HoldingsReport::from(&report)).unwrap();
     assert_eq!(decoded, report);

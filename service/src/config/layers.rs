@@ -16,6 +16,12 @@ const MAX_DEPTH: usize = 4;
 const PREFIX: &str = "DARNER_";
 /// A short name for `DARNER_LOG__FILTER`, like `RUST_LOG`.
 const LOG_VARIABLE: &str = "DARNER_LOG";
+/// These log commands in to the manager's API, and are no settings.
+const LOGIN_VARIABLES: [&str; 3] = [
+    "DARNER_API_URL",
+    "DARNER_API_TOKEN",
+    "DARNER_API_TOKEN_FILE",
+];
 
 pub(super) fn read(sources: &Sources, reader: &SettingsReader) -> SettingsTable {
     let mut settings = SettingsTable::new();
@@ -69,6 +75,7 @@ fn line_starts(text: &str) -> Vec<usize> {
 fn variable(name: &OsStr, value: &OsStr, reader: &SettingsReader) -> SettingsTable {
     let Some((name, rest)) = name
         .to_str()
+        .filter(|name| !LOGIN_VARIABLES.contains(name))
         .and_then(|name| Some((name, name.strip_prefix(PREFIX)?)))
     else {
         return SettingsTable::new();

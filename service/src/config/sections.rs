@@ -214,6 +214,7 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
     let lifetime = section.read_typed("certificate_lifetime", parse::lifetime);
     let join_tokens_file = section.read("join_tokens_file", parse::path);
     let join_tokens_secret = section.read("join_tokens_secret", parse::kubernetes_secret);
+    let admin_password = section.read("admin_password_file", parse::secret);
     let seal_key = section.read("seal_key_file", parse::seal_key);
     let postgres_url = section.read("postgres_url_file", parse::postgres_url);
     section.close();
@@ -227,6 +228,7 @@ fn manager(mut section: Section<'_>, command: ProcessCommand) -> ManagerSettings
         certificate_lifetime: lifetime.unwrap_or(CERTIFICATE_LIFETIME),
         join_tokens_file,
         join_tokens_secret,
+        admin_password,
         seal_key,
         postgres_url,
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use darner_proto::digest::Digest;
 use darner_proto::holdings::{
     HeldImage, HoldingsReply, HoldingsReport, ImageFacts, ImageKey, MAX_FACTS, MAX_GONE, MAX_HELD,
-    MAX_REPORT,
+    MAX_REPORT, RuntimeImages,
 };
 use darner_proto::id::Host;
 use darner_proto::wire;
@@ -51,6 +51,7 @@ pub struct HoldingsSnapshot {
 #[derive(Debug, Clone)]
 pub struct ReportedHoldings {
     now: Arc<watch::Sender<Option<Arc<HoldingsSnapshot>>>>,
+    runtime: watch::Sender<RuntimeImages>,
     /// From the last keep-alive that shows a loss: the last report that the manager received, and the
     /// last that had been sent.
     acknowledged: Arc<watch::Sender<(u64, u64)>>,
@@ -61,6 +62,7 @@ impl Default for ReportedHoldings {
     fn default() -> Self {
         Self {
             now: Arc::new(watch::Sender::new(None)),
+            runtime: watch::Sender::default(),
             acknowledged: Arc::new(watch::Sender::new((0, 0))),
             sent: Arc::new(watch::Sender::new(0)),
         }
@@ -77,6 +79,14 @@ impl ReportedHoldings {
             }
             changed
         });
+    }
+
+    /// Replaces the list of containerd's images, which is reported with the snapshot.
+    pub fn set_runtime(&self, images: RuntimeImages) {
+        if *self.runtime.borrow() != images {
+            self.runtime.send_replace(images);
+            self.now.send_modify(|_| {});
+        }
     }
 
     /// The sequence number of the last report that the manager acknowledged.
@@ -100,6 +110,7 @@ impl ReportedHoldings {
         let mut reporter = HoldingsReporter::default();
         loop {
             let snapshot = now.borrow_and_update().clone();
+            reporter.runtime = self.runtime.borrow().clone();
             if let Some(snapshot) = snapshot
                 && let Err(status) = self
                     .send_reports(&mut client, host, &mut reporter, &snapshot)
@@ -169,6 +180,8 @@ struct HoldingsReporter {
     has_started: bool,
     reported: BTreeMap<ImageKey, Arc<HeldImage>>,
     left_off: u32,
+    runtime: RuntimeImages,
+    reported_runtime: RuntimeImages,
     wanted: BTreeSet<Digest>,
     described: HashMap<Digest, Arc<ImageFacts>>,
 }
@@ -204,10 +217,12 @@ impl HoldingsReporter {
                 .take(MAX_FACTS)
                 .collect(),
             omitted: now.left_off,
+            runtime: (self.runtime != self.reported_runtime).then(|| self.runtime.clone()),
         };
         let is_unchanged = report.held.is_empty()
             && report.removed.is_empty()
             && report.facts.is_empty()
+            && report.runtime.is_none()
             && report.omitted == self.left_off;
         (report.is_full_report || !is_unchanged).then_some(report)
     }
@@ -221,6 +236,9 @@ impl HoldingsReporter {
         }
         self.has_started = true;
         self.left_off = report.omitted;
+        if let Some(runtime) = report.runtime {
+            self.reported_runtime = runtime;
+        }
         for held in report.held {
             self.reported.insert(held.key, held);
         }
@@ -245,6 +263,7 @@ impl HoldingsReporter {
     fn forget(&mut self) {
         *self = Self {
             sequence: self.sequence,
+            runtime: std::mem::take(&mut self.runtime),
             ..Self::default()
         };
     }

@@ -1,13 +1,15 @@
 //! `darner rollout` on clusters in which the true answer is known.
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
+use darner_e2e::containerd::Containerd;
 use darner_e2e::image;
-use darner_e2e::operator::run_darner;
+use darner_e2e::operator::{self, PASSWORD, run_darner, run_json};
 use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
-use darner_e2e::scene;
+use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use serde_json::Value;
 
 use crate::manager::absent_nodes::prints;
 
@@ -116,5 +118,142 @@ fn nodes_that_bypassed_their_mirror_are_listed_apart() {
         .await?;
         ensure!(clients[1].pull(image).await.is_err());
         prints(scene, &rollout, 1, &["not known:", "2 bypassed"]).await
+    });
+}
+
+/// The answer after a wait that must fail.
+fn answer_after(scene: &Scene, image: &str, timeout: &str) -> Result<Value> {
+    let arguments = [
+        "rollout",
+        image,
+        "--wait",
+        "--timeout",
+        timeout,
+        "-o",
+        "json",
+    ];
+    let output = run_darner(scene, &arguments, "")?;
+    ensure!(output.status.code() == Some(1), "{output:?}");
+    Ok(serde_json::from_slice::<Value>(&output.stdout)?["answer"].take())
+}
+
+#[test]
+fn a_rollout_agrees_with_a_preheat_and_can_be_awaited() {
+    scene::run("rollout_wait", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(2)).await?;
+        let mut cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
+        let preheated = upstream.images.multi.digest_reference(NAME);
+        run_json(scene, &["preheat", &preheated, "--wait"])?;
+        run_json(scene, &["rollout", &preheated])?;
+
+        let name = upstream.images.tiny.reference(NAME);
+        let waiting = operator::start(scene, &["rollout", &name, "--wait", "--timeout", "2m"], "")?;
+        ensure!(answer_after(scene, &name, "1s")? == "not_done");
+        ensure!(answer_after(scene, &format!("{name}x"), "1h")? == "no_such_image");
+        cluster.manager.kill()?;
+        cluster.manager.restart().await?;
+        cluster.pull_everywhere(&upstream.images.tiny).await?;
+        let output = waiting.wait_with_output()?;
+        ensure!(
+            output.status.success() && output.stdout.starts_with(b"done:"),
+            "{output:?}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn private_images_count_while_containerd_has_them() {
+    scene::run("rollout_containerd", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        upstream.guard(TestUpstreamAuth::Bearer(Some("Basic YTpi".to_owned())));
+        let login = Some(("a", "b"));
+        let mut cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
+        operator::set_up(scene, &cluster.manager)?;
+        let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
+        let (direct, mirrored) = (&upstream.images.multi, &upstream.images.tiny);
+        containerd.pull_as(&direct.reference(NAME), login).await?;
+        let settings = mirror_settings(scene, &upstream, "node")?
+            .set(
+                "store.runtime_content",
+                containerd.content().display().to_string(),
+            )
+            .set("store.keep_free", 0);
+        let mirror = join_with(scene, &cluster.manager, settings, "mirror", "node").await?;
+        let [of_direct, of_mirrored] =
+            [direct, mirrored].map(|it| format!("rollout {}", it.digest_reference(NAME)));
+        prints(scene, &of_direct, 0, &["1 of 1"]).await?;
+        prints(scene, &of_mirrored, 1, &["not done:", "1 missing"]).await?;
+        ensure!(answer_after(scene, &direct.reference(NAME), "1s")? == "not_known");
+
+        containerd.set_server(NAME, &mirror.url("registry")?)?;
+        containerd.pull_as(&mirrored.reference(NAME), login).await?;
+        prints(scene, &of_mirrored, 0, &["1 of 1"]).await?;
+        prints(
+            scene,
+            "pulls --outcome complete",
+            0,
+            &[&mirrored.repository],
+        )
+        .await?;
+        run_json(
+            scene,
+            &["images", "rm", &mirrored.digest.to_string(), "--wait"],
+        )?;
+        // As `discard_unpacked_layers` does. Only one of the images has the record of a pull.
+        for layer in [mirrored.own_layers()?, direct.own_layers()?].concat() {
+            std::fs::remove_file(containerd.blob_file(layer))?;
+        }
+        prints(scene, &of_direct, 1, &["not known:", "1 unconfirmed"]).await?;
+        cluster.manager.kill()?;
+        cluster.manager.restart().await?;
+        prints(scene, &of_mirrored, 0, &["1 of 1"]).await?;
+        containerd
+            .remove(mirrored, &mirrored.reference(NAME))
+            .await?;
+        prints(scene, &of_mirrored, 1, &["not done:", "1 missing"]).await?;
+
+        run_darner(scene, &["user", "create", "viewer"], PASSWORD)?;
+        let url = cluster.manager.url("api")?;
+        run_darner(scene, &["login", &url, "--user", "viewer"], PASSWORD)?;
+        prints(scene, &of_direct, 1, &["1 missing", "viewers see no"]).await
+    });
+}
+
+#[test]
+fn a_pull_counts_although_the_runtime_had_a_layer() {
+    scene::run("rollout_base_layer", async |scene| {
+        let (registry, image) = image::of_size(&scene.path(""), 1).await?;
+        let upstream = TestUpstream::in_front_of(scene, registry).await?;
+        let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
+        let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
+        let url = format!(
+            "{}/v2/{}",
+            cluster.mirrors[0].url("registry")?,
+            image.repository
+        );
+        let top = image.own_layers()?.pop().context("no layer")?;
+        let rollout = format!("rollout {}", image.digest_reference(NAME));
+        for (agent, status, state) in [
+            ("skopeo/1.9.3", 1, "1 partial"),
+            ("containers/5.23.1", 0, "1 of 1"),
+        ] {
+            let client = reqwest::Client::builder()
+                .no_proxy()
+                .user_agent(agent)
+                .build()?;
+            for path in [
+                format!("manifests/{}", image.tag),
+                format!("blobs/{}", image.own_config()?.digest),
+                format!("blobs/{}", top.digest),
+            ] {
+                let response = client.get(format!("{url}/{path}")).send().await?;
+                response.error_for_status()?.bytes().await?;
+            }
+            prints(scene, "pulls --outcome complete -o json", 0, &[agent]).await?;
+            prints(scene, &rollout, status, &[state]).await?;
+        }
+        Ok(())
     });
 }

@@ -16,8 +16,8 @@ use crate::clusters::{
     ChangedCluster, GivenPasswords, MemberRule, NodeLimits, NodeRules, RegistryRule, StoredCluster,
 };
 use crate::images::{
-    ImageBlob, ImageHolder, ImageRollout, ImageSummary, RolloutNode, RolloutState, RolloutTag,
-    ShownImage, ShownRemoval,
+    ImageBlob, ImageHolder, ImageRollout, ImageSummary, RolloutAnswer, RolloutNode, RolloutState,
+    RolloutTag, ShownImage, ShownRemoval,
 };
 use crate::jobs::{ItemState, JobItem, JobPhase, JobSummary, LayerProgress, ShownJob, UnpackStage};
 use crate::members::{JoinTokenInfo, MadeJoinToken, MemberInfo, NodePresence};
@@ -32,7 +32,7 @@ use crate::pulls::totals::{BypassList, RegistryBypass, RepositorySavings, Saving
 use crate::pulls::views::{DiskView, PullView};
 use crate::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskSummary};
 use crate::triggers::{Hook, MadeHook, RegistryKind, Schedule};
-use crate::users::{Account, MadeToken, NewToken, StartedSession, TokenInfo, UserRole};
+use crate::users::{Account, MadeToken, Me, NewToken, StartedSession, TokenInfo, UserRole};
 
 /// A field of type `T` or `Option<T>`. Both read alike, since any field may be missing.
 trait FieldOf<T> {}
@@ -71,7 +71,12 @@ fields! {
         members in settings: MemberRule,
         rules in settings: NodeRules,
     }
+    Me {
+        user: String,
+    }
     ChangedCluster {
+        name: String,
+        by: String,
         position: u32,
         members: MemberRule,
         rules: NodeRules,
@@ -145,6 +150,7 @@ fields! {
         unconfirmed: String,
     }
     ImageRollout {
+        answer: RolloutAnswer,
         tag: RolloutTag,
         done: bool,
         certain: bool,
@@ -410,6 +416,7 @@ fields! {
         role: UserRole,
     }
     MadeToken {
+        expires_ms in info: i64,
         id in info: String,
         token: String,
     }

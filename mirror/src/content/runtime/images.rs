@@ -153,20 +153,22 @@ fn is_image(manifest: &[u8]) -> bool {
 
 /// Reads the runtime's file if it may be a manifest. Of a layer it reads one byte.
 async fn read_json(folder: &Path, digest: Digest) -> Option<Bytes> {
-    let path = folder.join(digest.hex());
-    let read = tokio::task::spawn_blocking(move || {
-        let file = open(&path).ok()?;
-        let size = file.metadata().ok()?.len();
-        let mut first = [0];
-        file.read_exact_at(&mut first, 0).ok()?;
-        if size > MAX_MANIFEST || first != *b"{" {
-            return None;
-        }
-        let mut bytes = vec![0; usize::try_from(size).ok()?];
-        file.read_exact_at(&mut bytes, 0).ok()?;
-        digest.matches(&bytes).then(|| Bytes::from(bytes))
-    });
+    let folder = folder.to_owned();
+    let read = tokio::task::spawn_blocking(move || read_json_blocking(&folder, digest));
     read.await.ok()?
+}
+
+pub(super) fn read_json_blocking(folder: &Path, digest: Digest) -> Option<Bytes> {
+    let file = open(&folder.join(digest.hex())).ok()?;
+    let size = file.metadata().ok()?.len();
+    let mut first = [0];
+    file.read_exact_at(&mut first, 0).ok()?;
+    if size > MAX_MANIFEST || first != *b"{" {
+        return None;
+    }
+    let mut bytes = vec![0; usize::try_from(size).ok()?];
+    file.read_exact_at(&mut bytes, 0).ok()?;
+    digest.matches(&bytes).then(|| Bytes::from(bytes))
 }
 
 #[cfg(test)]
