@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_api::pulls::totals::TrafficSums;
+use darner_proto::figures::failed_reads::FailedReads;
 use darner_proto::figures::{BytesBySource, FailedRead, Figures, UpstreamFigures};
 use darner_proto::id::{HostId, Role};
 use darner_proto::pattern::RegistryPattern;
@@ -25,8 +26,10 @@ use crate::membership::{MAX_MIRRORS, MemberKey};
 use crate::users::now;
 
 pub mod history;
+mod reads;
 
 use history::{ChartSpan, History, Point};
+use reads::RegistryReads;
 
 /// Interval between checks for nodes that have left, and between points of the history.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,10 +39,6 @@ const CLUSTER_STEPS: i64 = 360;
 const PART_STEPS: i64 = 60;
 /// The throughput now is that of the last 10 s: nodes report every 2 to 4 s.
 const RATE_WINDOW_MS: i64 = 10_000;
-/// A registry fails if this many reads failed and none succeeded: one may be chance.
-const MIN_FAILED_READS: u64 = 2;
-/// Failed reads are forgotten after this time without another one.
-const FAILED_READS_EXPIRE_MS: i64 = 10 * 60_000;
 /// Maximum number of registries with totals; further ones are left out.
 const MAX_REGISTRIES: usize = 256;
 /// How many former nodes are remembered: all of them may return at once.
@@ -64,7 +63,9 @@ pub struct CounterBoard {
     /// The part of `totals` from the first reports of such members.
     totals_before_start: CounterTotals,
     series: History<6>,
-    registries: BTreeMap<RegistryPattern, RegistryReadHistory>,
+    /// Bytes read from each registry.
+    registries: BTreeMap<RegistryPattern, History<1>>,
+    reads: BTreeMap<RegistryPattern, RegistryReads>,
     /// The latest error of each registry with the node that reported it. It outlasts that node's process.
     last_errors: BTreeMap<RegistryPattern, (HostId, FailedRead)>,
     /// The shortcomings that members report; those without any are left out.
@@ -84,25 +85,6 @@ struct CountedNode {
     gone: Option<i64>,
 }
 
-/// The history and failures of reads from one registry.
-#[derive(Debug)]
-struct RegistryReadHistory {
-    /// The totals at the last step.
-    last: UpstreamTotals,
-    /// Bytes read.
-    series: History<1>,
-    failed: Option<FailedReads>,
-}
-
-/// Reads from a registry that failed, with none in between that succeeded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FailedReads {
-    pub count: u64,
-    /// The first of them, Unix time in ms.
-    pub since_ms: i64,
-    last_ms: i64,
-}
-
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CounterTotals {
     /// Bytes sent to clients.
@@ -118,8 +100,6 @@ pub struct CounterTotals {
 pub struct UpstreamTotals {
     /// Requests sent to it.
     pub requests: u64,
-    /// Those of them that got no response, or a server error.
-    pub failed_requests: u64,
     /// Bytes received from it.
     pub bytes: u64,
     /// Reads that failed.
@@ -177,6 +157,7 @@ impl Default for CounterBoard {
             totals_before_start: CounterTotals::default(),
             series: History::new(CLUSTER_STEPS),
             registries: BTreeMap::new(),
+            reads: BTreeMap::new(),
             last_errors: BTreeMap::new(),
             shortcomings_by_member: BTreeMap::new(),
         }
@@ -190,6 +171,8 @@ impl CounterBoard {
         self.totals.add(before, &figures);
         if self.restored.remove(&key) {
             self.totals_before_start.add(before, &figures);
+        } else {
+            self.count_reads(&key.id, before, &figures);
         }
         self.keep_last_errors(&key.id, &figures);
         let mut traffic = [0; 3];
@@ -218,6 +201,17 @@ impl CounterBoard {
             all.upstream_bytes()
                 .saturating_sub(earlier.upstream_bytes()),
         )
+    }
+
+    fn count_reads(&mut self, node: &HostId, before: Option<&Figures>, now: &Figures) {
+        let before = before.filter(|before| before.run == now.run);
+        for reported in &now.upstreams {
+            let registry = &reported.registry;
+            if self.totals.upstreams.contains_key(registry) {
+                let reads = self.reads.entry(registry.clone()).or_default();
+                reads.report(node, upstream_of(before, registry), reported);
+            }
+        }
     }
 
     fn keep_last_errors(&mut self, node: &HostId, figures: &Figures) {
@@ -305,12 +299,11 @@ impl CounterBoard {
         self.series.push(now, point);
         for (registry, totals) in &self.totals_since_first_report.upstreams {
             let history = self.registries.entry(registry.clone());
-            let history = history.or_insert_with(|| RegistryReadHistory {
-                last: UpstreamTotals::default(),
-                series: History::new(PART_STEPS),
-                failed: None,
-            });
-            history.step(now, *totals);
+            let history = history.or_insert_with(|| History::new(PART_STEPS));
+            history.push(now, [totals.bytes]);
+        }
+        for reads in self.reads.values_mut() {
+            reads.step(now.unsigned_abs());
         }
     }
 
@@ -370,8 +363,7 @@ impl CounterBoard {
 
     /// Reads from a registry that failed since the last one that succeeded, if they are many.
     pub fn failed_reads(&self, registry: &RegistryPattern) -> Option<FailedReads> {
-        let failed = self.registries.get(registry)?.failed;
-        failed.filter(|failed| failed.count >= MIN_FAILED_READS)
+        Some(self.reads.get(registry)?.failed).filter(FailedReads::is_failing)
     }
 
     /// The cluster's history, oldest first: bytes sent to clients from the store, peers, seeds and registries,
@@ -394,7 +386,7 @@ impl CounterBoard {
     /// A registry's history: bytes read from it.
     pub fn registry_history(&self, registry: &RegistryPattern, span: ChartSpan) -> Vec<Point<1>> {
         let history = self.registries.get(registry);
-        history.map_or_else(Vec::new, |history| history.series.points(span).collect())
+        history.map_or_else(Vec::new, |history| history.points(span).collect())
     }
 
     /// Former members, the most recent first.
@@ -431,30 +423,6 @@ impl CounterBoard {
     }
 }
 
-impl RegistryReadHistory {
-    fn step(&mut self, now: i64, totals: UpstreamTotals) {
-        self.series.push(now, [totals.bytes]);
-        let before = std::mem::replace(&mut self.last, totals);
-        let failed_requests = totals.failed_requests - before.failed_requests;
-        let responses = (totals.requests - before.requests).saturating_sub(failed_requests);
-        let errors = totals.errors - before.errors;
-        // An image that is missing gets more responses than the one read that fails.
-        let succeeded = totals.bytes > before.bytes || responses > errors;
-        let is_expired = |failed: &mut FailedReads| now - failed.last_ms > FAILED_READS_EXPIRE_MS;
-        if succeeded || self.failed.as_mut().is_some_and(is_expired) {
-            self.failed = None;
-        } else if errors > 0 {
-            let failed = self.failed.get_or_insert(FailedReads {
-                count: 0,
-                since_ms: now,
-                last_ms: now,
-            });
-            failed.count += errors;
-            failed.last_ms = now;
-        }
-    }
-}
-
 impl CounterTotals {
     /// Bytes received from all registries.
     pub fn upstream_bytes(&self) -> u64 {
@@ -485,11 +453,7 @@ impl CounterTotals {
             increment(|node| node.uploaded_bytes),
         );
         for reported in &now.upstreams {
-            let before = before.and_then(|before| {
-                let mut upstreams = before.upstreams.iter();
-                upstreams.find(|one| one.registry == reported.registry)
-            });
-            self.add_upstream(before, reported);
+            self.add_upstream(upstream_of(before, &reported.registry), reported);
         }
     }
 
@@ -501,10 +465,6 @@ impl CounterTotals {
         let upstream = self.upstreams.entry(now.registry.clone()).or_default();
         let increment = |of: fn(&UpstreamFigures) -> u64| more(before.map(of), of(now));
         grow(&mut upstream.requests, increment(|one| one.requests));
-        grow(
-            &mut upstream.failed_requests,
-            increment(|one| one.failed_requests),
-        );
         grow(&mut upstream.bytes, increment(|one| one.bytes));
         grow(&mut upstream.errors, increment(|one| one.errors));
     }
@@ -556,6 +516,16 @@ impl NodeCounterTracker {
     }
 }
 
+fn upstream_of<'a>(
+    figures: Option<&'a Figures>,
+    registry: &RegistryPattern,
+) -> Option<&'a UpstreamFigures> {
+    figures?
+        .upstreams
+        .iter()
+        .find(|one| one.registry == *registry)
+}
+
 /// The increment of a counter.
 fn more(before: Option<u64>, now: u64) -> u64 {
     now.saturating_sub(before.unwrap_or(0))
@@ -571,6 +541,8 @@ fn min_of(one: Option<u64>, other: Option<u64>) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use darner_proto::figures::failed_reads::FAILED_READS_EXPIRE_MS;
+
     use super::*;
 
     fn key(id: &str) -> MemberKey {
@@ -755,7 +727,7 @@ mod tests {
         assert!(report(&mut board, 10, 12, 10).is_some());
         assert_eq!(report(&mut board, 20, 13, 11), None, "bytes came");
         assert!(report(&mut board, 20, 16, 14).is_some());
-        board.step(10 * FAILED_READS_EXPIRE_MS, |_| true);
+        board.step(10 * FAILED_READS_EXPIRE_MS.cast_signed(), |_| true);
         assert_eq!(board.failed_reads(&registry), None);
     }
 

@@ -58,7 +58,7 @@ pub struct ManagerInstance {
     counters: NodeCounterTracker,
     images: ImageCatalogHandle,
     removals: Removals,
-    served: Api,
+    served: Arc<Api>,
     /// The secret in the setup link, which creates the first administrator; `None` once there is an
     /// account.
     invitation: Option<Secret>,
@@ -135,7 +135,7 @@ impl ManagerInstance {
         let part = health.part("manager");
         let identity_metrics = identity;
         let pull_metrics = PullReportMetrics::new(metrics);
-        let metrics = ManagerMetrics::new(metrics);
+        let (registry, metrics) = (metrics, ManagerMetrics::new(metrics));
         let manager = &settings.manager;
         let (rpc, api) = listen(manager).await?;
         let location = DatabaseLocation::of(settings);
@@ -200,6 +200,8 @@ impl ManagerInstance {
         };
         let mut served = Api::new(parts, shutdown.clone());
         served.join_address = JoinAddress::new(manager, rpc.address());
+        let served = Arc::new(served);
+        api::health::metrics::export(&served, registry);
         let tls = tls(manager)?;
         kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
         Ok(Self {
@@ -300,7 +302,7 @@ impl ManagerInstance {
             Some(tls) => ApiListener::Tls(tls.listen(api, &shutdown)),
             None => ApiListener::Plain(api),
         };
-        shutdown.spawn(api::serve(api, served));
+        shutdown.spawn(async move { api::serve(api, Api::clone(&served)).await });
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));

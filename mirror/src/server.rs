@@ -210,6 +210,9 @@ impl MirrorServer {
         };
         report_state(health, metrics, &store, &directory, &gossip, &swarm);
         health.add_check("upstreams", parts.upstreams.watch_connections());
+        if settings.manager.address.is_none() {
+            health.add_check("registry_reads", parts.upstreams.watch_reads());
+        }
         PortCheck::start(&swarm, &peers, health, shutdown);
         let private = PrivateContent::open(settings, &identity, &parts, offers, metrics).await?;
         let downloads = Downloads::new(parts.clone());

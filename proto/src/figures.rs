@@ -11,10 +11,15 @@ use crate::invalid::Invalid;
 use crate::pattern::RegistryPattern;
 use crate::wire;
 
-/// Registries in one keep-alive: as many as fit it beside the reports, given [`MAX_REGISTRY`].
-const MAX_UPSTREAMS: usize = 16;
+pub mod failed_reads;
+
+/// Registries that always fit a keep-alive beside the reports, given [`MAX_REGISTRY`]. Managers up to 0.2.0 read no more.
+pub const MIN_UPSTREAMS: usize = 16;
+/// Registries in one keep-alive, if their names together are within [`MAX_NAMES_BYTES`].
+pub const MAX_UPSTREAMS: usize = 28;
+const MAX_NAMES_BYTES: usize = 800;
 /// Registries with longer names are left out.
-const MAX_REGISTRY: usize = 128;
+pub const MAX_REGISTRY: usize = 128;
 /// Longer versions are cut.
 const MAX_VERSION: usize = 64;
 /// Longer error messages are cut.
@@ -41,7 +46,7 @@ pub struct Figures {
     /// Bytes that are read from files of the container runtime instead.
     pub shared_bytes: u64,
     pub capacity_bytes: u64,
-    /// The registries that were contacted.
+    /// The registries that were contacted. The last ones may not fit into a keep-alive.
     pub upstreams: Vec<UpstreamFigures>,
     pub version: String,
     /// A number that is different for each process of the node.
@@ -63,7 +68,7 @@ pub struct BytesBySource {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpstreamFigures {
-    /// As configured: all registries of a pattern are counted as one.
+    /// A host, or a pattern for those of its hosts that are not counted by themselves.
     pub registry: RegistryPattern,
     pub requests: u64,
     /// Those of the requests that got no response, or a server error. A read retries them.
@@ -71,6 +76,10 @@ pub struct UpstreamFigures {
     pub bytes: u64,
     /// Reads that failed.
     pub errors: u64,
+    /// Those of the errors since the last success that have not expired.
+    pub errors_in_a_row: u64,
+    /// Responses that show that the registry works; `None` from nodes up to 0.2.0.
+    pub successes: Option<u64>,
     /// The registry's rate limit, if it sends one.
     pub limit: Option<u64>,
     /// Requests left of that limit.
@@ -102,6 +111,8 @@ impl UpstreamFigures {
             failed_requests: 0,
             bytes: 0,
             errors: 0,
+            errors_in_a_row: 0,
+            successes: None,
             limit: None,
             remaining: None,
             quiet_until: 0,
@@ -121,10 +132,16 @@ impl BytesBySource {
 
 impl From<&Figures> for wire::Figures {
     fn from(figures: &Figures) -> Self {
+        let (mut count, mut names_bytes) = (0, 0);
         let upstreams = figures.upstreams.iter();
         let upstreams = upstreams
             .filter(|one| one.registry.as_str().len() <= MAX_REGISTRY)
             .take(MAX_UPSTREAMS)
+            .take_while(|one| {
+                count += 1;
+                names_bytes += one.registry.as_str().len();
+                count <= MIN_UPSTREAMS || names_bytes <= MAX_NAMES_BYTES
+            })
             .map(|upstream| wire::UpstreamFigures {
                 registry: upstream.registry.to_string(),
                 requests: upstream.requests,
@@ -136,6 +153,8 @@ impl From<&Figures> for wire::Figures {
                 resets_at: upstream.resets_at,
                 window_seconds: upstream.window_seconds,
                 failed_requests: upstream.failed_requests,
+                successes: upstream.successes,
+                errors_in_a_row: upstream.errors_in_a_row,
                 last_error: upstream.last_error.as_ref().map(|error| wire::FailedRead {
                     message: truncated(&error.message, MAX_MESSAGE),
                     at_ms: error.at_ms,
@@ -223,6 +242,8 @@ impl TryFrom<wire::Figures> for Figures {
                 resets_at: upstream.resets_at.map(|at| at.min(MAX_TIME)),
                 window_seconds: upstream.window_seconds,
                 failed_requests: upstream.failed_requests,
+                successes: upstream.successes,
+                errors_in_a_row: upstream.errors_in_a_row,
                 last_error: upstream.last_error.map(|error| FailedRead {
                     // The command line prints it to a terminal.
                     message: truncated(&error.message, MAX_MESSAGE).replace(char::is_control, " "),
@@ -284,6 +305,8 @@ mod tests {
                 requests: 11,
                 bytes: 12,
                 errors: 13,
+                errors_in_a_row: 2,
+                successes: Some(0),
                 limit: Some(100),
                 remaining: None,
                 quiet_until: 14,
@@ -317,10 +340,22 @@ mod tests {
             ..Figures::default()
         });
         assert!(encoded.encoded_len() <= MAX_ENCODED_BYTES);
-        assert_eq!(encoded.upstreams.len(), MAX_UPSTREAMS);
+        assert_eq!(encoded.upstreams.len(), MIN_UPSTREAMS);
         let errors = encoded.upstreams.into_iter().flat_map(|one| one.last_error);
         let times: Vec<_> = errors.map(|error| error.at_ms).collect();
         assert_eq!(times, [10, 11, 12, 13, 14, 15]);
+    }
+
+    #[test]
+    fn more_registries_are_sent_if_their_names_are_short() {
+        for (length, sent) in [(10, MAX_UPSTREAMS), (60, MIN_UPSTREAMS)] {
+            let name = format!("{}.test", "r".repeat(length));
+            let encoded = wire::Figures::from(&Figures {
+                upstreams: vec![UpstreamFigures::new(name.parse().unwrap()); 100],
+                ..Figures::default()
+            });
+            assert_eq!(encoded.upstreams.len(), sent);
+        }
     }
 
     #[test]

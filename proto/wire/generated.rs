@@ -1592,6 +1592,12 @@ pub struct UpstreamFigures {
     /// Left out if the keep-alive has no room for it.
     #[prost(message, optional, tag = "11")]
     pub last_error: ::core::option::Option<FailedRead>,
+    /// Responses that show that the registry works. Hosts up to 0.2.0 leave it out.
+    #[prost(uint64, optional, tag = "12")]
+    pub successes: ::core::option::Option<u64>,
+    /// Those of the errors since the last success that have not expired.
+    #[prost(uint64, tag = "13")]
+    pub errors_in_a_row: u64,
 }
 /// A read from a registry that failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,23 +5,26 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use axum::Router;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::health::ProcessHealth;
 use crate::listener::{Listener, ListenerConnection};
 use crate::metrics::MetricsRegistry;
+use crate::metrics::new_series::NewSeries;
 use crate::settings::AdminSettings as Settings;
 
 /// More than probes and scrapers need, so that they get through while other clients hold idle
@@ -29,6 +32,8 @@ use crate::settings::AdminSettings as Settings;
 const MAX_CONNECTIONS: usize = 256;
 /// Each connection serves one request, which takes milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Prometheus sends this header. Other clients may read the metrics only once, so they get no 0 for a new series.
+const SCRAPER_HEADER: &str = "x-prometheus-scrape-timeout-seconds";
 
 /// The listener for health checks and metrics.
 #[derive(Debug)]
@@ -41,6 +46,7 @@ pub struct AdminListener {
 struct AdminPagesState {
     metrics: MetricsRegistry,
     health: ProcessHealth,
+    new_series: Arc<Mutex<NewSeries>>,
 }
 
 /// The admin listener cannot be bound.
@@ -72,6 +78,7 @@ impl AdminListener {
             pages: AdminPagesState {
                 metrics: metrics.clone(),
                 health: health.clone(),
+                new_series: Arc::new(Mutex::new(NewSeries::new(Instant::now()))),
             },
         })
     }
@@ -86,8 +93,11 @@ impl AdminListener {
         let mut connections = JoinSet::new();
         loop {
             while connections.try_join_next().is_some() {}
-            let (connection, _) = self.listener.next().await;
-            connections.spawn(answer(connection, router.clone()));
+            let (connection, client) = self.listener.next().await;
+            connections.spawn(answer(
+                connection,
+                router.clone().layer(Extension(client.ip())),
+            ));
         }
     }
 }
@@ -136,9 +146,21 @@ async fn ready(State(pages): State<AdminPagesState>) -> Response {
     (status, [(CACHE_CONTROL, "no-store")], Json(body)).into_response()
 }
 
-async fn metrics(State(pages): State<AdminPagesState>) -> Response {
+async fn metrics(
+    State(pages): State<AdminPagesState>,
+    Extension(client): Extension<IpAddr>,
+    headers: HeaderMap,
+) -> Response {
     match pages.metrics.encode() {
-        Ok(text) => ([(CONTENT_TYPE, MetricsRegistry::CONTENT_TYPE)], text).into_response(),
+        Ok(mut text) => {
+            if headers.contains_key(SCRAPER_HEADER) {
+                text = pages
+                    .new_series
+                    .lock()
+                    .begin_at_zero(&text, client, Instant::now());
+            }
+            ([(CONTENT_TYPE, MetricsRegistry::CONTENT_TYPE)], text).into_response()
+        }
         Err(error) => {
             tracing::error!(%error, "the metrics cannot be written");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()

@@ -96,7 +96,7 @@ pub fn is_registry(registry: &str) -> bool {
     host == ECR_PUBLIC || CloudRegistry::of(host).is_some()
 }
 
-/// The name under which metrics count a cloud's registry: one of a fixed set. Managers of earlier versions parse it.
+/// The name under which metrics count a cloud's registry that has no label of its own: one of a fixed set. Managers parse it.
 pub fn counted_as(registry: &str) -> Option<RegistryPattern> {
     let host = without_https_port(registry);
     let pattern = host_patterns().find(|pattern| is_host_like(pattern, host))?;

@@ -12,6 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 mod classic;
+pub(crate) mod new_series;
 mod process;
 
 /// Clones share the metrics. Their names begin with `darner_`.
@@ -21,6 +22,15 @@ pub struct MetricsRegistry {
     /// Standard metrics of a process, under the names that all Prometheus clients use.
     process: Arc<Mutex<Registry>>,
     readers: Arc<Mutex<Vec<FiguresReader>>>,
+    updaters: Arc<Mutex<Vec<GaugeUpdater>>>,
+}
+
+struct GaugeUpdater(Box<dyn Fn() + Send>);
+
+impl fmt::Debug for GaugeUpdater {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("GaugeUpdater")
+    }
 }
 
 /// Copies the current values of one part's metrics into the figures.
@@ -58,6 +68,7 @@ impl Default for MetricsRegistry {
             registry: Arc::new(Mutex::new(registry)),
             process: Arc::new(Mutex::new(process)),
             readers: Arc::default(),
+            updaters: Arc::default(),
         }
     }
 }
@@ -65,6 +76,11 @@ impl Default for MetricsRegistry {
 impl MetricsRegistry {
     pub fn register<T>(&self, add: impl FnOnce(&mut Registry) -> T) -> T {
         add(&mut self.registry.lock())
+    }
+
+    /// Has `update` set gauges whose values are derived from other state. No scrape sees an update that is half done.
+    pub fn before_each_scrape(&self, update: impl Fn() + Send + 'static) {
+        self.updaters.lock().push(GaugeUpdater(Box::new(update)));
     }
 
     /// Has `read` fill in its part of [`MetricsRegistry::figures`] from `metrics`, whose clones must share their values.
@@ -88,6 +104,8 @@ impl MetricsRegistry {
     /// # Errors
     /// A metric cannot be encoded.
     pub fn encode(&self) -> Result<String, fmt::Error> {
+        let updaters = self.updaters.lock();
+        updaters.iter().for_each(|GaugeUpdater(update)| update());
         let mut open_metrics = String::new();
         encode_registry(&mut open_metrics, &self.registry.lock())?;
         encode_registry(&mut open_metrics, &self.process.lock())?;

@@ -170,18 +170,6 @@ impl ClusterHealth {
     }
 }
 
-impl HealthProblem {
-    pub fn next(mut self, next: impl Into<String>) -> Self {
-        self.next = Some(next.into());
-        self
-    }
-
-    pub fn page(mut self, page: impl Into<String>) -> Self {
-        self.page = Some(page.into());
-        self
-    }
-}
-
 impl ServedBytes {
     pub fn total(self) -> u64 {
         let parts = [self.store, self.peer, self.seed, self.upstream];

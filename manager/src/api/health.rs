@@ -9,10 +9,14 @@ use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
 
 use super::Api;
+use super::concealed::HIDDEN;
 use crate::figures::CounterBoard;
+use crate::images::Visibility;
 use crate::jobs::MAX_RUNNING;
 use crate::membership::roster::RESTART_MS;
 use crate::membership::{MemberKey, MembershipState};
+
+pub(crate) mod metrics;
 
 /// Maximum number of problems that members report.
 const MAX_SHORTCOMINGS: usize = 20;
@@ -31,17 +35,63 @@ pub(crate) struct NodeCount {
     down: Vec<MemberKey>,
 }
 
-/// The facts from which the cluster's health is derived.
+/// What the membership says about the cluster's health.
 #[derive(Debug)]
-pub(crate) struct HealthFacts<'a> {
-    pub(crate) nodes: &'a NodeCount,
-    pub(crate) seeds: usize,
-    pub(crate) schedulers: usize,
+struct HealthFacts {
+    nodes: NodeCount,
+    seeds: usize,
+    schedulers: usize,
     /// Clusters with nodes but without a scheduler of their own.
-    pub(crate) unscheduled: &'a [String],
+    unscheduled: Vec<String>,
     /// Stored rules that have no effect, each with the name of its cluster.
-    pub(crate) ineffective_rules: &'a [(String, Invalid)],
-    pub(crate) jobs: usize,
+    ineffective_rules: Vec<(String, Invalid)>,
+}
+
+/// A problem with its labels in the metrics.
+#[derive(Debug)]
+pub(crate) struct ClusterProblem {
+    pub(crate) shown: HealthProblem,
+    /// Alerts select by it, so the values stay.
+    kind: &'static str,
+    /// Validated names of nodes, registries or clusters.
+    subjects: Vec<String>,
+}
+
+impl ClusterProblem {
+    fn about(mut self, subjects: impl IntoIterator<Item = impl ToString>) -> Self {
+        self.subjects
+            .extend(subjects.into_iter().map(|it| it.to_string()));
+        self
+    }
+
+    fn next(mut self, next: impl Into<String>) -> Self {
+        self.shown.next = Some(next.into());
+        self
+    }
+
+    fn page(mut self, page: impl Into<String>) -> Self {
+        self.shown.page = Some(page.into());
+        self
+    }
+}
+
+impl HealthFacts {
+    fn new(membership: &MembershipState, visibility: Visibility) -> Self {
+        let mut ineffective_rules = membership.clusters().ineffective_rules().to_vec();
+        if visibility == Visibility::Public {
+            let blocks = ineffective_rules.iter_mut().map(|(_, rule)| rule);
+            for block in blocks.filter(|rule| rule.what == "blocked") {
+                *block = Invalid::new(block.what, HIDDEN);
+            }
+        }
+        Self {
+            nodes: NodeCount::new(membership),
+            seeds: membership.count(Role::Seed),
+            schedulers: membership.count(Role::Scheduler),
+            unscheduled: unscheduled(membership),
+            ineffective_rules,
+        }
+    }
 }
 
 impl NodeCount {
@@ -65,43 +115,38 @@ impl NodeCount {
     }
 }
 
-fn problem(severity: Severity, what: impl Into<String>) -> HealthProblem {
-    HealthProblem {
+fn problem(severity: Severity, kind: &'static str, what: impl Into<String>) -> ClusterProblem {
+    let shown = HealthProblem {
         severity,
         what: what.into(),
         next: None,
         page: None,
+    };
+    ClusterProblem {
+        shown,
+        kind,
+        subjects: Vec::new(),
     }
 }
 
 /// Everything that an operator should know, the worst first.
-pub(crate) fn problems(
-    api: &Api,
-    board: &CounterBoard,
-    facts: &HealthFacts<'_>,
-    now: i64,
-) -> Vec<HealthProblem> {
-    let mut problems = member_problems(facts);
-    // A registry that is down comes before the nodes that cannot connect to it.
-    problems.extend(registry_problems(board, now));
-    let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
-    shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
-    let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
-    problems.extend(shortcomings.map(|(shortcoming, members)| {
-        let what = format!("{}: {}", format_members(&members), shortcoming.reason);
-        let page = match members[..] {
-            [one] if one.role != Role::Scheduler => format!("/nodes/{}", one.id),
-            _ => "/nodes".to_owned(),
-        };
-        problem(Severity::Degraded, what).page(page)
-    }));
+pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem> {
+    let facts = api
+        .members
+        .with_state(|it| HealthFacts::new(it, visibility));
+    let mut problems = member_problems(&facts);
+    api.counters.with_state(|board| {
+        // A registry that is down comes before the nodes that cannot connect to it.
+        problems.extend(registry_problems(board, crate::users::now()));
+        problems.extend(reported_problems(board));
+    });
     let unconfirmed = some_names(api.imports.lists().differences());
     if !unconfirmed.is_empty() {
         let what = format!(
             "nodes know imports or removals that this manager lacks, so new nodes may pull other images: {unconfirmed}"
         );
         let next = "list them with darner images recover --dry-run, and take them back with darner images recover";
-        problems.push(problem(Severity::Degraded, what).next(next));
+        problems.push(problem(Severity::Degraded, "unknown_imports", what).next(next));
     }
     problems.extend(facts.ineffective_rules.iter().map(|(cluster, rule)| {
         let what = format!("a rule of cluster {cluster} has no effect: {rule}");
@@ -109,7 +154,7 @@ pub(crate) fn problems(
             "blocked" => format!("remove it: darner cluster block {cluster} NAME --undo"),
             _ => format!("remove it: darner cluster registry {cluster} NAME --remove"),
         };
-        let note = problem(Severity::Note, what).next(next);
+        let note = problem(Severity::Note, "ineffective_rule", what).next(next);
         note.page(format!("/clusters/{cluster}"))
     }));
     if facts.nodes.elsewhere > 0 {
@@ -119,22 +164,44 @@ pub(crate) fn problems(
             facts.nodes.up
         );
         let next = "darner savings, pulls and disk cover all nodes";
-        problems.push(problem(Severity::Note, what).next(next).page("/savings"));
+        problems.push(
+            problem(Severity::Note, "other_managers", what)
+                .next(next)
+                .page("/savings"),
+        );
     }
-    if facts.jobs >= MAX_RUNNING {
-        let what = format!("{} jobs are running, which is the maximum", facts.jobs);
-        problems.push(problem(Severity::Note, what).page("/jobs"));
+    let jobs = api.jobs.running();
+    if jobs >= MAX_RUNNING {
+        let what = format!("{jobs} jobs are running, which is the maximum");
+        problems.push(problem(Severity::Note, "most_jobs", what).page("/jobs"));
     }
     if api.authority.is_none() {
         let what = "INSECURE: processes communicate in plain text and without authentication ([identity] insecure = true)";
-        problems.push(problem(Severity::Note, what).page("/settings"));
+        problems.push(problem(Severity::Note, "insecure", what).page("/settings"));
     }
-    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.shown.severity));
     problems
 }
 
-fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
-    let NodeCount { up, away, down, .. } = facts.nodes;
+/// What members lack by their own judgement, the most frequent first.
+fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = ClusterProblem> {
+    let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
+    shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
+    let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
+    shortcomings.map(|(shortcoming, members)| {
+        let what = format!("{}: {}", format_members(&members), shortcoming.reason);
+        let page = match members[..] {
+            [one] if one.role != Role::Scheduler => format!("/nodes/{}", one.id),
+            _ => "/nodes".to_owned(),
+        };
+        problem(Severity::Degraded, "process_degraded", what)
+            .about(members.iter().map(|it| &it.id))
+            .page(page)
+    })
+}
+
+fn member_problems(facts: &HealthFacts) -> Vec<ClusterProblem> {
+    let NodeCount { up, away, down, .. } = &facts.nodes;
     let mut problems = Vec::new();
     if *up == 0 {
         let (what, next) = if facts.nodes.all() == 0 {
@@ -148,15 +215,19 @@ fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
                 "start the mirrors, and see their logs if they do not stay up",
             )
         };
-        problems.push(problem(Severity::Down, what).next(next).page("/nodes"));
+        problems.push(
+            problem(Severity::Down, "no_node", what)
+                .next(next)
+                .page("/nodes"),
+        );
     }
     let restart = format!(
         "away, as in a restart; after {} minutes that counts as down",
         RESTART_MS / 60_000
     );
-    for (nodes, severity, state) in [
-        (down, Severity::Degraded, "down"),
-        (away, Severity::Note, &*restart),
+    for (nodes, severity, kind, state) in [
+        (down, Severity::Degraded, "node_down", "down"),
+        (away, Severity::Note, "node_away", &*restart),
     ] {
         let (verb, id) = match &nodes[..] {
             [] => continue,
@@ -170,7 +241,8 @@ fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
         let next =
             format!("start the node again, or if it has left for good: darner nodes rm {id}");
         problems.push(
-            problem(severity, what)
+            problem(severity, kind, what)
+                .about(nodes.iter().map(|it| &it.id))
                 .next(next)
                 .page("/nodes?order=state"),
         );
@@ -178,57 +250,60 @@ fn member_problems(facts: &HealthFacts<'_>) -> Vec<HealthProblem> {
     if facts.schedulers == 0 {
         let what = "no scheduler is up: nodes read from registries by themselves";
         let next = "start one: darner scheduler";
-        problems.push(problem(Severity::Degraded, what).next(next).page("/nodes"));
+        problems.push(
+            problem(Severity::Degraded, "no_scheduler", what)
+                .next(next)
+                .page("/nodes"),
+        );
     }
     if facts.schedulers > 0 {
         problems.extend(facts.unscheduled.iter().map(|name| {
             let what = format!(
                 "cluster {name} has no scheduler of its own: its nodes keep using those they knew"
             );
-            problem(Severity::Degraded, what).page(format!("/clusters/{name}"))
+            problem(Severity::Degraded, "no_scheduler", what)
+                .about([name])
+                .page(format!("/clusters/{name}"))
         }));
     }
     if facts.seeds == 0 && *up > 1 {
         let what = "no seed: ordinary mirrors read from registries for one another";
-        problems.push(problem(Severity::Note, what).page("/nodes"));
+        problems.push(problem(Severity::Note, "no_seed", what).page("/nodes"));
     }
     problems
 }
 
-fn registry_problems(board: &CounterBoard, now: i64) -> Vec<HealthProblem> {
+fn registry_problems(board: &CounterBoard, now: i64) -> Vec<ClusterProblem> {
     let quotas = board.quotas();
     let now = u64::try_from(now).unwrap_or(0) / 1000;
     let mut problems = Vec::new();
     for registry in board.totals().upstreams.keys() {
         let quota = quotas.get(registry).copied().unwrap_or_default();
         let what = if let Some(failed) = board.failed_reads(registry) {
-            let what = format!(
-                "{registry}: the last {} reads failed, none succeeded",
-                failed.count
-            );
+            let what = format!("{registry}: {failed}");
             let last = board.last_error(registry);
             // An error from before these reads has another cause.
-            let since = failed.since_ms.unsigned_abs().saturating_sub(REPORT_LAG_MS);
+            let since = failed.since_ms.saturating_sub(REPORT_LAG_MS);
             let next = match last.filter(|(_, error)| error.at_ms >= since) {
                 Some((node, error)) => format!("run darner doctor on {node}, which reports: {}", error.message),
                 None => "run darner doctor on a node: it says whether the registry answers, and what it answers".to_owned(),
             };
-            problem(Severity::Degraded, what).next(next)
+            problem(Severity::Degraded, "registry_fails", what).next(next)
         } else if quota.quiet_until > now {
             let until = crate::users::clock(quota.quiet_until * 1000);
             let what = format!("{registry} limits requests: nodes wait until {until} UTC");
-            problem(Severity::Degraded, what)
+            problem(Severity::Degraded, "registry_limits", what)
                 .next("give the seeds an account of the registry, which has a higher limit")
         } else if quota.remaining == Some(0) {
             let until = quota.resets_at.map(|at| crate::users::clock(at * 1000));
             let until = until.map_or_else(String::new, |at| format!(" until {at} UTC"));
             let what = format!("the rate limit of {registry} is used up{until}");
-            problem(Severity::Degraded, what)
+            problem(Severity::Degraded, "registry_limits", what)
                 .next("give the seeds an account of the registry, which has a higher limit")
         } else {
             continue;
         };
-        problems.push(what.page("/upstreams"));
+        problems.push(what.about([registry]).page("/upstreams"));
     }
     problems
 }

@@ -9,13 +9,11 @@ use darner_api::overview::{
 };
 use darner_proto::figures::Figures;
 use darner_proto::id::{HostId, Role};
-use darner_proto::invalid::Invalid;
 use serde::{Deserialize, Serialize};
 
 use super::Api;
 use super::body::Query;
-use super::concealed::HIDDEN;
-use super::health::{HealthFacts, NodeCount, problems, unscheduled};
+use super::health::{NodeCount, problems, unscheduled};
 use super::images::visibility_of;
 use super::live::LiveState;
 use super::members::member_info;
@@ -256,7 +254,6 @@ pub(crate) async fn node(
 }
 
 fn build_overview(api: &Api, visibility: Visibility) -> Overview {
-    let now = crate::users::now();
     let jobs_running = api.jobs.running();
     let (version, [mirrors, seeds, schedulers], unscheduled) =
         api.members.with_state(|membership| {
@@ -268,15 +265,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
                 unscheduled(membership),
             )
         });
-    let mut ineffective_rules = api
-        .members
-        .with_state(|it| it.clusters().ineffective_rules().to_vec());
-    if visibility == Visibility::Public {
-        let blocks = ineffective_rules.iter_mut().map(|(_, rule)| rule);
-        for block in blocks.filter(|rule| rule.what == "blocked") {
-            *block = Invalid::new(block.what, HIDDEN);
-        }
-    }
+    let problems = Vec::from_iter(problems(api, visibility).into_iter().map(|it| it.shown));
     let nodes = api.members.with_state(NodeCount::new);
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
@@ -300,15 +289,6 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             name: name.to_owned(),
             nodes,
         });
-        let facts = HealthFacts {
-            nodes: &nodes,
-            seeds,
-            schedulers,
-            unscheduled: &unscheduled,
-            ineffective_rules: &ineffective_rules,
-            jobs: jobs_running,
-        };
-        let problems = problems(api, board, &facts, now);
         Overview {
             health: ClusterHealth::of(&problems),
             remarks: problems.iter().map(|one| one.what.clone()).collect(),
@@ -380,7 +360,7 @@ fn upstream_infos(board: &CounterBoard) -> Vec<UpstreamInfo> {
                 }),
             failing: board.failed_reads(registry).map(|failed| FailingReads {
                 reads: failed.count,
-                since_ms: failed.since_ms.unsigned_abs(),
+                since_ms: failed.since_ms,
             }),
         }
     });

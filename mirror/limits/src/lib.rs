@@ -50,6 +50,8 @@ pub mod upstream {
     pub const MAX_HEADERS: usize = 1000;
     /// The same limit as in the containers library. Tokens can be large: they list all groups of their user.
     pub const MAX_REPLY: usize = 1 << 20;
+    /// Hosts without an entry of their own that metrics and reports name. They share a keep-alive with the configured ones.
+    pub const MAX_NAMED_HOSTS: usize = 16;
 }
 
 /// Responses of web servers.

@@ -1,15 +1,18 @@
-//! What is counted about upstream registries. Label values come from the configuration and from
-//! enumerations, never from the network.
+//! What is counted about upstream registries, and which of them fail.
+//!
+//! Clients choose the hosts below a pattern. Such a host gets a label of its own once it has answered as a registry, so typing
+//! errors get none. Until then, and beyond [`MAX_NAMED_HOSTS`], it counts under the pattern.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use darner_proto::figures::{FailedRead, Figures, UpstreamFigures};
+use darner_mirror_limits::upstream::MAX_NAMED_HOSTS;
+use darner_proto::figures::failed_reads::FailedReads;
+use darner_proto::figures::{FailedRead, Figures, MAX_REGISTRY, UpstreamFigures};
 use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
-use darner_service::clock::unix_time;
+use darner_service::clock::{now_ms, unix_time};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::telemetry::with_causes;
 use http::{Method, StatusCode};
@@ -19,6 +22,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
+use super::Upstreams;
 use super::error::{UpstreamError, UpstreamErrorKind, UpstreamFault};
 use super::quota::RateLimitQuota;
 
@@ -40,6 +44,8 @@ pub(super) struct UpstreamMetrics {
     requests: Family<RequestLabel, Counter>,
     bytes: Family<BytesLabel, Counter>,
     errors: Family<ErrorLabel, Counter>,
+    successes: Family<RegistryLabel, Counter>,
+    failing: Family<RegistryLabel, Gauge>,
     connections: Family<RegistryLabel, Gauge>,
     rate_limited: Family<RegistryLabel, Counter>,
     allowed: Family<RegistryLabel, Gauge>,
@@ -47,6 +53,8 @@ pub(super) struct UpstreamMetrics {
     quiet_until: Family<RegistryLabel, Gauge>,
     /// The registries that were contacted, by label.
     reports: Arc<Mutex<BTreeMap<Arc<str>, RegistryReport>>>,
+    /// The hosts below patterns that have their own labels, the oldest first.
+    named_hosts: Arc<Mutex<Vec<Arc<str>>>>,
 }
 
 /// What the manager is sent about one registry.
@@ -56,15 +64,20 @@ struct RegistryReport {
     figures: UpstreamFigures,
     /// The Unix time from which the remaining quota is stale: the limit has reset, or its window has passed.
     quota_expires: Option<Duration>,
+    failed: FailedReads,
+    /// Whether the last failed read got no connection.
+    lacks_connection: bool,
 }
 
 /// The counters as one registry sees them.
 #[derive(Debug, Clone)]
 pub(super) struct PerRegistryMetrics {
     metrics: UpstreamMetrics,
-    registry: Arc<str>,
-    /// Whether the settings name the registry, or it has answered as one. Any other host may be a user's typing error.
-    is_known: Arc<AtomicBool>,
+    /// The name in the settings, which may be a pattern.
+    entry: Arc<str>,
+    host: Option<Arc<str>>,
+    /// Set if the settings name the registry, or it has answered as one. Any other host may be a user's typing error.
+    known_as: Arc<OnceLock<Arc<str>>>,
 }
 
 /// One of `max_connections` in use, for as long as it lives.
@@ -116,6 +129,16 @@ impl UpstreamMetrics {
                 new.errors.clone(),
             );
             registry.register(
+                "upstream_successes",
+                "Responses that show that a registry works: content, or that it has none for the client",
+                new.successes.clone(),
+            );
+            registry.register(
+                "upstream_failing",
+                "1 if this node's last reads from the registry have failed, the latest within ten minutes",
+                new.failing.clone(),
+            );
+            registry.register(
                 "upstream_connections",
                 "Requests to registries in progress",
                 new.connections.clone(),
@@ -142,7 +165,31 @@ impl UpstreamMetrics {
             );
         });
         metrics.add_figures(&new, Self::read);
+        let scraped = new.clone();
+        metrics.before_each_scrape(move || scraped.update_failing());
         new
+    }
+
+    fn update_failing(&self) {
+        for (registry, report) in self.reports.lock().iter() {
+            let (registry, failed) = (registry.clone(), report.failed.at(now_ms()));
+            let gauge = self.failing.get_or_create(&RegistryLabel { registry });
+            gauge.set(failed.is_failing().into());
+        }
+    }
+
+    /// The registries that fail. Failed connections have [their own check](Upstreams::watch_connections).
+    fn problem(&self) -> Option<String> {
+        let reports = self.reports.lock();
+        let texts = Vec::from_iter(reports.iter().filter_map(|(registry, report)| {
+            let (failed, error) = (
+                report.failed.at(now_ms()),
+                report.figures.last_error.as_ref()?,
+            );
+            let is_problem = failed.is_failing() && !report.lacks_connection;
+            is_problem.then(|| format!("{registry}: {failed}: {}", error.message))
+        }));
+        (!texts.is_empty()).then(|| texts.join(". "))
     }
 
     fn read(&self, figures: &mut Figures) {
@@ -154,33 +201,113 @@ impl UpstreamMetrics {
             });
             let mut upstream = report.figures.clone();
             upstream.bytes = bytes.sum();
+            let successes = self.successes.get(&RegistryLabel {
+                registry: registry.clone(),
+            });
+            upstream.successes = Some(successes.map_or(0, |counter| counter.get()));
+            upstream.errors_in_a_row = report.failed.at(now_ms()).count;
             if report.quota_expires.is_some_and(|expires| expires <= now) {
                 (upstream.remaining, upstream.resets_at) = (None, None);
             }
             figures.upstreams.push(upstream);
         }
+        // A host that a client has named must not displace a registry of the settings from the keep-alive.
+        let hosts = self.named_hosts.lock();
+        let place = |name: &str| hosts.iter().position(|host| **host == *name);
+        figures
+            .upstreams
+            .sort_by_key(|it| place(it.registry.as_str()));
     }
 
     /// All file hosts share one label, because their number is unbounded.
     pub(super) fn of_files(&self) -> PerRegistryMetrics {
         PerRegistryMetrics {
             metrics: self.clone(),
-            registry: "files".into(),
-            is_known: Arc::default(),
+            entry: "files".into(),
+            host: None,
+            known_as: Arc::default(),
         }
     }
 
-    /// All registries of a pattern share one label, because their number is unbounded.
+    /// Counts under the name of an entry in the settings.
     pub(super) fn of(&self, registry: &RegistryPattern) -> PerRegistryMetrics {
-        PerRegistryMetrics {
+        let counts = PerRegistryMetrics {
             metrics: self.clone(),
-            registry: registry.as_str().into(),
-            is_known: Arc::new(registry.single_registry().is_some().into()),
+            entry: registry.as_str().into(),
+            host: None,
+            known_as: Arc::default(),
+        };
+        if registry.single_registry().is_some() {
+            counts.mark_known();
         }
+        counts
+    }
+
+    /// Counts for a host that `pattern` covers.
+    pub(super) fn of_host(
+        &self,
+        pattern: &RegistryPattern,
+        host: &RegistryName,
+    ) -> PerRegistryMetrics {
+        let host: Arc<str> = host.as_str().into();
+        let has_answered = self.named_hosts.lock().contains(&host);
+        let counts = PerRegistryMetrics {
+            host: Some(host),
+            ..self.of(pattern)
+        };
+        if has_answered {
+            counts.mark_known();
+        }
+        counts
+    }
+
+    /// Gives `host` its own label, if there is room. Returns whether it has one.
+    fn admit(&self, host: &Arc<str>) -> bool {
+        let mut hosts = self.named_hosts.lock();
+        if !hosts.contains(host) && hosts.len() < MAX_NAMED_HOSTS && host.len() <= MAX_REGISTRY {
+            hosts.push(host.clone());
+        }
+        hosts.contains(host)
+    }
+}
+
+impl Upstreams {
+    /// The check for the health of a node without a manager. A manager judges the reads of all its nodes together.
+    pub fn watch_reads(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
+        let metrics = self.factory.metrics.clone();
+        move || metrics.problem()
     }
 }
 
 impl PerRegistryMetrics {
+    fn name(&self) -> &Arc<str> {
+        self.known_as.get().unwrap_or(&self.entry)
+    }
+
+    fn mark_known(&self) {
+        self.known_as.get_or_init(|| {
+            let host = self.host.as_ref().filter(|host| self.metrics.admit(host));
+            host.unwrap_or(&self.entry).clone()
+        });
+    }
+
+    /// Notes a response that shows that the registry works. Challenges, tokens and `/v2/` often come from servers in front of it.
+    pub(super) fn responded(&self, kind: UpstreamRequestKind, path: &str, status: StatusCode) {
+        let is_of_content = kind != UpstreamRequestKind::Token && !path.ends_with("/v2/");
+        if is_of_content && (status.is_success() || status == StatusCode::NOT_FOUND) {
+            self.succeeded();
+        }
+    }
+
+    fn succeeded(&self) {
+        if self.known_as.get().is_some() {
+            self.report(|report| {
+                self.metrics.successes.get_or_create(&self.label()).inc();
+                report.failed = FailedReads::default();
+            });
+        }
+    }
+
     /// Counts a request; `status` is `None` if there was no response.
     pub(super) fn request(
         &self,
@@ -188,8 +315,15 @@ impl PerRegistryMetrics {
         kind: UpstreamRequestKind,
         status: Option<StatusCode>,
     ) {
+        let code = status.map(|status| status.as_u16());
+        // Any web server has redirects and missing pages. A registry may be down from this node's start.
+        if kind != UpstreamRequestKind::File
+            && matches!(code, Some(200..300 | 401 | 429 | 500..600))
+        {
+            self.mark_known();
+        }
         let label = RequestLabel {
-            registry: self.registry.clone(),
+            registry: self.name().clone(),
             method: if method == Method::HEAD {
                 "HEAD"
             } else {
@@ -199,9 +333,6 @@ impl PerRegistryMetrics {
             status: class(status),
         };
         self.metrics.requests.get_or_create(&label).inc();
-        if kind != UpstreamRequestKind::File && status.is_some_and(|status| status.is_success()) {
-            self.is_known.store(true, Ordering::Relaxed);
-        }
         let failed = status.is_none_or(|status| {
             status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
         });
@@ -213,7 +344,7 @@ impl PerRegistryMetrics {
 
     pub(super) fn bytes(&self, kind: UpstreamRequestKind) -> Counter {
         let label = BytesLabel {
-            registry: self.registry.clone(),
+            registry: self.name().clone(),
             kind: kind.label(),
         };
         self.metrics.bytes.get_or_create_owned(&label)
@@ -226,7 +357,7 @@ impl PerRegistryMetrics {
             UpstreamErrorKind::Unavailable => "unavailable",
             UpstreamErrorKind::Invalid => "invalid",
         };
-        let registry = self.registry.clone();
+        let registry = self.name().clone();
         let label = ErrorLabel { registry, kind };
         self.metrics.errors.get_or_create(&label).inc();
     }
@@ -246,15 +377,27 @@ impl PerRegistryMetrics {
             UpstreamErrorKind::Unavailable => matches!(fault, UpstreamFault::Stopping),
             UpstreamErrorKind::Invalid => false,
         };
+        if is_routine && fault.kind() == UpstreamErrorKind::Denied && fault.is_verdict() {
+            self.succeeded();
+        }
+        let is_of_one_image = matches!(
+            fault,
+            UpstreamFault::NoCredentials | UpstreamFault::Large | UpstreamFault::Request(_)
+        );
+        let lacks_connection = matches!(fault, UpstreamFault::Connect(_));
         let error = UpstreamError::new(registry, fault);
         if !is_routine {
             let failed = FailedRead {
                 message: with_causes(&error),
-                at_ms: u64::try_from(unix_time().as_millis()).unwrap_or(u64::MAX),
+                at_ms: now_ms(),
             };
-            let is_known = self.is_known.load(Ordering::Relaxed);
+            let is_known = self.known_as.get().is_some();
             self.report(|report| {
                 report.figures.errors += u64::from(is_known);
+                report
+                    .failed
+                    .add(u64::from(is_known && !is_of_one_image), failed.at_ms);
+                report.lacks_connection = lacks_connection;
                 report.figures.last_error = Some(failed);
             });
         }
@@ -295,7 +438,7 @@ impl PerRegistryMetrics {
         self.metrics
             .reports
             .lock()
-            .get(&self.registry)?
+            .get(self.name())?
             .figures
             .remaining
     }
@@ -316,22 +459,24 @@ impl PerRegistryMetrics {
     }
 
     fn report(&self, change: impl FnOnce(&mut RegistryReport)) {
-        let mut reports = self.metrics.reports.lock();
-        if let Some(report) = reports.get_mut(&self.registry) {
+        let (name, mut reports) = (self.name(), self.metrics.reports.lock());
+        if let Some(report) = reports.get_mut(name) {
             change(report);
-        } else if let Ok(registry) = self.registry.parse() {
+        } else if let Ok(registry) = name.parse() {
             let mut report = RegistryReport {
                 figures: UpstreamFigures::new(registry),
                 quota_expires: None,
+                failed: FailedReads::default(),
+                lacks_connection: false,
             };
             change(&mut report);
-            reports.insert(self.registry.clone(), report);
+            reports.insert(name.clone(), report);
         }
     }
 
     fn label(&self) -> RegistryLabel {
         RegistryLabel {
-            registry: self.registry.clone(),
+            registry: self.name().clone(),
         }
     }
 }
@@ -375,88 +520,4 @@ fn class(status: Option<StatusCode>) -> &'static str {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn registry() -> (PerRegistryMetrics, impl Fn() -> UpstreamFigures) {
-        let metrics = MetricsRegistry::default();
-        let all = UpstreamMetrics::new(&metrics);
-        let _never_contacted = all.of(&"a.test".parse().unwrap());
-        let counts = all.of(&"r.test".parse().unwrap());
-        (counts, move || metrics.figures().upstreams.remove(0))
-    }
-
-    #[test]
-    fn figures_sum_up_the_series_of_a_registry() {
-        let (counts, figures) = registry();
-        for status in [None, Some(StatusCode::BAD_GATEWAY), Some(StatusCode::OK)] {
-            counts.request(&Method::GET, UpstreamRequestKind::Blob, status);
-        }
-        counts.bytes(UpstreamRequestKind::Blob).inc_by(7);
-        counts.bytes(UpstreamRequestKind::Token).inc_by(2);
-        let expected = UpstreamFigures {
-            requests: 3,
-            failed_requests: 2,
-            bytes: 9,
-            ..UpstreamFigures::new("r.test".parse().unwrap())
-        };
-        assert_eq!(figures(), expected);
-    }
-
-    #[test]
-    fn missing_and_private_images_do_not_replace_the_last_error() {
-        let (counts, figures) = registry();
-        let name = "r.test".parse().unwrap();
-        for status in [503, 404, 401] {
-            let status = StatusCode::from_u16(status).unwrap();
-            counts.failed_read(&name, UpstreamFault::Status(status));
-        }
-        let message = || figures().last_error.unwrap().message;
-        assert_eq!(
-            message(),
-            "registry r.test answered 503 Service Unavailable"
-        );
-        assert_eq!(figures().errors, 1);
-        counts.failed_read(&name, UpstreamFault::Refused);
-        assert!(message().contains("refuses the credentials"));
-    }
-
-    #[test]
-    fn a_registry_of_a_pattern_can_fail_only_after_it_has_answered() {
-        let metrics = MetricsRegistry::default();
-        let counts = UpstreamMetrics::new(&metrics).of(&RegistryPattern::all());
-        for errors in [0, 1] {
-            let fault = UpstreamFault::Status(StatusCode::BAD_GATEWAY);
-            counts.failed_read(&"r.test".parse().unwrap(), fault);
-            assert_eq!(metrics.figures().upstreams[0].errors, errors);
-            counts.request(
-                &Method::GET,
-                UpstreamRequestKind::Blob,
-                Some(StatusCode::OK),
-            );
-        }
-    }
-
-    #[test]
-    fn a_quota_is_not_reported_after_its_reset_or_its_window() {
-        let (counts, figures) = registry();
-        let (hour, past) = (Some(Duration::from_secs(3600)), Some(Duration::ZERO));
-        for (reset, window, is_reported) in [
-            (hour, None, true),
-            (None, hour, true),
-            (past, hour, false),
-            (None, past, false),
-        ] {
-            counts.quota(&RateLimitQuota {
-                limit: Some(100),
-                remaining: Some(0),
-                reset,
-                window,
-            });
-            let figures = figures();
-            assert_eq!(figures.remaining.is_some(), is_reported);
-            assert_eq!(figures.resets_at.is_some(), reset == hour);
-            assert_eq!(figures.limit, Some(100));
-        }
-    }
-}
+mod tests;

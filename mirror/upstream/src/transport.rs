@@ -312,6 +312,8 @@ impl RegistryTransport {
         self.counts.request(&method, kind, status);
         let response = answer.map_err(|error| contact.failed(sent_at, self.failed(error, home)))?;
         contact.answered();
+        self.counts
+            .responded(kind, response.url().path(), response.status());
         if self.origin.owns(response.url()) {
             self.record_quota(response.headers(), repository, class);
         }

@@ -1,5 +1,5 @@
 //! The registries that match one pattern. Each is set up on first use and kept in an LRU cache. They share their
-//! connections and their metrics label. The clouds' registries that no entry covers are one more such set.
+//! connections. The clouds' registries that no entry covers are one more such set.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -107,9 +107,11 @@ impl Wildcard {
         factory: &RegistryClientFactory,
     ) -> Option<Arc<RegistryClient>> {
         let counts = if self.is_built_in {
-            factory.metrics.of(&cloud::counted_as(name.as_str())?)
+            factory
+                .metrics
+                .of_host(&cloud::counted_as(name.as_str())?, name)
         } else {
-            factory.metrics.of(&self.setup.settings.name)
+            factory.metrics.of_host(&self.setup.settings.name, name)
         };
         let create_client =
             factory.inner(name, self.setup.of(name), Some(self.pool_for(name)), counts);

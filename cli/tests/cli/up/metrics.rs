@@ -23,11 +23,11 @@ Every process serves its metrics at `/metrics`, in the Prometheus text format, o
 
 `darner up` has the metrics of all roles. A metric with labels appears once it has counted something.
 
-Share of bytes served without reading them from a registry:
+Prometheus gets 0 for a new counter or histogram, and its value from the next scrape on. So `rate()` and `increase()` include
+the first pulls of a new node, and those from a new registry. Darner recognises a scraper by the header
+`X-Prometheus-Scrape-Timeout-Seconds`; other clients always get the current values.
 
-```text
-1 - sum(rate(darner_upstream_bytes_total[5m])) / sum(rate(darner_served_bytes_total[5m]))
-```
+The manual has [the alerts](../how-to/monitoring.md) and [the query for the saving](../how-to/pulls.md#how-much-traffic-was-saved).
 ";
 /// Folders of crates, and the headings of their metrics.
 const PARTS: [(&str, &str); 4] = [

@@ -23,29 +23,19 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 const PRIVATE_ADDRESS: &str = "10.47.0.1";
-/// Each registry with the host of its blobs, and its label in metrics.
-const REGISTRIES: [(&str, &str, &str); 5] = [
+/// Each registry with the host of its blobs.
+const REGISTRIES: [(&str, &str); 5] = [
     (
         "123456789012.dkr.ecr.eu-west-1.amazonaws.com",
         "prod-eu-west-1-starport-layer-bucket.s3.eu-west-1.amazonaws.com",
-        "*.dkr.ecr.*.amazonaws.com",
     ),
     (
         "210987654321.dkr-ecr.us-east-1.on.aws",
         "prod-us-east-1-starport-layer-bucket.s3.dualstack.us-east-1.amazonaws.com",
-        "*.dkr-ecr.*.on.aws",
     ),
-    (
-        "europe-west3-docker.pkg.dev",
-        "europe-west3-docker.pkg.dev",
-        "*.pkg.dev",
-    ),
-    ("eu.gcr.io", "storage.googleapis.com", "*.gcr.io"),
-    (
-        "acme.azurecr.io",
-        "acme.westeurope.data.azurecr.io",
-        "*.azurecr.io",
-    ),
+    ("europe-west3-docker.pkg.dev", "europe-west3-docker.pkg.dev"),
+    ("eu.gcr.io", "storage.googleapis.com"),
+    ("acme.azurecr.io", "acme.westeurope.data.azurecr.io"),
 ];
 /// A registry whose name leads to the mirror's own machine.
 const LOCAL: &str = "local.azurecr.io";
@@ -69,10 +59,7 @@ fn clouds(scene: &Scene, image: &TestImage) -> Result<MockServer> {
     }
     content.tag(&image.repository, &image.tag, image.digest);
     Ok(MockServer::start(move |request| {
-        let mut hosts = REGISTRIES
-            .iter()
-            .map(|(registry, storage, _)| (*registry, *storage))
-            .chain([REDIRECTING]);
+        let mut hosts = REGISTRIES.into_iter().chain([REDIRECTING]);
         let storage = hosts.find(|(registry, _)| *registry == request.header("host"));
         match storage {
             _ if request.header("host") == ECR_API => {
@@ -155,7 +142,7 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
     scene::run("clouds_private_endpoints", async |scene| {
         let private = REGISTRIES
             .iter()
-            .flat_map(|(registry, storage, _)| [*registry, *storage]);
+            .flat_map(|(registry, storage)| [*registry, *storage]);
         let private: Vec<_> = private.chain([REDIRECTING.0, OTHER]).collect();
         let local = [LOCAL, REDIRECTING.1];
         let hosts = format!(
@@ -183,7 +170,7 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
             ensure!(!was_asked(LOCAL));
             // It cannot resolve these names, so it pulls through its `_default` mirror or not at all.
             let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
-            for (registry, storage, _) in REGISTRIES {
+            for (registry, storage) in REGISTRIES {
                 let reference = image.reference(registry);
                 ensure!(containerd.pull(&reference).await.is_err(), "{registry}");
                 containerd.pull_as(&reference, Some(LOGIN)).await?;
@@ -192,12 +179,11 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
                 ensure!(was_asked(storage), "{storage}");
             }
             let metrics = up.metrics().await?;
-            for (registry, _, label) in REGISTRIES {
+            for (registry, _) in REGISTRIES {
                 ensure!(
-                    metrics.text.contains(&format!("registry=\"{label}\"")),
-                    "{label}"
+                    metrics.text.contains(&format!("registry=\"{registry}\"")),
+                    "{registry}"
                 );
-                ensure!(!metrics.text.contains(registry), "{registry}");
             }
             Ok(())
         })
@@ -207,7 +193,7 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
 #[test]
 fn a_clouds_login_goes_to_its_registry_and_to_no_other_url() {
     scene::run("clouds_login", async |scene| {
-        let (ecr, storage, _) = REGISTRIES[0];
+        let (ecr, storage) = REGISTRIES[0];
         let cached = ecr.replace("1234", "4321");
         let names = [ecr, storage, ECR_API, OTHER];
         let hosts = format!(

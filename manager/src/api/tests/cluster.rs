@@ -171,6 +171,15 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     let now = crate::users::now();
     step(now);
     let overview = async || get(&fixture, "/api/v1/overview").await;
+    let (api, metrics) = (std::sync::Arc::new(fixture.api.clone()), Default::default());
+    crate::api::health::metrics::export(&api, &metrics);
+    let exported = |labels: &str| {
+        metrics
+            .encode()
+            .unwrap()
+            .contains(&format!("darner_manager_problem{{{labels}"))
+    };
+    assert!(!exported(""), "notes are no problems");
     let healthy = overview().await;
     assert_eq!(
         (&healthy["health"], &healthy["gone"]),
@@ -193,6 +202,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
         "run darner doctor on m, which reports: it rains"
     );
     assert_eq!(problem["page"], "/upstreams");
+    assert!(exported(r#"kind="registry_fails",subject="docker.io"} 1"#));
     let upstreams = get(&fixture, "/api/v1/upstreams").await;
     assert_eq!(upstreams["items"][0]["failing"]["reads"], 3);
     let error = &upstreams["items"][0]["last_error"];
@@ -203,6 +213,7 @@ async fn health_names_registries_that_fail_and_nodes_that_vanish() {
     step(now);
     let body = overview().await;
     assert_eq!(body["health"], "down");
+    assert!(exported(r#"kind="no_node""#) && !exported(r#"kind="node_down""#));
     assert_eq!(body["problems"][0]["what"], "no node is up");
     assert_eq!((&body["nodes_up"], &body["nodes"]), (&json!(0), &json!(2)));
 }

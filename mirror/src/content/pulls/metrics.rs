@@ -32,6 +32,8 @@ pub(super) struct PullMetrics {
     waited: Family<WaitCauseLabel, Counter<f64, AtomicU64>>,
     pulled: Family<ByteSourceLabel, Counter>,
     received: Family<ByteSourceLabel, Counter>,
+    savings_served: Counter,
+    savings_upstream: Counter,
 }
 
 impl PullMetrics {
@@ -58,8 +60,18 @@ impl PullMetrics {
                 "Bytes of layers and files that reached the node, by source and its zone",
                 new.received.clone(),
             );
+            registry.register(
+                "savings_served_bytes",
+                "Bytes of layers and files sent to clients, as `darner savings` counts them",
+                new.savings_served.clone(),
+            );
+            registry.register(
+                "savings_upstream_bytes",
+                "Bytes of layers and files read upstream, as `darner savings` counts them",
+                new.savings_upstream.clone(),
+            );
         });
-        // `increase()` misses the first value of a series that does not start at zero.
+        // A query for one source has a result before the first pull.
         for source in ByteSource::ALL {
             new.pulled(*source, 0);
             new.received(*source, 0);
@@ -79,6 +91,7 @@ impl PullMetrics {
         for source in ByteSource::ALL {
             self.pulled(*source, ended.served[*source]);
         }
+        self.served(ended.served.total());
         for cause in WaitCause::ALL {
             let waited = self.waited.get_or_create(&WaitCauseLabel {
                 cause: cause.as_str(),
@@ -87,7 +100,14 @@ impl PullMetrics {
         }
     }
 
+    pub(super) fn served(&self, bytes: u64) {
+        self.savings_served.inc_by(bytes);
+    }
+
     pub(super) fn received(&self, source: ByteSource, bytes: u64) {
+        if source == ByteSource::Registry {
+            self.savings_upstream.inc_by(bytes);
+        }
         if source != ByteSource::Store {
             let labels = ByteSourceLabel {
                 source: source.as_str(),

@@ -301,6 +301,7 @@ impl Drop for ServedFile {
     fn drop(&mut self) {
         let download = self.recorder.downloaded_since(&self.key, self.began_at);
         let served = sources(download).scaled_to(self.sent);
+        self.recorder.0.metrics.served(served.total());
         let mut state = self.recorder.0.state.lock();
         state.add_to_totals(|totals, hour| totals.add_served_file(hour, served));
     }

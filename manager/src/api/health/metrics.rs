@@ -1,0 +1,51 @@
+//! Exports the problems of `darner status`, so that alerts need not judge the cluster again.
+
+use std::sync::Arc;
+
+use darner_api::overview::Severity;
+use darner_service::metrics::MetricsRegistry;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+
+use crate::api::Api;
+use crate::images::Visibility;
+
+const MAX_SUBJECTS: usize = 100;
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ProblemLabels {
+    kind: &'static str,
+    subject: String,
+}
+
+/// Exports the problems for as long as `api` lives. The metrics must not keep its database open.
+pub(crate) fn export(api: &Arc<Api>, metrics: &MetricsRegistry) {
+    let series: Family<ProblemLabels, Gauge> = Family::default();
+    metrics.register(|registry| {
+        registry.register(
+            "manager_problem",
+            "1 for each problem that `darner status` calls degraded or down, with its registry, its cluster or up to 100 nodes",
+            series.clone(),
+        );
+    });
+    let api = Arc::downgrade(api);
+    metrics.before_each_scrape(move || {
+        series.clear();
+        let problems = api
+            .upgrade()
+            .map(|api| super::problems(&api, Visibility::Public));
+        let problems = problems.into_iter().flatten();
+        for mut problem in problems.filter(|it| it.shown.severity > Severity::Note) {
+            if problem.subjects.is_empty() {
+                problem.subjects.push(String::new());
+            }
+            for subject in problem.subjects.into_iter().take(MAX_SUBJECTS) {
+                let kind = problem.kind;
+                series
+                    .get_or_create(&ProblemLabels { kind, subject })
+                    .set(1);
+            }
+        }
+    });
+}
