@@ -425,5 +425,10 @@ fn mix(left: u64, right: u64) -> u64 {
     bits ^ (bits >> 31)
 }
 
+fn mix_digest(start: u64, digest: &TaskId) -> u64 {
+    let bytes = digest.hash().iter();
+    bytes.fold(start, |bits, byte| mix(bits, u64::from(*byte)))
+}
+
 #[cfg(test)]
 mod tests;

@@ -148,6 +148,10 @@ impl Hosts {
         self.slots.get(*slot as usize)?.as_ref()
     }
 
+    pub(super) fn zone_of(&self, number: HostNumber) -> Option<u64> {
+        self.by_host_number(number)?.overlay_node.zone()
+    }
+
     pub(super) fn session_of(&self, id: &HostId) -> Option<SessionId> {
         self.by_id.get(id).copied()
     }

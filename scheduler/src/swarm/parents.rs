@@ -57,9 +57,10 @@ impl SchedulerState {
         if !self.is_reading(id, session) {
             return;
         }
+        let zone_of = |host| self.hosts.zone_of(host);
         let neighbours = task
             .overlay
-            .neighbours(&node.overlay_node, |_| true)
+            .neighbours(&node.overlay_node, zone_of, |_| true)
             .into_iter();
         let children: Vec<_> = neighbours
             .filter_map(|one| Some(self.hosts.by_host_number(one)?.session()))
@@ -116,8 +117,12 @@ impl SchedulerState {
         if task.overlay.contains(&node.overlay_node) {
             return false;
         }
+        let zone_of = |host| self.hosts.zone_of(host);
         // Before the insertion, because a small swarm may stop being small, which concerns all its nodes.
-        let neighbours = task.overlay.neighbours(&node.overlay_node, |_| true);
+        let mut neighbours = task
+            .overlay
+            .neighbours(&node.overlay_node, zone_of, |_| true);
+        neighbours.extend(task.overlay.zone_children(&node.overlay_node, zone_of));
         task.overlay.insert(&node.overlay_node);
         for neighbour in neighbours {
             if let Some(neighbour) = self.hosts.by_host_number(neighbour) {
@@ -247,14 +252,21 @@ impl SchedulerState {
                 && !self.reputation.is_banned(parent, self.now)
                 && matches!(me.failure_of(parent), None | Some(FailureKind::Slow))
         };
-        let mut parents = task.overlay.neighbours(&node.overlay_node, |parent| {
-            me.failure_of(parent).is_none() && is_usable(parent)
-        });
-        let slow = task.overlay.neighbours(&node.overlay_node, is_usable);
+        let zone_of = |host| self.hosts.zone_of(host);
+        let mut parents = task
+            .overlay
+            .neighbours(&node.overlay_node, zone_of, |parent| {
+                me.failure_of(parent).is_none() && is_usable(parent)
+            });
+        let slow = task
+            .overlay
+            .neighbours(&node.overlay_node, zone_of, is_usable);
         parents.extend(
             slow.into_iter()
                 .filter(|parent| me.failure_of(*parent).is_some()),
         );
+        task.overlay
+            .add_zone_links(&node.overlay_node, &mut parents, zone_of, is_usable);
         Some(parents)
     }
 }

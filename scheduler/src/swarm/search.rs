@@ -16,7 +16,7 @@ use darner_proto::id::Host;
 use darner_proto::scheduler::{SchedulerMessage, WantedNodes};
 use darner_proto::timeouts;
 
-use super::{SchedulerState, SessionId, mix};
+use super::{SchedulerState, SessionId, mix, mix_digest};
 
 /// A node that has not finished its listing by then counts as if it had.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -174,7 +174,7 @@ impl SchedulerState {
         });
     }
 
-    /// Live holders of `key`, nearest first. Ties are ordered differently for each `session`, to spread the load over
+    /// Live holders of `key`, nearest first. Ties are ordered differently for each `session` and key, to spread the load over
     /// all holders. The nodes that download it follow, if they are asked for. No seed fetches private content on demand, so
     /// there they always do.
     fn found(&self, key: &Digest, session: SessionId, wanted: WantedNodes) -> Vec<Host> {
@@ -188,8 +188,9 @@ impl SchedulerState {
             .filter(|_| wanted == WantedNodes::HoldersAndDownloads || key.is_private_task());
         let downloading = task.iter().flat_map(|task| &task.order).copied();
         let downloading = downloading.filter(|one| !holders.contains(*one));
+        let salt = mix_digest(session.0, key);
         let mut found: Vec<_> = holders
-            .sample(mix(session.0, 0), MAX_CONSIDERED)
+            .sample(salt, MAX_CONSIDERED)
             .chain(downloading.take(MAX_FOUND))
             .filter(|holder| *holder != session && !self.is_banned(*holder))
             .filter_map(|holder| Some((holder, self.hosts.get(holder)?)))
@@ -200,7 +201,7 @@ impl SchedulerState {
                 // Without seeds, only a node that is named counts as a signer.
                 !self.is_reading(key, *holder),
                 Reverse(asker.nearness(&node.overlay_node)),
-                mix(session.0, holder.0),
+                mix(salt, holder.0),
             )
         });
         let nearest = found.into_iter().take(MAX_FOUND);

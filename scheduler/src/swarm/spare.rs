@@ -2,6 +2,8 @@
 //!
 //! Such a node passes nothing on while it reads. So there is one for every two mirrors that hold the layer, and none while a swarm
 //! runs. In a burst, all other nodes form a swarm.
+//!
+//! The same limit holds within the node's zone, whose holders will serve it. A zone with fewer holders gets one transfer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,16 +33,16 @@ impl SchedulerState {
                 .get(*it)
                 .is_some_and(|node| node.host.role == Role::Mirror)
         };
-        let mirrors = holders
+        let mirrors: Vec<_> = holders
             .sample(mix(session.0, 0), MAX_HOLDERS)
             .filter(is_mirror)
-            .count();
+            .collect();
         // A node with all pieces needs no swarm. It stays in the task until its disk has synced, long after its client's pull.
         let has_swarm = self.tasks.get(&key).is_some_and(|task| {
             let mut joined = task.participants.iter();
             joined.any(|(session, node)| !node.held.is_full() && !holders.contains(*session))
         });
-        if mirrors < HOLDERS_FOR_ONE_TRANSFER || has_swarm {
+        if mirrors.len() < HOLDERS_FOR_ONE_TRANSFER || has_swarm {
             return false;
         }
         let (transfers, now) = (&mut self.searches.spared.0, self.now);
@@ -51,8 +53,13 @@ impl SchedulerState {
         let others = of_key.filter(|((_, it), began)| {
             *it != session && !holders.contains(*it) && now < **began + LIFETIME
         });
-        let is_spare =
-            others.count() < mirrors / HOLDERS_FOR_ONE_TRANSFER && transfers.len() < MAX_TRANSFERS;
+        let zone_of = |it| self.hosts.get(it).and_then(|node| node.overlay_node.zone());
+        let is_near = |it: &SessionId| zone_of(*it) == zone_of(session);
+        let near_mirrors = mirrors.iter().copied().filter(is_near).count();
+        let near_others = others.clone().filter(|((_, it), _)| is_near(it)).count();
+        let is_spare = others.count() < mirrors.len() / HOLDERS_FOR_ONE_TRANSFER
+            && near_others < (near_mirrors / HOLDERS_FOR_ONE_TRANSFER).max(1)
+            && transfers.len() < MAX_TRANSFERS;
         if is_spare {
             transfers.insert((key, session), now);
         }

@@ -6,6 +6,7 @@ use super::super::overlay::NEIGHBOURS;
 use super::*;
 
 const LARGE_SWARM_SIZE: usize = 300;
+const OTHER_ZONES: usize = 2;
 
 type ParentsByChild = BTreeMap<String, Vec<String>>;
 
@@ -48,15 +49,17 @@ fn cold_pull_of(pieces: u32, count: usize) -> Cluster {
 }
 
 #[test]
-fn links_are_mutual_and_all_nodes_have_about_equally_many() {
+fn links_in_a_zone_are_mutual_and_all_nodes_have_about_equally_many() {
     let all = sent(&mut cold_pull(LARGE_SWARM_SIZE));
     assert_eq!(all.len(), LARGE_SWARM_SIZE + 1);
     for (child, parents) in &all {
         assert!(
-            (NEIGHBOURS - 4..=NEIGHBOURS).contains(&parents.len()),
+            (NEIGHBOURS - 4..=NEIGHBOURS + OTHER_ZONES).contains(&parents.len()),
             "{child}: {parents:?}"
         );
-        assert!(parents.iter().all(|parent| all[parent].contains(child)));
+        let mut near = parents.iter().filter(|parent| zone(parent) == zone(child));
+        // The seed has no zone, so it is near to all.
+        assert!(near.all(|parent| parent == "s-0" || all[parent].contains(child)));
     }
 }
 
@@ -64,7 +67,7 @@ fn links_are_mutual_and_all_nodes_have_about_equally_many() {
 fn small_content_gets_fewer_parents() {
     for (pieces, most) in [(1, 4), (2, 4), (3, 6)] {
         let all = sent(&mut cold_pull_of(pieces, LARGE_SWARM_SIZE));
-        assert_eq!(all.values().map(Vec::len).max(), Some(most));
+        assert_eq!(all.values().map(Vec::len).max(), Some(most + OTHER_ZONES));
         assert!(all.values().all(|parents| parents.len() >= 2));
     }
 }
@@ -87,24 +90,29 @@ fn every_node_is_a_few_hops_from_the_seed() {
 }
 
 #[test]
-fn most_links_stay_in_their_zone_and_some_leave_it() {
+fn most_links_stay_in_their_zone_and_each_mirror_has_one_to_every_zone() {
     let all = sent(&mut cold_pull(LARGE_SWARM_SIZE));
     let links = all
         .iter()
         .flat_map(|(child, parents)| parents.iter().map(|parent| zone(parent) == zone(child)));
     let (near, far): (Vec<_>, Vec<_>) = links.partition(|near| *near);
     let percent = 100 * far.len() / (near.len() + far.len());
-    assert!((5..20).contains(&percent), "{percent}");
+    assert!(percent < 22, "{percent}");
+    for (child, parents) in all.iter().filter(|(child, _)| *child != "s-0") {
+        let zones: BTreeSet<_> = parents.iter().map(|parent| zone(parent)).collect();
+        assert_eq!(zones.len(), 3, "{child}: {parents:?}");
+    }
 }
 
 #[test]
-fn a_node_that_leaves_concerns_only_its_neighbours() {
+fn a_node_that_leaves_concerns_only_its_children() {
     let mut cluster = cold_pull(LARGE_SWARM_SIZE);
     let before = sent(&mut cluster);
     cluster.disconnect("m-7");
     let after = sent(&mut cluster);
-    let neighbours: BTreeSet<_> = before["m-7"].iter().collect();
-    assert_eq!(after.keys().collect::<BTreeSet<_>>(), neighbours);
+    let is_child = |name: &&String| before[*name].iter().any(|parent| parent == "m-7");
+    let children: BTreeSet<_> = before.keys().filter(is_child).collect();
+    assert_eq!(after.keys().collect::<BTreeSet<_>>(), children);
     assert!(after.values().flatten().all(|parent| parent != "m-7"));
 }
 
@@ -121,7 +129,10 @@ fn a_failed_parent_is_replaced_and_a_slow_one_gets_help() {
     for (kind, stays) in [(FailureKind::Unreachable, false), (FailureKind::Slow, true)] {
         let mut cluster = cold_pull(LARGE_SWARM_SIZE);
         let before = cluster.parents("m-7").expect("sent");
-        cluster.fail("m-7", &before[0], kind);
+        // The next node in one ring may already be a neighbour in another.
+        for parent in &before[..3] {
+            cluster.fail("m-7", parent, kind);
+        }
         let after = cluster.parents("m-7").expect("sent");
         assert_eq!(after.contains(&before[0]), stays);
         assert!(after.iter().any(|parent| !before.contains(parent)));

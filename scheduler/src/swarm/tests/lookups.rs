@@ -132,18 +132,7 @@ fn a_lookup_flood_starves_no_other_node_and_closes_the_session() {
 #[test]
 fn holders_spare_one_transfer_for_two_mirrors_and_none_beside_a_swarm() {
     let mut cluster = Cluster::of(&["s-1"], &["m-1", "m-2", "m-3", "m-4", "m-5"]);
-    let is_spared = |cluster: &mut Cluster, node| {
-        let wanted = darner_proto::scheduler::WantedNodes::SpareHolders;
-        cluster.send(
-            node,
-            NodeMessage::Find {
-                request: 1,
-                key: task(),
-                wanted,
-            },
-        );
-        !found(cluster, node).unwrap().1.is_empty()
-    };
+    let is_spared = |cluster: &mut Cluster, node| !ask_for_spare(cluster, node, task()).is_empty();
     cluster.list("s-1", &[task()]);
     cluster.list("m-1", &[task()]);
     assert!(!is_spared(&mut cluster, "m-3"));
@@ -157,4 +146,46 @@ fn holders_spare_one_transfer_for_two_mirrors_and_none_beside_a_swarm() {
     // It has not announced the layer yet.
     cluster.send("m-5", gained(&[0..4]));
     assert!(is_spared(&mut cluster, "m-4"));
+}
+
+fn ask_for_spare(cluster: &mut Cluster, node: &str, key: Digest) -> Vec<String> {
+    let (request, wanted) = (1, darner_proto::scheduler::WantedNodes::SpareHolders);
+    cluster.send(
+        node,
+        NodeMessage::Find {
+            request,
+            key,
+            wanted,
+        },
+    );
+    found(cluster, node).unwrap().1
+}
+
+#[test]
+fn equal_holders_come_first_for_about_equally_many_layers() {
+    let names = ["m-0", "m-1", "m-2", "m-3", "m-4"];
+    let mut cluster = Cluster::of(&[], &names);
+    let keys: Vec<_> = (0..100).map(|n| Digest::sha256(&[n])).collect();
+    for holder in &names[1..] {
+        cluster.list(holder, &keys);
+    }
+    let first = |key| ask_for_spare(&mut cluster, "m-0", key).remove(0);
+    let firsts: Vec<_> = keys.into_iter().map(first).collect();
+    for holder in &names[1..] {
+        let layers = firsts.iter().filter(|first| first == holder).count();
+        assert!((15..=35).contains(&layers), "{holder}: {layers}");
+    }
+}
+
+#[test]
+fn a_zone_without_holders_gets_one_spared_transfer() {
+    let mut cluster = Cluster::of(&[], &[]);
+    for name in ["a-1", "a-2", "a-3", "a-4", "b-1", "b-2", "c-1"] {
+        let mut node = host(name, Role::Mirror);
+        node.labels.insert("zone".to_owned(), name[..1].to_owned());
+        cluster.connect(node);
+        cluster.list(name, name.starts_with('a').then(task).as_slice());
+    }
+    let is_spared = |node| !ask_for_spare(&mut cluster, node, task()).is_empty();
+    assert_eq!(["b-1", "b-2", "c-1"].map(is_spared), [true, false, true]);
 }
