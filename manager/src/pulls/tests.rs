@@ -299,7 +299,7 @@ async fn savings_deduct_every_upstream_read_and_belong_to_their_period() {
         assert_eq!(
             week.summary,
             "Saved 26.0 MiB (65.0 %) since 2026-07-24 12:00 UTC: clients got 40.0 MiB, mirrors read 14.0 MiB from registries; \
-             10.0 MiB crossed zones, 16.0 MiB less than without mirrors."
+             10.0 MiB crossed zones between nodes."
         );
         let items: Vec<_> = week
             .items

@@ -345,17 +345,10 @@ fn savings_text(total: TrafficSums, period: &str) -> String {
         (saved @ 1.., Some(ratio)) => format!("{} ({:.1} %)", size_text(saved), ratio * 100.0),
         _ => "nothing".to_owned(),
     };
-    let crossed = size_text(total.cross_zone_bytes);
-    let zones = match (
-        total.cross_zone_bytes,
-        u64::try_from(total.zone_saved_bytes),
-    ) {
-        (0, _) => String::new(),
-        (_, Ok(kept @ 1..)) => format!(
-            "; {crossed} crossed zones, {} less than without mirrors",
-            size_text(kept)
-        ),
-        _ => format!("; {crossed} crossed zones"),
+    // Not set off against the saving: a cloud may bill these bytes, and not those from its own registry.
+    let zones = match total.cross_zone_bytes {
+        0 => String::new(),
+        crossed => format!("; {} crossed zones between nodes", size_text(crossed)),
     };
     let patches = match total.patched_bytes {
         0 => String::new(),
