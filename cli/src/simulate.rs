@@ -13,6 +13,8 @@ use crate::run::{self, say};
     die=20%@0s..10s     20 % of the nodes fall silent, each at a random moment of that time\n  \
     leave=20%@0s..10s   20 % of the nodes end, and their connections close\n  \
     slow=5%*0.5         5 % of the nodes send at half of the rate\n  \
+    slow-zone=0.1       the nodes and seeds of one zone send at a tenth of the rate\n  \
+    zone@4s             the nodes and seeds of that zone fall silent\n  \
     liars=20%           20 % of the nodes send wrong bytes for every piece\n  \
     boasters=5%         5 % of the nodes announce all pieces and have none\n  \
     full=20%            20 % of the nodes have no room, and pass their layers through\n  \

@@ -44,6 +44,7 @@ impl World {
             plan,
         };
         world.add_hosts()?;
+        world.add_holders();
         world.add_routes();
         world.plan_faults(pulls_start);
         world.schedule(pulls_start);
@@ -133,6 +134,7 @@ impl World {
                     self.fault_at(pulls_start, from, SimFaultEvent::Pause(fault.duration()))
                 }
                 SimFault::Route(_) => {}
+                SimFault::Zone(fault) => self.plan_zone_fault(pulls_start, fault),
                 SimFault::Node(fault, None, at) => {
                     self.fault_at(pulls_start, at, SimFaultEvent::Node(fault, None))
                 }
@@ -158,7 +160,7 @@ impl World {
         self.counts.unfinished = all.filter(|host| self.is_measured(*host)).count();
     }
 
-    fn fault_at(&mut self, pulls_start: Time, at: Duration, failing: SimFaultEvent) {
+    pub(crate) fn fault_at(&mut self, pulls_start: Time, at: Duration, failing: SimFaultEvent) {
         self.queue
             .at(pulls_start + nanos(at), SimEvent::Fault(failing));
     }
@@ -183,18 +185,18 @@ impl World {
             self.scheduler_starts(number);
             self.queue.at(0, SimEvent::SchedulerTick(number));
         }
-        let seeds = self.plan.seeds;
+        let idle = self.plan.seeds + self.plan.holders;
         let join = nanos(self.plan.join);
         for number in 0..self.nodes.len() {
             let host = u32::try_from(number).unwrap_or(u32::MAX);
-            let seed = number < seeds;
+            let is_idle = number < idle;
             let pull_at = pulls_start
-                + if seed {
+                + if is_idle {
                     0
                 } else {
                     self.plan.rng.below(join + 1)
                 };
-            let connect_at = if seed {
+            let connect_at = if is_idle {
                 0
             } else {
                 let spread = self.plan.rng.below(CONNECT_SPREAD) + 1;
@@ -206,7 +208,7 @@ impl World {
             }
             let phase = self.plan.rng.below(Self::TICK);
             self.queue.at(connect_at + phase, SimEvent::Tick(host));
-            if !seed {
+            if !is_idle {
                 self.queue.at(pull_at, SimEvent::Begin(host));
             }
         }

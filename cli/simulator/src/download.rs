@@ -81,6 +81,7 @@ impl World {
         };
         let sources = vec![source.into()];
         let mut task = DownloadState::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
+        task.set_location(&node.host);
         task.set_restoring(restoring.clone());
         if !restoring.is_empty() {
             self.queue
@@ -361,6 +362,7 @@ impl World {
     /// Whether the host is one whose pull is measured.
     pub(crate) fn is_measured(&self, host: u32) -> bool {
         let node = &self.nodes[host as usize];
-        node.behaviour == SimBehaviour::Honest && node.host.role == Role::Mirror
+        node.behaviour == SimBehaviour::Honest
+            && host as usize >= self.plan.seeds + self.plan.holders
     }
 }

@@ -11,6 +11,7 @@ use crate::control_plane::SchedulerNumber;
 use crate::node::SimDeparture;
 use crate::queue::Time;
 use crate::world::{SimEvent, World};
+use crate::zones::SimZoneFault;
 
 /// A scheduler or host is back this long after it ended.
 pub(crate) const RESTART: Time = 1_000_000_000;
@@ -45,6 +46,7 @@ pub(crate) enum SimFault {
     Pause(Duration, Duration),
     /// The seeds' way to upstream has this rate.
     Route(u64),
+    Zone(SimZoneFault),
     /// A passing fault of a share of the hosts or, with `None`, of one that reads upstream. It begins at the given time.
     Node(SimNodeFault, Option<f64>, Duration),
 }
@@ -108,13 +110,10 @@ impl FromStr for SimFault {
             }
             "slow" => {
                 let (share, factor) = how.split_once('*').unwrap_or((how, "0.5"));
-                let factor = factor
-                    .parse()
-                    .ok()
-                    .filter(|part| (0.001..=1.0).contains(part));
-                let factor = factor.ok_or("slow=5%*0.5: the factor must be from 0.001 to 1")?;
-                Self::Slow(parse_share(share)?, factor)
+                Self::Slow(parse_share(share)?, parse_factor(factor)?)
             }
+            "slow-zone" => Self::Zone(SimZoneFault::Slow(parse_factor(how)?)),
+            "zone" => Self::Zone(SimZoneFault::Die(parse_time(moment()?)?)),
             "liars" => Self::Liars(share()?),
             "boasters" => Self::Boasters(share()?),
             "full" => Self::Full(share()?),
@@ -134,7 +133,7 @@ impl FromStr for SimFault {
             "restart" => Self::Node(SimNodeFault::Restart, hosts()?, parse_time(moment()?)?),
             _ => {
                 return Err(format!(
-                    "\"{kind}\" is none of die, leave, slow, liars, boasters, full, scheduler, seed, upstream, pause, route, disk, freeze, restart"
+                    "\"{kind}\" is none of die, leave, slow, slow-zone, zone, liars, boasters, full, scheduler, seed, upstream, pause, route, disk, freeze, restart"
                 ));
             }
         };
@@ -148,6 +147,14 @@ fn parse_share(text: &str) -> Result<f64, String> {
         .filter(|percent: &f64| (0.0..=100.0).contains(percent))
         .map(|percent| percent / 100.0)
         .ok_or_else(|| format!("\"{text}\" is not a percentage such as 20%"))
+}
+
+fn parse_factor(text: &str) -> Result<f64, String> {
+    let factor = text
+        .parse()
+        .ok()
+        .filter(|part| (0.001..=1.0).contains(part));
+    factor.ok_or_else(|| format!("\"{text}\" is not a factor from 0.001 to 1"))
 }
 
 fn parse_span(text: &str) -> Result<(Duration, Duration), String> {
@@ -295,6 +302,8 @@ mod tests {
             "die=120%",
             "die=5%@9s..1s",
             "slow=5%*2",
+            "slow-zone=0",
+            "zone",
             "seed",
             "seed@4",
             "flood=1%",

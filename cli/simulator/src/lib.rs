@@ -28,6 +28,7 @@ mod uploader;
 mod upstream;
 mod window;
 mod world;
+mod zones;
 
 use std::time::{Duration, Instant};
 

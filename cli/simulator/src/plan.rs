@@ -15,6 +15,7 @@ pub(crate) struct SimPlan {
     pub(crate) seeds: usize,
     pub(crate) schedulers: u16,
     pub(crate) zones: u16,
+    pub(crate) holders: usize,
     /// The bytes of each content, image by image.
     pub(crate) layers: Vec<u64>,
     pub(crate) images: usize,
@@ -49,12 +50,16 @@ impl SimPlan {
         if usize::from(args.zones) > args.peers {
             return Err("--zones must not exceed --peers".to_owned());
         }
+        if args.holders >= args.peers {
+            return Err("--holders must be less than --peers".to_owned());
+        }
         let (near, far) = args.latency;
         Ok(Self {
             peers: args.peers,
             seeds: usize::from(args.seeds),
             schedulers: args.schedulers,
             zones: args.zones,
+            holders: args.holders,
             layers: (0..images)
                 .flat_map(|_| split(args.size, layers as u64))
                 .collect(),
@@ -125,6 +130,7 @@ impl SimPlan {
                 | SimFault::Upstream(_)
                 | SimFault::Pause(..)
                 | SimFault::Route(_)
+                | SimFault::Zone(_)
                 | SimFault::Node(..) => {}
             }
         }
@@ -137,6 +143,10 @@ impl SimPlan {
         };
         let capacity = seeds.max(0.0) * up + peers * uploaders.max(0.0) * up + further_copies;
         let source = self.bytes() as f64 / entry;
+        if self.holders >= self.images {
+            let copies = (peers - self.holders as f64) * downloaders;
+            return (image / down).max(copies * image / capacity);
+        }
         // Without seeds the first copy comes from upstream and not from an uplink.
         let copies = if seeds > 0.0 {
             peers * downloaders

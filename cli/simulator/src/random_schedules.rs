@@ -61,6 +61,7 @@ impl Schedule {
         if schedule.rng.below(5) == 0 {
             schedule.flags.push_str(" --no-ranges");
         }
+        write!(schedule.flags, " --zones {}", (1 + seed % 3).min(peers)).unwrap();
         schedule
     }
 
@@ -159,6 +160,31 @@ fn while_contact_holds_upstream_sends_one_copy() {
                 schedule.flags
             ))
         }
+    });
+    assert!(failures.is_empty(), "{failures}");
+}
+
+#[test]
+fn a_slow_or_dead_zone_fails_no_pull() {
+    let failures = failures(|mut schedule| {
+        let (holders, kind) = (schedule.rng.below(2), schedule.rng.below(3));
+        write!(schedule.flags, " --holders {holders}").unwrap();
+        if kind != 0 {
+            // The zone's nodes send at half of upstream's rate.
+            let part = (schedule.size / schedule.seconds) as f64 / 2e8;
+            write!(
+                schedule.flags,
+                " --up-link 100MB/s --fault slow-zone={part}"
+            )
+            .unwrap();
+        }
+        if kind != 1 {
+            schedule.add("zone", 0);
+        }
+        let breaks = schedule.rng.below(2);
+        schedule.add_some(&BREAKS, breaks);
+        let is_complete = run(&schedule.flags).is_complete();
+        is_complete.then_some(()).ok_or(schedule.flags)
     });
     assert!(failures.is_empty(), "{failures}");
 }

@@ -55,6 +55,9 @@ pub struct SimScenario {
     /// Zones, with the same number of nodes
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) zones: u16,
+    /// Nodes, among --peers, that have their image at the start; spread over the zones
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) holders: usize,
     /// One-way latency within a zone, and between zones if that is higher
     #[arg(long, value_name = "TIME[,TIME]", default_value = "0.5ms", value_parser = parse_latency)]
     pub(crate) latency: (Duration, Duration),

@@ -231,7 +231,7 @@ impl World {
 
     /// Records the reader's signed hash of a piece. Only the first is kept, because the model's upstream always sends
     /// the same bytes.
-    fn record_signed_hash(&mut self, reader: u32, content: ContentId, piece: u32) {
+    pub(crate) fn record_signed_hash(&mut self, reader: u32, content: ContentId, piece: u32) {
         let signer: &HostId = &self.nodes[reader as usize].host.id;
         let statement = &mut self.contents[usize::from(content)].signed_hashes[piece as usize];
         if statement.is_none() {

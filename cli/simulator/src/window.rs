@@ -49,6 +49,7 @@ impl World {
             geometry,
             origins,
         );
+        task.set_location(&node.host);
         let actions = task.start_in_window(WindowPlan {
             pieces: 0..geometry.pieces(),
             length: WindowLength::of(geometry),

@@ -33,7 +33,7 @@ use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
 use darner_mirror_swarm::{ClusterCondition, ClusterFinding, ClusterWait, LastStep, WaitingNode};
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
-use darner_proto::id::{HostId, TaskId};
+use darner_proto::id::{Host, HostId, TaskId};
 use darner_proto::peer::{AwaitedPieces, Priority};
 use darner_proto::piece_set::PieceSet;
 use darner_proto::pulls::WaitCause;
@@ -47,6 +47,7 @@ pub use events::{
     SourceFailure,
 };
 use exchange::PeerExchange;
+pub use exchange::crosses_zones;
 use no_scheduler::{FallbackStep, NoSchedulerFallback};
 use report::{ProgressReporter, ReportedStatus};
 use upstream::{OwnRead, UpstreamReader};
@@ -163,6 +164,11 @@ impl DownloadState {
             .then(|| self.wait.contact_lost_at(self.as_waiting_node()));
         let retry_at = self.exchange.next_retry(self.core.now);
         retry_at.into_iter().chain(fallback_at).min()
+    }
+
+    /// Tells the download this node's zone, before it has parents.
+    pub fn set_location(&mut self, me: &Host) {
+        self.exchange.set_location(me);
     }
 
     /// Sets how long the download waits for the cluster.
@@ -565,6 +571,7 @@ impl DownloadState {
         }
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
+        self.exchange.watch_zone(&self.core);
         self.upstream.return_lease_without_source(&mut self.core);
         if self.expects_no_trusted_hashes() || self.are_trusted_hashes_late() {
             self.accept_untrusted_hashes();

@@ -118,8 +118,8 @@ impl From<ByteSource> for ServedFrom {
 
 /// The source of the bytes that `parent` sends to `node`.
 fn source_of(parent: &Host, node: &Host) -> ByteSource {
-    let zones = parent.labels.get("zone").zip(node.labels.get("zone"));
-    match (parent.role, zones.is_some_and(|(one, other)| one != other)) {
+    let is_far = darner_mirror_exchange::download::crosses_zones(parent, node);
+    match (parent.role, is_far) {
         (Role::Seed, false) => ByteSource::Seed,
         (Role::Seed, true) => ByteSource::SeedOtherZone,
         (_, false) => ByteSource::SameZone,

@@ -2,7 +2,7 @@
 //!
 //! The parent chooses among the requested pieces, because it knows what it has sent to other children. So a request
 //! names several pieces, which no other request names. If a request is late, an idle parent is asked for its pieces.
-//! Urgent pieces have requests of their own: see [`awaited`].
+//! Urgent pieces have requests of their own: see [`awaited`]. Parents in other zones are asked for few pieces: see [`zones`].
 //!
 //! ```text
 //! Queued (names several pieces) --(the parent chooses)--> Receiving (exactly these) --> ended
@@ -17,6 +17,7 @@ mod awaited;
 mod expected;
 mod in_order;
 mod link;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -34,6 +35,8 @@ use darner_proto::scheduler::{FailureKind, Parent};
 use super::{DownloadAction, DownloadCore, RequestEnd};
 use expected::ExpectedHashes;
 use link::{ParentLink, ParentStreamState};
+use zones::ZoneState;
+pub use zones::crosses_zones;
 
 /// Pieces named by one request, and pieces ahead of a reader that are requested in order.
 const REQUEST_WIDTH: u32 = 16;
@@ -61,6 +64,7 @@ pub(super) struct PeerExchange {
     /// The smoothed transfer time of a piece.
     piece_time: Option<Duration>,
     hedges_left: u32,
+    zone: ZoneState,
 }
 
 #[derive(Debug)]
@@ -111,6 +115,7 @@ impl PeerExchange {
             offset: core.me.as_str().bytes().fold(0xcbf2_9ce4_8422_2325, mix),
             piece_time: None,
             hedges_left: (core.geometry.pieces() / HEDGE_DIVISOR).max(2),
+            zone: ZoneState::new(core),
         }
     }
 
@@ -196,6 +201,7 @@ impl PeerExchange {
             return false;
         }
         let mut link = ParentLink::new(host, order, core.geometry.pieces());
+        link.is_far = self.zone.is_far(&link.host);
         link.subscribe(core);
         self.links.insert(link.host.id.clone(), link);
         true
@@ -339,6 +345,7 @@ impl PeerExchange {
         for index in self.requests.values().flat_map(|request| &request.pieces) {
             taken.insert(*index);
         }
+        self.update_zone(core);
         // A bounded loop, because a new request may cancel another.
         for _ in self.requests.len()..request_limit(core) {
             let Some((parent, next)) = self.next_request(core, &taken) else {
@@ -420,6 +427,7 @@ impl PeerExchange {
         let mut useful = link.has.clone();
         useful.subtract(taken);
         useful.intersect(self.expected.known());
+        self.keep_in_zone(core, link, &mut useful);
         if let Some(window) = &core.window {
             return self
                 .first_pieces(link, &useful, window.length.step())
@@ -521,6 +529,7 @@ impl PeerExchange {
             return;
         };
         link.in_flight += 1;
+        link.response_time = None;
         let with_hash = |index: &u32| Some((*index, self.expected.get(*index)?.clone()));
         let mut want: Vec<_> = pieces.iter().filter_map(with_hash).collect();
         want.sort_unstable_by_key(|(index, _)| *index);
@@ -585,6 +594,9 @@ impl PeerExchange {
                 request.pieces.retain(|one| *one != index);
                 last_progress = last_progress.max(Some(request.progressed_at));
                 request.progressed_at = core.now;
+                if let Some(link) = self.links.get(&request.parent) {
+                    self.zone.delivered(link, index);
+                }
             }
         }
         if let Some(took) = last_progress.map(|at| core.now.saturating_sub(at)) {
@@ -614,8 +626,8 @@ impl PeerExchange {
         link.in_flight = link.in_flight.saturating_sub(1);
         match end {
             RequestEnd::Done => {
-                link.request_done();
                 let took = core.now.saturating_sub(request.sent_at);
+                link.request_done(took);
                 link.set_pace(core.now, took / request.run_length.max(1));
             }
             RequestEnd::Busy { again } => link.back_off(core.now, again),

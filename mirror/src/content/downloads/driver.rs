@@ -455,6 +455,7 @@ impl DownloadDriver {
         let me = context.swarm.me().id.clone();
         let (task, geometry) = (context.task, context.shared.geometry);
         let mut state = DownloadState::new(Duration::ZERO, task, me, held, geometry, origins);
+        state.set_location(context.swarm.me());
         if !context.scope.is_public() {
             state.keep_requests_open();
         }

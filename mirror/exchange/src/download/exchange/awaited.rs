@@ -56,7 +56,7 @@ impl PeerExchange {
             let links = self.links.values();
             let usable = links.filter(|link| self.takes_urgent(core.now, link));
             let holders = usable.filter(|link| open.iter().any(|index| link.has.contains(index)));
-            let Some(link) = holders.min_by_key(|link| link.rank()) else {
+            let Some(link) = holders.min_by_key(|link| (link.is_far, link.rank())) else {
                 return;
             };
             let offered = open.iter().filter(|index| link.has.contains(*index));

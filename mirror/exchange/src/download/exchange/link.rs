@@ -35,6 +35,10 @@ pub(super) struct ParentLink {
     pub(super) is_source: bool,
     /// Whether the scheduler lists it with the whole content.
     pub(super) is_holder: bool,
+    /// Whether it is in another zone.
+    pub(super) is_far: bool,
+    /// How long its last request took; `None` once another has been sent.
+    pub(super) response_time: Option<Duration>,
     pub(super) stream: ParentStreamState,
     /// The missing pieces that it has.
     pub(super) has: PieceSet,
@@ -50,7 +54,7 @@ pub(super) struct ParentLink {
     /// The smoothed time that requests spend in its queue.
     queue_time: Duration,
     /// A piece from it was late, and no request has completed since.
-    slow: bool,
+    pub(super) slow: bool,
     strikes: u32,
 }
 
@@ -76,6 +80,8 @@ impl ParentLink {
             host: Arc::new(host),
             order,
             is_holder: false,
+            is_far: false,
+            response_time: None,
             stream: ParentStreamState::Open,
             has: PieceSet::empty(pieces),
             untrusted: BTreeMap::new(),
@@ -154,7 +160,8 @@ impl ParentLink {
         self.busy = 0;
     }
 
-    pub(super) fn request_done(&mut self) {
+    pub(super) fn request_done(&mut self, took: Duration) {
+        self.response_time = Some(took);
         self.strikes = 0;
         self.slow = false;
     }
