@@ -78,6 +78,11 @@ withoutServers:
 # public ones there, and others only with a token that the hub accepts. It uses plain HTTP.
 models: { enabled: false, port: 7426 }
 
+# Lets Docker, BuildKit and kind in pods pull through the mirror of their own node, at http://<release>-images.<namespace>:
+# docs/how-to/builds.md. List the pods' networks to turn it on, such as [10.244.0.0/16]. They get only public images
+# of built-in registries and `upstreams`, over plain HTTP.
+pods: { networks: [], port: 7428 }
+
 # For sites behind slow links: docs/how-to/sites.md. Near the registry, set `enabled`: the first seed becomes the relay,
 # behind the Service <release>-relay. At a site, set `address` to that Service's host:port. Both need a Secret whose
 # `relay.key` has the same 64 hexadecimal digits.

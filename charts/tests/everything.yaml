@@ -38,6 +38,7 @@ upstreams:
     open_repositories: [team/app, "shared/*"]
 defaultUpstream: registry.example.com:5000
 models: { enabled: true, port: 7500 }
+pods: { networks: [10.244.0.0/16, "fd00:10:244::/56"], port: 7528 }
 podMonitor:
   enabled: true
   labels: { release: prometheus }

@@ -10,6 +10,7 @@ use darner_service::identity::token::JoinToken;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
+use crate::service::{self, ServiceRole};
 use crate::up::welcome;
 use crate::{mirror, scheduler};
 
@@ -19,18 +20,25 @@ pub(crate) struct JoinArgs {
     manager: String,
     /// From the console or `darner token join create`; it decides the role
     token: JoinToken,
+    /// Leave it running as a systemd service, with the data of an earlier run; needs root
+    #[arg(long, conflicts_with = "config")]
+    service: bool,
     #[command(flatten)]
     settings: RoleArgs,
 }
 
-/// Runs until a signal.
+/// Runs until a signal, or until the service has joined.
 pub(crate) async fn run(
     JoinArgs {
         manager,
         token,
+        service,
         settings,
     }: JoinArgs,
 ) -> ExitCode {
+    if service {
+        return service::install(ServiceRole::Member { manager, token }, settings).await;
+    }
     let (_directory, file) = match token_file(&token) {
         Ok(written) => written,
         Err(error) => {

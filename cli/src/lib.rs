@@ -33,6 +33,7 @@ mod pull;
 mod put;
 mod run;
 mod scheduler;
+mod service;
 mod setup;
 mod simulate;
 mod transfer;

@@ -80,6 +80,15 @@ impl RoleArgs {
         self
     }
 
+    /// `--data-dir`, and the other flags as `SECTION.KEY=VALUE`.
+    pub(crate) fn into_assignments(mut self) -> (Option<PathBuf>, Vec<String>) {
+        self.set
+            .extend(self.log.map(|filter| format!("log.filter={filter}")));
+        self.set
+            .extend(self.grace.map(|time| format!("shutdown.grace={time}")));
+        (self.data_dir.map(PathBuf::from), self.set)
+    }
+
     /// On a terminal, narrows the default log to warnings and pulls, so that the summary of the start stands out.
     pub(crate) fn brief_log(&self) -> impl Fn(&LogSettings) -> LogSettings + use<> {
         let applies = self.log.is_none() && io::IsTerminal::is_terminal(&io::stderr());

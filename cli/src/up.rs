@@ -15,6 +15,7 @@ use darner_service::identity::ProcessIdentity;
 use darner_service::secret::Secret;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
+use crate::service::{self, ServiceRole};
 use crate::{mirror, scheduler};
 
 mod live;
@@ -28,12 +29,24 @@ pub(crate) struct UpArgs {
     /// Let other hosts join: serve the cluster's ports on this address, or on all
     #[arg(long, value_name = "IP", num_args = 0..=1, default_missing_value = "::")]
     listen: Option<IpAddr>,
+    /// Leave it running as a systemd service, with the data of an earlier run; needs root
+    #[arg(long, conflicts_with = "config")]
+    service: bool,
     #[command(flatten)]
     args: RoleArgs,
 }
 
-/// Runs until a signal.
-pub(crate) async fn run(UpArgs { listen, args }: UpArgs) -> ExitCode {
+/// Runs until a signal, or until the service is ready.
+pub(crate) async fn run(
+    UpArgs {
+        listen,
+        service,
+        args,
+    }: UpArgs,
+) -> ExitCode {
+    if service {
+        return service::install(ServiceRole::Up { listen }, args).await;
+    }
     let brief = args.brief_log();
     let live = io::stderr().is_terminal().then(LiveStatusLine::new);
     let start_log = |log: &_| match &live {

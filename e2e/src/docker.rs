@@ -165,7 +165,8 @@ impl Dockerd {
         store: ImageStore,
         authorities: &Path,
     ) -> Result<Self> {
-        let data = scene.make_directory("dockerd")?;
+        let name = format!("dockerd-{}", root.file_name().context("no name")?.display());
+        let data = scene.make_directory(&name)?;
         let directory = tempfile::Builder::new().prefix("e2e-").tempdir()?;
         fs::create_dir_all(root.join("etc/docker"))?;
         fs::create_dir_all(root.join("var/lib"))?;
@@ -193,7 +194,7 @@ impl Dockerd {
         // Where the host's programs expect it.
         command.arg("--host=unix:///run/docker.sock");
         let process =
-            TestProcess::start("dockerd", command, &scene.path("dockerd.log"))?.graceful();
+            TestProcess::start("dockerd", command, &scene.path(format!("{name}.log")))?.graceful();
         Self::wait_until_ready(process, directory, blobs(store, &data)).await
     }
 

@@ -46,6 +46,8 @@ pub struct System {
     files: Option<PathBuf>,
     /// The process whose namespaces are entered instead.
     process: Option<u32>,
+    /// Replaces the release's own.
+    dockerd: Option<PathBuf>,
 }
 
 /// Enters this machine's system. Arguments: a hosts file, the directory of [`System::with_files`]
@@ -56,12 +58,13 @@ const ENTER_HOST: &str = r#"
     cd /
 "#;
 /// Enters the system in the directory given as the third argument, which is followed by the build
-/// directory and the temporary directory.
+/// directory, the temporary directory, and another dockerd or an empty string.
 const ENTER_RELEASE: &str = r#"
-    hosts=$1 files=$2 root=$3 target=$4 temporary=$5
-    shift 5
+    hosts=$1 files=$2 root=$3 target=$4 temporary=$5 dockerd=$6
+    shift 6
     mount --bind "$root" "$root"
     cd "$root"
+    [ -z "$dockerd" ] || mount --bind "$dockerd" usr/sbin/dockerd
     for directory in proc sys dev; do mount --rbind /$directory $directory; done
     mkdir -p ".$target" ".$temporary"
     mount --bind "$target" ".$target"
@@ -93,6 +96,7 @@ impl System {
             hosts: None,
             files: None,
             process: None,
+            dockerd: None,
         }
     }
 
@@ -111,6 +115,19 @@ impl System {
             hosts: Some(hosts.to_owned()),
             ..Self::here()
         }
+    }
+
+    /// The newest release with Docker 29. Reports the test as skipped if e2e/install has not built that, which needs Go.
+    pub fn with_docker_29(hosts: &Path) -> Option<Self> {
+        let dockerd = machine::target().ok()?.join("tools/docker-29/dockerd");
+        if !dockerd.exists() {
+            darner_mock::report_skipped("Docker 29");
+            return None;
+        }
+        Some(Self {
+            dockerd: Some(dockerd),
+            ..Self::of(Release::Forky, hosts)
+        })
     }
 
     /// The same with the runtimes' settings in `root`, which stands for a host's `/`. Only
@@ -147,6 +164,7 @@ impl System {
             command.arg(format!("{ENTER_RELEASE}{OWN_FILES}exec chroot . \"$@\""));
             command.arg("sh").arg(hosts).arg(files).arg(self.root()?);
             command.arg(machine::target()?).arg(std::env::temp_dir());
+            command.arg(self.dockerd.clone().unwrap_or_default());
             command.arg(program);
         }
         // The release has its programs in these directories.

@@ -149,6 +149,12 @@ pub enum MirrorStartError {
         #[source]
         source: io::Error,
     },
+    #[error("cannot serve pods at {listen}; set [pods] listen to a free address")]
+    Pods {
+        listen: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
     #[error("cannot serve sites at {listen}; set [relay] listen to a free address")]
     Relay {
         listen: SocketAddr,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use darner_proto::id::{HostId, Role};
 use darner_proto::name::RegistryName;
 use darner_proto::pattern::RegistryPattern;
+use ipnet::IpNet;
 
 use crate::cloud::CloudVariables;
 use crate::kubernetes::KubernetesAccount;
@@ -42,6 +43,8 @@ pub struct Settings {
     pub proxy: ProxySettings,
     /// Models for programs of other machines.
     pub models: ModelsSettings,
+    /// Public images for programs in pods and containers.
+    pub pods: PodsSettings,
     /// The link between a relay and its sites.
     pub relay: RelaySettings,
     /// The listener other peers fetch pieces from.
@@ -302,6 +305,17 @@ pub struct ModelsSettings {
     /// Address at which pods and other hosts read them too, below `/hf`, such as `0.0.0.0:7426`. Nothing else is
     /// served there. It uses plain HTTP, and clients send their tokens for the hub.
     pub listen: Option<SocketAddr>,
+}
+
+/// `[pods]`: public images of named registries for Docker, BuildKit and kind in pods or containers, which cannot reach
+/// their host's loopback address.
+#[derive(Debug, Clone, Default)]
+pub struct PodsSettings {
+    /// Address at which they pull, such as `0.0.0.0:7428`. It uses plain HTTP, takes no credentials, and serves neither
+    /// open repositories nor imports.
+    pub listen: Option<SocketAddr>,
+    /// The networks whose clients are served there, such as `["10.244.0.0/16"]`. `listen` needs at least one.
+    pub networks: Vec<IpNet>,
 }
 
 /// `[relay]`: a relay is a mirror near the registries. Sites behind slow links read layers through it, and get only what

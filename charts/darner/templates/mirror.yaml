@@ -29,6 +29,22 @@ spec:
     - { name: pieces, port: {{ .Values.mirror.piecesPort }}, targetPort: pieces }
 ---
 {{- end }}
+{{- /* An upgrade with --reuse-values lacks the defaults. */}}
+{{- $podsPort := (.Values.pods).port | default 7428 }}
+{{- if (.Values.pods).networks }}
+# Leads Docker and BuildKit in a pod to the mirror of their own node.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-images
+  {{- include "darner.metadata" (list . "mirror") | nindent 2 }}
+spec:
+  internalTrafficPolicy: Local
+  selector: {{- include "darner.selector" (list . "mirror") | nindent 4 }}
+  ports:
+    - { name: http, port: 80, targetPort: pods }
+---
+{{- end }}
 {{- with .Values.models }}
 {{- if .enabled }}
 # Leads each pod to the mirror of its own node.
@@ -122,6 +138,10 @@ spec:
             - { name: DARNER_MODELS__LISTEN, value: "[$(HOST_IP)]:{{ .port }}" }
             {{- end }}
             {{- end }}
+            {{- with (.Values.pods).networks }}
+            - { name: DARNER_PODS__LISTEN, value: "[$(HOST_IP)]:{{ $podsPort }}" }
+            - { name: DARNER_PODS__NETWORKS, value: {{ join "," . | quote }} }
+            {{- end }}
             {{- include "darner.environment" (list . "mirror") | nindent 12 }}
           ports:
             - { name: pieces, containerPort: {{ .Values.mirror.piecesPort }}, hostPort: {{ .Values.mirror.piecesPort }} }
@@ -130,6 +150,9 @@ spec:
             {{- if .enabled }}
             - { name: models, containerPort: {{ .port }}, hostPort: {{ .port }} }
             {{- end }}
+            {{- end }}
+            {{- if (.Values.pods).networks }}
+            - { name: pods, containerPort: {{ $podsPort }}, hostPort: {{ $podsPort }} }
             {{- end }}
             {{- with .Values.withoutServers }}
             {{- if .enabled }}

@@ -40,6 +40,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("connections of clients", count(mirror::connections::CLIENTS), "an idle one is closed, else the new one; the log has the limit"),
         ("connections of peers", count(mirror::connections::PEERS), "the same"),
         ("connections to the forward proxy", count(mirror::connections::PROXY), "the same"),
+        ("connections to `[pods] listen`, and to `[models] listen`", count(mirror::connections::PODS), "the same"),
         ("size of a login that a client posts", size(mirror::requests::MAX_LOGIN_FORM), "413; the runtime pulls directly"),
         ("requests in progress", count(config::MAX_REQUESTS), "they wait; `[registry] max_requests` sets it"),
         ("requests that wait", count(mirror::requests::MAX_QUEUED), "503, or 404 for a blob"),

@@ -1,6 +1,7 @@
 //! What `darner up` and `darner join` say once they serve: where, and what to do next.
 
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
 
 use darner_proto::id::Role;
 use darner_service::secret::Secret;
@@ -19,6 +20,52 @@ pub(super) fn text(
     bound: &[NamedListenAddress],
     setup_link: Option<Secret>,
 ) -> String {
+    let (lines, console) = next_steps(settings, bound, setup_link, "darner up --listen");
+    let summary = if io::stdout().is_terminal() {
+        format!("{READY} {HOW_TO_END}\n\n{lines}")
+    } else {
+        format!("{READY}\n\n{}{lines}\n{HOW_TO_END}\n", listeners(bound))
+    };
+    format!("{summary}\n{console}\n\n")
+}
+
+/// What the commands say with `--service`. `role` is `None` for `darner up`.
+pub(crate) fn of_service(
+    unit: &str,
+    file: &Path,
+    settings: &Settings,
+    role: Option<Role>,
+    setup_link: Option<Secret>,
+) -> String {
+    let mut bound = vec![("api", settings.manager.api_listen)];
+    if role != Some(Role::Scheduler) {
+        bound.push(("registry", settings.registry.listen));
+    }
+    let service = format!(
+        "It runs as the service {unit}, also after a reboot.\n\n{}{}",
+        line("settings", &file.to_string_lossy()),
+        line("log", &format!("journalctl -u {unit}"))
+    );
+    if let Some(role) = role {
+        let (id, lines) = (&settings.node.id, node(settings, &bound));
+        return format!("{id} has joined as a {role}. {service}{lines}");
+    }
+    let (lines, console) = next_steps(
+        settings,
+        &bound,
+        setup_link,
+        "sudo darner up --listen --service",
+    );
+    format!("{READY} {service}{lines}\n{console}\n")
+}
+
+/// The table, and the lines about the console.
+fn next_steps(
+    settings: &Settings,
+    bound: &[NamedListenAddress],
+    setup_link: Option<Secret>,
+    listening_command: &str,
+) -> (String, String) {
     let api = url("api", settings.manager.api_certificate.is_some(), bound).unwrap_or_default();
     let (login, console) = match &setup_link {
         Some(link) => (
@@ -34,7 +81,7 @@ pub(super) fn text(
         ),
     };
     let add = if settings.manager.listen.ip().is_loopback() {
-        "restart as darner up --listen"
+        &format!("restart as {listening_command}")
     } else {
         "log in, then darner token join create"
     };
@@ -44,12 +91,7 @@ pub(super) fn text(
         line("add hosts", add),
     ]
     .concat();
-    let summary = if io::stdout().is_terminal() {
-        format!("{READY} {HOW_TO_END}\n\n{lines}")
-    } else {
-        format!("{READY}\n\n{}{lines}\n{HOW_TO_END}\n", listeners(bound))
-    };
-    format!("{summary}\n{console}\n\n")
+    (lines, console)
 }
 
 /// Scripts that let the system choose the ports read them from these lines.
@@ -62,6 +104,11 @@ fn listeners(bound: &[NamedListenAddress]) -> String {
 
 pub(crate) fn joined(settings: &Settings, role: Role, bound: &[NamedListenAddress]) -> String {
     let (id, lines) = (&settings.node.id, node(settings, bound));
+    let lines = lines
+        + &line(
+            "keep it",
+            "end it, and repeat the command with sudo and --service",
+        );
     format!(
         "{id} has joined as a {role}. Ctrl-C ends it; the same command starts it again.\n\n{lines}\n"
     )

@@ -4,6 +4,7 @@ mod blocks;
 mod canaries;
 mod identity;
 mod open_repositories;
+mod pods;
 mod private;
 mod private_members;
 mod private_nodes;

@@ -29,6 +29,8 @@ pub mod connections {
     pub const PEERS: usize = 8192;
     /// More than the programs of one machine open.
     pub const PROXY: usize = 2048;
+    /// For each of the listeners for pods and for models; more than the pods of one node open.
+    pub const PODS: usize = 2048;
 }
 
 /// Records of pulls, and what the node lists of its disk.

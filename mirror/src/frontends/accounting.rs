@@ -58,6 +58,15 @@ impl RequestAccounting {
         }
     }
 
+    /// The same metrics, for a listener whose clients must not take this one's permits.
+    pub(crate) fn with_own_limit(&self, max_requests: usize) -> Self {
+        Self {
+            admission: Admission::new(max_requests),
+            metrics: self.metrics.clone(),
+            first_byte_timeout: self.first_byte_timeout,
+        }
+    }
+
     pub(crate) fn begin<'a>(
         &'a self,
         outlet: &'a BodyOutlet,

@@ -1,5 +1,5 @@
 //! The listeners for clients, which route each request to its front end: the one at `[registry] listen` for images, models
-//! and files, and the one at `[models] listen` for models alone.
+//! and files, the one at `[models] listen` for models alone, and the one at `[pods] listen` for public images alone.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use crate::frontends::files::{FileFront, FileRefusal, local};
 use crate::frontends::imports::{self, ImportsFront};
 use crate::frontends::models::{self, ModelsFront};
 use crate::frontends::records::{self, RecordsFront};
-use crate::frontends::registry::RegistryFront;
+use crate::frontends::registry::{PodFront, RegistryFront};
 
 /// A bound listener. Connections wait until [`ClientListener::serve`].
 #[derive(Debug)]
@@ -150,12 +150,26 @@ impl AllRoutes {
     }
 }
 
+impl Front for PodFront {
+    fn options(&self) -> FrontOptions {
+        FrontOptions {
+            name: "pods",
+            max_connections: connections::PODS,
+            stall_timeout: Duration::from_secs(60),
+            max_unsent_bytes: None,
+        }
+    }
+
+    fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {
+        Box::pin(async move { self.serve(request.into_parts().0, &outlet).await })
+    }
+}
+
 impl Front for ModelRoutes {
     fn options(&self) -> FrontOptions {
         FrontOptions {
             name: "models",
-            // More than the pods of one node open.
-            max_connections: 2048,
+            max_connections: connections::PODS,
             stall_timeout: Duration::from_secs(60),
             max_unsent_bytes: None,
         }

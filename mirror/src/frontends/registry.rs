@@ -13,6 +13,7 @@ mod holders;
 mod link;
 mod lists;
 mod logins;
+mod pods;
 mod recording;
 mod referrers;
 mod refusal;
@@ -40,6 +41,7 @@ use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::accounting::admission::Admission;
 use lists::PublicListCache;
 use logins::Logins;
+pub(crate) use pods::PodFront;
 use referrers::held::SeenReferrers;
 pub use runtime_requests::RuntimeRequests;
 
@@ -63,6 +65,8 @@ pub(crate) struct RegistryFront {
     /// Whether connections cannot be read by other machines.
     is_confidential: bool,
     logins: Logins,
+    /// Set for the listener for [`pods`].
+    is_public_only: bool,
 }
 
 /// For [`recording`], which tells a wait for other nodes from a wait for the registry.
@@ -119,6 +123,7 @@ impl RegistryFront {
             takes_unnamed,
             is_confidential: is_loopback_listener || settings.tls,
             logins: logins.map_err(RegistryError::Logins)?,
+            is_public_only: false,
         })
     }
 }

@@ -23,7 +23,9 @@ use crate::frontends::imports::ImportsFront;
 use crate::frontends::models::ModelsFront;
 use crate::frontends::proxy::ForwardProxyListener;
 use crate::frontends::records::{OperatorToken, RecordsFront};
-use crate::frontends::registry::{ClusterHandles, RegistryError, RegistryFront, RuntimeRequests};
+use crate::frontends::registry::{
+    ClusterHandles, PodFront, RegistryError, RegistryFront, RuntimeRequests,
+};
 
 #[derive(Debug)]
 pub(super) struct ClientListeners {
@@ -31,6 +33,7 @@ pub(super) struct ClientListeners {
     registry: ClientListener<AllRoutes>,
     proxy: Option<ForwardProxyListener>,
     models: Option<ClientListener<ModelRoutes>>,
+    pods: Option<ClientListener<PodFront>>,
 }
 
 /// The services that the front ends call.
@@ -54,19 +57,22 @@ impl ClientListeners {
         let (listen, is_plain) = (settings.registry.listen, !settings.registry.tls);
         let accounting = Arc::new(RequestAccounting::new(&settings.registry, metrics));
         let (upstreams, shutdown) = (&parts.upstreams, &parts.shutdown);
-        let cluster = ClusterHandles {
-            swarm: parts.swarm.clone(),
-            peers: parts.peers.clone(),
+        let new_front = || {
+            let cluster = ClusterHandles {
+                swarm: parts.swarm.clone(),
+                peers: parts.peers.clone(),
+            };
+            RegistryFront::new(
+                &settings.registry,
+                content,
+                upstreams,
+                cluster,
+                accounting.clone(),
+                shutdown,
+            )
+            .map_err(MirrorStartError::Registry)
         };
-        let images = RegistryFront::new(
-            &settings.registry,
-            content,
-            upstreams,
-            cluster,
-            accounting.clone(),
-            shutdown,
-        );
-        let images = Arc::new(images.map_err(MirrorStartError::Registry)?);
+        let images = Arc::new(new_front()?);
         let files = FileFront::new(content, services.files, upstreams, metrics);
         let models = Arc::new(ModelsFront::new(
             content,
@@ -98,7 +104,7 @@ impl ClientListeners {
                 uploads: ImportUploads::new(imports),
                 token,
             },
-            accounting,
+            accounting: accounting.clone(),
             tls: local_tls(settings)?,
             is_loopback: listen.ip().is_loopback(),
         };
@@ -109,6 +115,7 @@ impl ClientListeners {
             registry: registry.map_err(failed)?,
             proxy: None,
             models: None,
+            pods: None,
         };
         if let Some(listen) = settings.proxy.listen {
             let bound = ForwardProxyListener::bind(
@@ -127,6 +134,11 @@ impl ClientListeners {
             listeners.models =
                 Some(bound.map_err(|source| MirrorStartError::Models { listen, source })?);
         }
+        if let Some(listen) = settings.pods.listen {
+            let bound = ClientListener::bind(listen, PodFront::new(new_front()?, settings)).await;
+            listeners.pods =
+                Some(bound.map_err(|source| MirrorStartError::Pods { listen, source })?);
+        }
         Ok(listeners)
     }
 
@@ -139,6 +151,7 @@ impl ClientListeners {
                 .as_ref()
                 .map(|models| ("models", models.address())),
         );
+        addresses.extend(self.pods.as_ref().map(|pods| ("pods", pods.address())));
         addresses
     }
 
@@ -146,6 +159,9 @@ impl ClientListeners {
         shutdown.spawn(self.registry.serve(metrics.clone(), shutdown.clone()));
         if let Some(proxy) = self.proxy {
             shutdown.spawn(proxy.serve(metrics.clone()));
+        }
+        if let Some(pods) = self.pods {
+            shutdown.spawn(pods.serve(metrics.clone(), shutdown.clone()));
         }
         if let Some(models) = self.models {
             shutdown.spawn(models.serve(metrics.clone(), shutdown.clone()));

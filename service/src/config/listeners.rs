@@ -21,6 +21,7 @@ pub fn listeners(command: ProcessCommand, settings: &Settings) -> Vec<(&'static 
         (serves, "registry.listen", Some(settings.registry.listen)),
         (serves, "proxy.listen", settings.proxy.listen),
         (serves, "models.listen", settings.models.listen),
+        (serves, "pods.listen", settings.pods.listen),
         (serves, "relay.listen", settings.relay.listen),
         (serves, "pieces.listen", Some(settings.pieces.listen)),
         (

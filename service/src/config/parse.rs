@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use darner_proto::id::{Role, parse_address};
 use darner_proto::invalid::Invalid;
+use ipnet::IpNet;
 use url::Url;
 
 use super::fault::SettingOrigin;
@@ -153,6 +154,15 @@ pub(super) fn socket(item: &SettingItem) -> Result<SocketAddr, String> {
             "{text:?} is not an IP address and port such as \"127.0.0.1:7420\" or \"[::]:7421\""
         )
     })
+}
+
+pub(super) fn networks(item: &SettingItem) -> Result<Vec<IpNet>, String> {
+    let network = |text: &str| {
+        text.parse().map_err(|_| {
+            format!("{text:?} is not a network such as \"10.244.0.0/16\" or \"fd00::/56\"")
+        })
+    };
+    words(item)?.into_iter().map(network).collect()
 }
 
 /// Turns `[10.0.0.5]:7421` into `10.0.0.5:7421`. Kubernetes manifests that combine an address and a

@@ -32,6 +32,7 @@ pub(super) fn check(
     one_database(settings, file, reader);
     one_identity(settings, file, reader);
     one_end_of_a_relay(settings, file, reader);
+    pods_have_networks(settings, file, reader);
     labels_fit_gossip(command, settings, file, reader);
 }
 
@@ -57,6 +58,15 @@ fn one_end_of_a_relay(settings: &Settings, file: Option<&Path>, reader: &Setting
         _ => return,
     };
     reader.fault_of(setting, file, message.to_owned());
+}
+
+fn pods_have_networks(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
+    let pods = &settings.pods;
+    if pods.listen.is_some() && pods.networks.is_empty() && !reader.is_bad("pods.networks") {
+        let message =
+            "must name the networks that may use [pods] listen, such as [\"10.244.0.0/16\"]";
+        reader.fault_of("pods.networks", file, message.to_owned());
+    }
 }
 
 fn one_identity(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {

@@ -13,7 +13,7 @@ use super::{ProcessCommand, Sources, oidc, parse, pins, routes, upstreams};
 use crate::settings::{
     AdminSettings, GossipSettings, IdentityFiles, IdentitySettings, KubernetesSettings,
     LimitsSettings, LogSettings, ManagerSettings, MirrorSettings, ModelsSettings, NodeSettings,
-    PiecesSettings, ProxyAuthority, ProxySettings, RegistrySettings, RelaySettings,
+    PiecesSettings, PodsSettings, ProxyAuthority, ProxySettings, RegistrySettings, RelaySettings,
     RuntimesSettings, SchedulerSettings, Settings, ShutdownSettings, StoreSettings,
 };
 
@@ -66,6 +66,7 @@ pub(super) fn read(
     let pins = pins::read(top.take("pin"), reader);
     let proxy = proxy(top.section("proxy"), sources.file.as_deref(), reader);
     let models = models(top.section("models"));
+    let pods = pods(top.section("pods"));
     let relay = relay(top.section("relay"));
     let pieces = pieces(top.section("pieces"), command);
     let scheduler = scheduler(top.section("scheduler"), command);
@@ -91,6 +92,7 @@ pub(super) fn read(
         pins,
         proxy,
         models,
+        pods,
         relay,
         pieces,
         scheduler,
@@ -334,6 +336,16 @@ fn models(mut section: Section<'_>) -> ModelsSettings {
     let listen = section.read("listen", parse::socket);
     section.close();
     ModelsSettings { listen }
+}
+
+fn pods(mut section: Section<'_>) -> PodsSettings {
+    let listen = section.read("listen", parse::socket);
+    let networks = section.read("networks", parse::networks);
+    section.close();
+    PodsSettings {
+        listen,
+        networks: networks.unwrap_or_default(),
+    }
 }
 
 fn relay(mut section: Section<'_>) -> RelaySettings {

@@ -29,6 +29,16 @@ mod settings;
 pub(crate) const FILE: &str = "/etc/docker/daemon.json";
 const HUB: &str = "docker.io";
 
+/// The proxy would do too. But it needs an authority for each registry and a restart of dockerd, and all pulls fail while it is down.
+const PRIVATE_IMAGES: &str = r#"with containerd's image store Docker gives a mirror no login, and pulls private images directly.
+To share them, add this with your own names to the settings of each host's mirror, and restart it.
+Every user of the host can then read those repositories, so take an account that reads nothing else.
+  [[upstream]]
+  name = "docker.io"
+  username = "robot"
+  password_file = "/etc/darner/registry-password"
+  open_repositories = ["team/*"]"#;
+
 /// The process name of the daemon.
 pub(crate) const DAEMON: &str = "dockerd";
 
@@ -136,6 +146,10 @@ pub(super) fn targets(
 
     let mut targets = of_host_files(hosts);
     targets.notes.extend(notes(has_key, options));
+    // containerd's store is the default from Docker 29.
+    if store.unwrap_or(version.is_some_and(|version| version.is_at_least(29, 0))) {
+        targets.notes.push(PRIVATE_IMAGES.to_owned());
+    }
     targets.notes.extend(skipped_mirrors(&settings, options));
     if has_key {
         // Last, because it must not apply without the host file.

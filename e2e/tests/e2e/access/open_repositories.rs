@@ -19,7 +19,7 @@ const PASSWORD: &str = "canary-password-of-the-operator";
 const BASIC: &str = "Basic cm9ib3Q6Y2FuYXJ5LXBhc3N3b3JkLW9mLXRoZS1vcGVyYXRvcg==";
 
 /// Gives the last registry of `settings` an account, and opens `names`.
-fn opening(
+pub(super) fn opening(
     scene: &Scene,
     settings: TestSettings,
     password: &str,

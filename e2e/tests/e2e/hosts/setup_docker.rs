@@ -1,6 +1,9 @@
 //! `darner setup docker` preserves what Docker can pull and which certificates it trusts. Each version pulls from a
 //! Docker Hub with the right certificate and from a false one, before and after, with the mirror running and stopped.
 
+mod in_pod;
+mod private_images;
+
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -61,23 +64,34 @@ fn forward(listener: TcpListener, target: Arc<Mutex<SocketAddr>>) -> JoinSet<()>
     tasks
 }
 
+/// The hosts file of Docker's network.
+fn names(scene: &Scene) -> Result<PathBuf> {
+    let path = scene.path("names");
+    fs::write(
+        &path,
+        format!(
+            "127.0.0.1 localhost\n{HUB} registry-1.docker.io {OTHER} {}\n",
+            in_pod::SERVICE
+        ),
+    )?;
+    Ok(path)
+}
+
 impl DockerHost {
-    async fn start(scene: &Scene, release: Release, store: ImageStore) -> Result<Self> {
+    async fn start(scene: &Scene, system: &System, store: ImageStore) -> Result<Self> {
         let upstream = TestUpstream::start(scene).await?;
         let settings = up_settings(scene, &upstream)?
             .set("registry.default_upstream", "docker.io")
+            .set("pods.listen", "127.0.0.1:0")
+            .set("pods.networks", vec!["127.0.0.1/32"])
             .upstream("docker.io", &upstream.url())
             .upstream(OTHER, &upstream.url());
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let hub = DockerHub::start(scene, &upstream.url()).await?;
         let impostor_hub = DockerHub::start_as(scene, "false-hub", &upstream.url()).await?;
-        let names = scene.path("names");
-        let text = format!("127.0.0.1 localhost\n{HUB} registry-1.docker.io {OTHER}\n");
-        fs::write(&names, text)?;
-        let system = System::of(release, &names);
         let root = scene.make_directory("host")?;
         let dockerd =
-            Dockerd::start_on_host(&system, scene, root.as_path(), store, hub.authority()).await?;
+            Dockerd::start_on_host(system, scene, root.as_path(), store, hub.authority()).await?;
         let hub_target = Arc::new(Mutex::new(hub.address()));
         let https = dockerd.listen((HUB, 443).into())?;
         Ok(Self {
@@ -183,36 +197,39 @@ impl DockerHost {
 
 fn pulls_and_trusts_as_before(name: &str, release: Release, store: ImageStore) {
     scene::run(name, async |scene| {
-        let mut host = DockerHost::start(scene, release, store).await?;
-        let images = &scene.images();
-        host.trusts_only_docker_hub(&images.tiny).await?;
-        let before = tree::read(&host.root)?;
-
-        host.start_mirror()?;
-        host.set_up().await?;
-        if store == ImageStore::Layers {
-            host.wait_for_mirrors(true).await?;
-        }
-        host.check_pulls_from_mirror(&images.middle, &images.middle.repository)
-            .await?;
-        if store == ImageStore::Containerd {
-            let repository = format!("{OTHER}/{}", images.middle.repository);
-            host.check_pulls_from_mirror(&images.middle, &repository)
-                .await?;
-        }
-        host.mirror = None;
-        host.trusts_only_docker_hub(&images.multi).await?;
-
-        process::run(host.darner(&["teardown", "docker"])?).await?;
-        host.wait_for_mirrors(false).await?;
-        let is_link = host.root.join("etc/docker/daemon.json").is_symlink();
-        ensure!(
-            is_link && tree::read(&host.root)? == before,
-            "files are not as they were"
-        );
-        host.trusts_only_docker_hub(&images.tiny).await?;
-        Ok(())
+        check_pulls_and_trust(scene, &System::of(release, &names(scene)?), store).await
     });
+}
+
+async fn check_pulls_and_trust(scene: &Scene, system: &System, store: ImageStore) -> Result<()> {
+    let mut host = DockerHost::start(scene, system, store).await?;
+    let images = &scene.images();
+    host.trusts_only_docker_hub(&images.tiny).await?;
+    let before = tree::read(&host.root)?;
+
+    host.start_mirror()?;
+    host.set_up().await?;
+    if store == ImageStore::Layers {
+        host.wait_for_mirrors(true).await?;
+    }
+    host.check_pulls_from_mirror(&images.middle, &images.middle.repository)
+        .await?;
+    if store == ImageStore::Containerd {
+        let repository = format!("{OTHER}/{}", images.middle.repository);
+        host.check_pulls_from_mirror(&images.middle, &repository)
+            .await?;
+    }
+    host.mirror = None;
+    host.trusts_only_docker_hub(&images.multi).await?;
+
+    process::run(host.darner(&["teardown", "docker"])?).await?;
+    host.wait_for_mirrors(false).await?;
+    let is_link = host.root.join("etc/docker/daemon.json").is_symlink();
+    ensure!(
+        is_link && tree::read(&host.root)? == before,
+        "files are not as they were"
+    );
+    host.trusts_only_docker_hub(&images.tiny).await
 }
 
 #[test]
@@ -243,9 +260,26 @@ fn docker_28_with_containerds_store_pulls_and_trusts_as_before() {
 }
 
 #[test]
+#[ignore = "./test all: a newer release"]
+fn docker_29_pulls_and_trusts_as_before() {
+    scene::run(
+        "setup_docker_29",
+        async |scene| match System::with_docker_29(&names(scene)?) {
+            Some(system) => check_pulls_and_trust(scene, &system, ImageStore::Containerd).await,
+            None => Ok(()),
+        },
+    );
+}
+
+#[test]
 fn a_mirror_entry_that_disables_tls_checks_for_docker_hub_is_reported_and_fixed() {
     scene::run("setup_docker_mended", async |scene| {
-        let mut host = DockerHost::start(scene, Release::Forky, ImageStore::Containerd).await?;
+        let mut host = DockerHost::start(
+            scene,
+            &System::of(Release::Forky, &names(scene)?),
+            ImageStore::Containerd,
+        )
+        .await?;
         let image = &scene.images().tiny;
         // What earlier versions of `darner setup` wrote.
         let path = host.root.join("etc/docker/daemon.json");

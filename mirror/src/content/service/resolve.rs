@@ -49,6 +49,8 @@ pub(crate) struct Caller {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallerKind {
     Anonymous,
+    /// A client that gets only the registry's answer to anonymous clients: no challenge, import or open repository.
+    PublicOnly,
     /// A client that sends credentials. Upstream may have content for it that anonymous clients do not find.
     WithCredentials,
     /// A client of a repository that the operator has opened. It counts as a client with the operator's credentials, so
@@ -130,6 +132,9 @@ impl ContentService {
         caller: Caller,
     ) -> Result<Descriptor, ResolveError> {
         self.refuse_blocked(repository, target)?;
+        if caller.kind == CallerKind::PublicOnly {
+            return Box::pin(self.resolve_upstream(repository, target, caller)).await;
+        }
         let (name, deadline) = ((repository, target), caller.deadline);
         if let Some(imported) = self.0.imports.find(repository, target) {
             let imported = imported?;
@@ -196,7 +201,9 @@ impl ContentService {
     /// In an open repository the operator's credentials come first. A client's own still count where those fail.
     async fn resolve_opened(&self, mut call: ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
         let own_kind = call.kind;
-        if own_kind != CallerKind::Operator && call.upstream.opens(&call.repository.name) {
+        if !matches!(own_kind, CallerKind::Operator | CallerKind::PublicOnly)
+            && call.upstream.opens(&call.repository.name)
+        {
             call.kind = CallerKind::OfOpenRepository;
             match Box::pin(self.describe(&call)).await {
                 Err(ResolveError::Blocked) => return Err(ResolveError::Blocked),

@@ -194,8 +194,9 @@ impl<'a> ResolveCall<'a> {
 
     async fn record_name(&self, facts: &ResolutionFacts, resolved: &Resolved) {
         let (service, name) = (&self.service.0, (self.repository, self.target));
+        let is_anonymous = matches!(self.kind, CallerKind::Anonymous | CallerKind::PublicOnly);
         let error = match resolved {
-            _ if self.kind != CallerKind::Anonymous || !self.upstream.clients_fall_back() => return,
+            _ if !is_anonymous || !self.upstream.clients_fall_back() => return,
             Resolved::Failed(ResolveError::Refused(refusal))
                 if refusal.status == StatusCode::UNAUTHORIZED =>
             {
@@ -242,7 +243,7 @@ impl<'a> ResolveCall<'a> {
             {
                 ClientView::BeforeChallenge
             }
-            CallerKind::Anonymous => return ResolutionFacts::default(),
+            CallerKind::Anonymous | CallerKind::PublicOnly => return ResolutionFacts::default(),
             CallerKind::WithCredentials | CallerKind::OfOpenRepository => ClientView::Credentials,
             CallerKind::Operator => ClientView::Operator,
         };

@@ -96,7 +96,7 @@ impl RegistryFront {
 
 impl RegistryCall<'_> {
     /// One page, with upstream's `headers` and the parameters of its `next` page.
-    fn list(
+    pub(super) fn list(
         &self,
         mut list: Bytes,
         mut headers: HeaderMap,

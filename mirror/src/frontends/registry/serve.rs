@@ -73,7 +73,7 @@ impl RegistryFront {
     }
 
     /// Answers a request of the distribution API.
-    async fn serve_api(
+    pub(super) async fn serve_api(
         &self,
         mut parts: Parts,
         issues_tokens: bool,
@@ -165,7 +165,8 @@ impl RegistryFront {
     pub(super) fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {
         KnownRegistries {
             known: |name: &RegistryName| {
-                self.upstreams.is_named(name) || self.content.has_imports_of(name)
+                self.upstreams.is_named(name)
+                    || !self.is_public_only && self.content.has_imports_of(name)
             },
             takes_unnamed: self.takes_unnamed,
             default: &self.default_upstream,
@@ -173,6 +174,9 @@ impl RegistryFront {
     }
 
     async fn serve_content(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+        if self.is_public_only {
+            return Box::pin(self.serve_public(call)).await;
+        }
         let repository = &call.request.repository;
         let target = match &call.request.object {
             RequestedObject::Manifest(reference) => ResolveTarget::Manifest(reference.clone()),
@@ -203,9 +207,13 @@ impl RegistryFront {
         reply.or_else(|refusal| self.challenge_in_outage(call).ok_or(refusal))
     }
 
-    fn caller(&self, call: &RegistryCall<'_>) -> Caller {
+    pub(super) fn caller(&self, call: &RegistryCall<'_>) -> Caller {
         Caller {
-            kind: CallerKind::of_client(call.headers),
+            kind: if self.is_public_only {
+                CallerKind::PublicOnly
+            } else {
+                CallerKind::of_client(call.headers)
+            },
             is_head: call.is_head(),
             headers: call.upstream_headers(),
             login: call.sent.login().cloned(),
@@ -215,7 +223,7 @@ impl RegistryFront {
         }
     }
 
-    async fn send(
+    pub(super) async fn send(
         &self,
         call: &RegistryCall<'_>,
         content: &Descriptor,
@@ -276,6 +284,8 @@ impl RegistryFront {
         }
         // Docker names containerd too, if it uses its image store.
         let client = match agent.and_then(|agent| agent.to_str().ok()) {
+            // A pod's layers do not end up in the node's runtime, so the store needs its own copy.
+            _ if self.is_public_only => ClientKind::Verifying,
             Some(agent) if agent.contains("containerd") => ClientKind::Containerd,
             _ => ClientKind::Verifying,
         };
@@ -315,7 +325,7 @@ impl RegistryFront {
     }
 
     /// The reply if the content service has no content for this client. Refusals are the registry's own where possible.
-    async fn unresolved(
+    pub(super) async fn unresolved(
         &self,
         call: &RegistryCall<'_>,
         error: ResolveError,

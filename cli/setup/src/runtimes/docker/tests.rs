@@ -65,6 +65,25 @@ fn text(targets: &RuntimePlan, path: &str) -> String {
 }
 
 #[test]
+fn only_containerds_store_gets_the_note_on_private_images() {
+    let own_store = CONTAINERDS.replace("true", "false");
+    for (version, settings, is_noted) in [
+        ("28.5.2", "{}", false),
+        ("28.5.2", CONTAINERDS, true),
+        ("29.6.0", "{}", true),
+        ("29.6.0", own_store.as_str(), false),
+    ] {
+        let (_root, host) = host(&[(FILE, settings)]);
+        let notes = planned(&host, version, &options(&[])).notes;
+        assert_eq!(
+            notes.iter().any(|it| it == PRIVATE_IMAGES),
+            is_noted,
+            "{version} {settings}"
+        );
+    }
+}
+
+#[test]
 fn docker_hub_has_a_host_file_and_the_key_stands_where_it_is_needed() {
     for (version, settings, others, key) in [
         ("20.10.24", "{}", false, true),

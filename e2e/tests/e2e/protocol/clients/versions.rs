@@ -48,19 +48,25 @@ pub(super) async fn clients_of(
     let system = System::of(release, fixture.hub.hosts());
     let mirror = fixture.mirror.url("registry")?;
     let mut groups = vec![containerds(&system, release, scene, fixture).await?];
-    let version = system.version("dockerd").await?;
     let stores: &[ImageStore] = match release {
         Release::Bookworm | Release::Trixie => &[ImageStore::Layers],
         Release::Forky => &[ImageStore::Layers, ImageStore::Containerd],
     };
-    for store in stores {
+    let mut dockers: Vec<_> = stores.iter().map(|store| (system.clone(), store)).collect();
+    if release == Release::Forky {
+        dockers.extend(
+            System::with_docker_29(fixture.hub.hosts()).map(|it| (it, &ImageStore::Containerd)),
+        );
+    }
+    for (system, store) in dockers {
+        let version = system.version("dockerd").await?;
         let options = DockerdOptions {
             store: *store,
             mirror: &mirror,
             authorities: fixture.hub.authority(),
         };
         let name = format!("docker {version} ({store:?})");
-        let directory = format!("docker-{release:?}-{store:?}");
+        let directory = format!("docker-{version}-{store:?}");
         let layers = *store == ImageStore::Layers;
         let daemon = Dockerd::start_of(&system, scene, &directory, options).await?;
         groups.push(vec![Client {

@@ -1,0 +1,2 @@
+# refused: at '/pods/networks/0'
+pods: { networks: [10.244.0.0] }
