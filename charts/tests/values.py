@@ -203,7 +203,9 @@ def the_sidecar_can_write_only_to_directories_of_containerd() -> None:
         mounts = {it["name"] for it in pod["containers"][1]["volumeMounts"] if not it.get("readOnly")}
         return {it["hostPath"]["path"] for it in pod["volumes"] if it["name"] in mounts and "hostPath" in it}
 
-    assert writable() == {f"{it}/etc/containerd" for it in ("", *map("/var/lib/rancher/{}/agent".format, ("k3s", "rke2")))}
+    assert writable() == {
+        f"{it}/etc/containerd" for it in ("", *map("/var/lib/rancher/{}/agent".format, ("k3s", "rke2")))
+    }
     assert writable("--set=mirror.containerd.certsDir=/etc/containerd/certs.d") == {"/etc/containerd/certs.d"}
 
 

@@ -12,6 +12,7 @@ import traceback
 from pathlib import Path
 
 import benchmark
+import build_pods
 import giving_way
 import model_pods
 import platforms
@@ -515,7 +516,8 @@ def last_release(cluster: Cluster) -> None:
     own.parent.rmdir()
 
 
-scenes += [without_registry.imports, relay.relay, *platforms.SCENES] + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
+scenes += [without_registry.imports, relay.relay, build_pods.build_pods]
+scenes += platforms.SCENES + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
 
 
 def is_open(file):

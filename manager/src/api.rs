@@ -116,6 +116,8 @@ pub struct Api {
     /// Login with an identity provider, if configured.
     pub oidc: Option<OidcLogin>,
     pub(crate) join_address: JoinAddress,
+    /// Whether the database ends with this pod.
+    pub(crate) is_temporary: bool,
     throttle: Arc<Mutex<Throttle>>,
     started_at: Instant,
     pub(crate) streams: EventStreams,
@@ -182,6 +184,7 @@ impl Api {
             passwords,
             oidc,
             join_address: JoinAddress::default(),
+            is_temporary: false,
             throttle: Arc::default(),
             started_at: Instant::now(),
             streams: EventStreams::new(shutdown.clone()),

@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use darner_proto::id::has_temporary_volume;
 use darner_proto::invalid::Invalid;
 use darner_service::access::check_file;
 use darner_service::config::StartFault;
@@ -200,6 +201,8 @@ impl ManagerInstance {
         };
         let mut served = Api::new(parts, shutdown.clone());
         served.join_address = JoinAddress::new(manager, rpc.address());
+        served.is_temporary =
+            manager.postgres_url.is_none() && has_temporary_volume(&settings.node.labels);
         let served = Arc::new(served);
         api::health::metrics::export(&served, registry);
         let tls = tls(manager)?;

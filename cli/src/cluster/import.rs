@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use darner_api::ApiJson;
+use darner_api::overview::Overview;
 use darner_proto::imports::{
     COPIES_PATH, CountedImports, IMPORTS_PATH, ImportCopies, ImportRow, NodeImports, TagChange,
     some_names,
@@ -23,6 +24,7 @@ use super::ClusterFlags;
 use super::client::ClientError;
 use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::{MirrorClient, MirrorFlags};
+use super::paths::OVERVIEW;
 use crate::import::archive::SpoolRoom;
 use crate::import::layout::Bundle;
 use crate::import::names::GivenName;
@@ -107,6 +109,14 @@ impl ImportArgs {
             )));
         }
         imports::print(&flags.output, &IMPORTS, &ApiJson::of(&imported));
+        if let Ok(ImportRegister::Manager(manager)) = register().await
+            && let Ok(overview) = manager.get::<Overview>(OVERVIEW).await
+            && overview.temporary().is(true)
+        {
+            say(format_args!(
+                "warning: the manager has no volume, so a new pod of it forgets this import until you run darner images recover; see darner status"
+            ));
+        }
         let rare = with_fewer(needed);
         if rare.is_empty() {
             return Ok(ExitCode::SUCCESS);

@@ -19,6 +19,8 @@ pub struct Overview {
     pub version: u64,
     /// Whether processes communicate in plain text (`[identity] insecure`).
     pub insecure: bool,
+    /// Whether the manager loses its database when its pod is replaced.
+    pub temporary: bool,
     /// Nodes that are not seeds.
     pub mirrors: usize,
     /// Mirrors that read upstream for the others.

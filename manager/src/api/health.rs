@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use darner_api::members::NodePresence;
 use darner_api::overview::{HealthProblem, Severity};
-use darner_proto::id::Role;
+use darner_proto::id::{Role, has_temporary_volume};
 use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
 
@@ -40,6 +40,7 @@ pub(crate) struct NodeCount {
 struct HealthFacts {
     nodes: NodeCount,
     seeds: usize,
+    has_temporary_seeds: bool,
     schedulers: usize,
     /// Clusters with nodes but without a scheduler of their own.
     unscheduled: Vec<String>,
@@ -87,6 +88,9 @@ impl HealthFacts {
         Self {
             nodes: NodeCount::new(membership),
             seeds: membership.count(Role::Seed),
+            has_temporary_seeds: membership
+                .nodes()
+                .any(|(it, _)| it.host.role == Role::Seed && has_temporary_volume(&it.host.labels)),
             schedulers: membership.count(Role::Scheduler),
             unscheduled: unscheduled(membership),
             ineffective_rules,
@@ -175,6 +179,14 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
         let what = format!("{jobs} jobs are running, which is the maximum");
         problems.push(problem(Severity::Note, "most_jobs", what).page("/jobs"));
     }
+    let losses = [
+        api.is_temporary.then_some("the manager has no volume: a new pod loses accounts, tokens, rules, jobs and the list of imports"),
+        facts.has_temporary_seeds.then_some("seeds have no volume: a new pod reads its layers again"),
+    ];
+    problems.extend(losses.into_iter().flatten().map(|what| {
+        problem(Severity::Note, "no_volume", what)
+            .next("add volumes with the chart's persistence.storageClass: docs/how-to/kubernetes.md#storage")
+    }));
     if api.authority.is_none() {
         let what = "INSECURE: processes communicate in plain text and without authentication ([identity] insecure = true)";
         problems.push(problem(Severity::Note, "insecure", what).page("/settings"));

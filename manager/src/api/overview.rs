@@ -297,6 +297,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             nodes: nodes.all(),
             version,
             insecure: api.authority.is_none(),
+            temporary: api.is_temporary,
             mirrors,
             seeds,
             schedulers,

@@ -280,6 +280,7 @@ fields! {
     Overview {
         health: ClusterHealth,
         problems: Vec<HealthProblem>,
+        temporary: bool,
         nodes_up: usize,
         nodes: usize,
         mirrors: usize,
