@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use darner_api::ApiJson;
 use darner_api::members::{JOIN_TOKEN_SECONDS, JoinTokenInfo, MadeJoinToken, NewJoinToken};
 use darner_api::users::{NewToken, TokenInfo};
+use darner_manager::users::MAX_TOKEN_LIFE;
 
 use super::cells;
 use super::client::{ClientError, NO_FILTER};
@@ -122,7 +123,7 @@ pub(crate) enum TokenSubcommand {
         #[arg(long, default_value = "viewer")]
         role: AccountRoleArg,
         /// How long it is valid, at most 366 days
-        #[arg(long, value_name = "TIME", default_value = "90d", value_parser = crate::flags::seconds)]
+        #[arg(long, value_name = "TIME", default_value = "90d", value_parser = crate::flags::seconds_in(60..=MAX_TOKEN_LIFE.as_secs()))]
         expires: Duration,
     },
     /// List your API tokens; for an administrator, those of all accounts
