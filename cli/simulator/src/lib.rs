@@ -52,6 +52,7 @@ pub fn simulate(scenario: &SimScenario) -> Result<SimReport, String> {
     let timeout = TIMEOUT_MARGIN
         + scenario.join
         + stalls
+        + plan.time_of_slow_zone()
         + Duration::from_secs_f64(plan.bound() * TIMEOUT_FACTOR);
     let began = Instant::now();
     let (mut world, pulls_start) = World::new(plan).map_err(|invalid| invalid.to_string())?;

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use darner_proto::piece_set::PieceSet;
 
-use crate::fault::SimFaultEvent;
+use crate::fault::{SimFault, SimFaultEvent};
 use crate::node::{SimDeparture, SimOffer};
+use crate::plan::SimPlan;
 use crate::queue::Time;
 use crate::world::World;
 
@@ -15,6 +16,18 @@ pub(crate) enum SimZoneFault {
     /// They have this part of the others' upload rate.
     Slow(f64),
     Die(Duration),
+}
+
+impl SimPlan {
+    /// How long one host of a slow zone needs to send all copies. The ideal time leaves that out.
+    pub(crate) fn time_of_slow_zone(&self) -> Duration {
+        let at_full_rate = self.image_bytes() as f64 * self.peers as f64 / self.up as f64;
+        let seconds = self.faults.iter().map(|fault| match fault {
+            SimFault::Zone(SimZoneFault::Slow(part)) => at_full_rate / part,
+            _ => 0.0,
+        });
+        Duration::from_secs_f64(seconds.fold(0.0, f64::max))
+    }
 }
 
 impl World {
