@@ -122,9 +122,9 @@ fn headline(total: TrafficSums) -> Markup {
             "the difference".to_owned(),
         ),
         (
-            "Saved within zones",
-            signed_size_text(total.zone_saved_bytes),
-            format!("{} crossed zones", text::bytes(total.cross_zone_bytes)),
+            "Between zones",
+            text::bytes(total.cross_zone_bytes),
+            "which a cloud may bill".to_owned(),
         ),
     ])
 }
