@@ -6,6 +6,7 @@ pub(crate) mod admission;
 pub(crate) mod metrics;
 mod outgoing;
 pub(crate) mod pulls;
+pub(crate) mod runtime_requests;
 
 use std::fmt::Display;
 use std::time::Duration;

@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use url::form_urlencoded;
 
+use crate::frontends::accounting::runtime_requests::RuntimeRequests;
 use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
-use crate::frontends::registry::RuntimeRequests;
 
 /// Returns a [`MirrorDescription`].
 pub const DESCRIPTION_PATH: &str = "/darner/settings";

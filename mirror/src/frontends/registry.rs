@@ -18,7 +18,6 @@ mod recording;
 mod referrers;
 mod refusal;
 mod request;
-mod runtime_requests;
 mod serve;
 mod tags;
 #[cfg(test)]
@@ -39,11 +38,11 @@ use crate::content::prefetch::Prefetcher;
 use crate::content::service::ContentService;
 use crate::frontends::accounting::RequestAccounting;
 use crate::frontends::accounting::admission::Admission;
+pub use crate::frontends::accounting::runtime_requests::RuntimeRequests;
 use lists::PublicListCache;
 use logins::Logins;
 pub(crate) use pods::PodFront;
 use referrers::held::SeenReferrers;
-pub use runtime_requests::RuntimeRequests;
 
 #[derive(Debug)]
 pub(crate) struct RegistryFront {

@@ -20,7 +20,7 @@ const RUNTIMES: [&str; 4] = ["containerd", "cri-o/", "containers/", "docker/"];
 pub struct RuntimeRequests(Arc<Mutex<HashMap<Option<RegistryName>, SystemTime>>>);
 
 impl RuntimeRequests {
-    pub(super) fn record(&self, request: &Parts, registry: Option<&RegistryName>) {
+    pub(crate) fn record(&self, request: &Parts, registry: Option<&RegistryName>) {
         let agent = request.headers.get(USER_AGENT);
         let agent = agent.and_then(|it| it.to_str().ok()).unwrap_or_default();
         let address = request.extensions.get::<ClientAddress>();
