@@ -17,6 +17,8 @@ use super::{BundleError, LayoutError};
 
 /// Beside one of these files, an invalid list is damaged. Elsewhere it may be another program's file of the same name.
 const MARKERS: [&str; 2] = ["oci-layout", "repositories"];
+/// The file that `darner pull` keeps in a layout until it has all images of a list.
+pub(crate) const UNFINISHED: &str = "unfinished";
 
 #[derive(Debug, Default)]
 pub(crate) struct Bundle {
@@ -95,6 +97,12 @@ impl Bundle {
     }
 
     fn push(&mut self, mut layout: Layout) -> Result<(), LayoutError> {
+        if layout.files.has(&layout.folder, UNFINISHED) {
+            self.warnings.push(format!(
+                "the darner pull that wrote {} did not finish, so images of its list are missing. Run it again",
+                layout.path
+            ));
+        }
         layout.expand_entries(&mut self.warnings)?;
         self.layouts.push(layout);
         if self.layouts.len() > MAX_LAYOUTS {

@@ -6,10 +6,12 @@ use std::process::ExitCode;
 
 use darner_proto::digest::Digest;
 use darner_proto::hub::Revision;
+use darner_proto::imports::some_names;
 use darner_proto::name::RegistryName;
 use darner_proto::oci::{ImageName, Platform};
 use indicatif::BinaryBytes;
 use reqwest::Url;
+use serde_json::Value;
 
 use super::bundle::PullBundle;
 use super::client::{PullSource, parse_mirror};
@@ -156,6 +158,20 @@ impl PullArgs {
             PullSource::Mirror(MirrorConnection::new(self.via.as_str(), None)?)
         };
         let is_list = self.images.len() > 1 || !self.from.is_empty();
+        let before = bundle.layout.platforms_by_name().await?;
+        let listed: HashSet<_> = images.iter().map(ToString::to_string).collect();
+        let others = some_names(before.keys().filter(|name| !listed.contains(*name)));
+        let output = self.output.display();
+        // The cluster may have removed them since, with the layers that they leave out.
+        if !others.is_empty() && !self.without.is_empty() {
+            say(format_args!(
+                "error: {output} has images of an earlier pull that you did not name: {others}. Give each update a new directory"
+            ));
+            return Ok(ExitCode::from(USAGE));
+        }
+        if is_list {
+            bundle.layout.begin_list().await?;
+        }
         let (count, mut fetched, mut failed) = (images.len(), 0, Vec::new());
         for (number, image) in (1..).zip(images) {
             if is_list {
@@ -173,11 +189,30 @@ impl PullArgs {
                 failed.push((image, status));
             }
         }
+        for (name, platform) in bundle.layout.platforms_by_name().await? {
+            let differs = |old: &Value| {
+                ["os", "architecture"]
+                    .iter()
+                    .any(|key| old[key] != platform[key])
+            };
+            if !platform.is_null() && before.get(&name).is_some_and(differs) {
+                say(format_args!(
+                    "warning: {name} in {output} now names only this platform; for several, use --all-platforms"
+                ));
+            }
+        }
         if is_list {
+            if failed.is_empty() {
+                bundle.layout.finish_list().await?;
+            }
+            if !others.is_empty() {
+                say(format_args!(
+                    "{output} also has images of earlier pulls: {others}"
+                ));
+            }
             let (done, fetched) = (count - failed.len(), BinaryBytes(fetched));
             say(format_args!(
-                "{done} of {count} images pulled into {}; {fetched} fetched",
-                self.output.display()
+                "{done} of {count} images pulled into {output}; {fetched} fetched"
             ));
             for (image, _) in &failed {
                 say(format_args!("not pulled: {image}"));

@@ -3,6 +3,7 @@
 //! Files are written under a temporary name and renamed, so they are always complete. Existing blobs are still verified
 //! before reuse, in case of a crash. Interrupted blobs are kept in `.partial` until they are complete.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use super::import_index::{self, IMPORT_INDEX};
 use super::locked_directory::LockedDirectory;
 use super::manifests::RootDescriptor;
 use crate::created::CreatedPaths;
+use crate::import::layout::UNFINISHED;
 use crate::transfer::{ContentVersion, ExpectedContent, Received, TransferSink, blocking};
 
 /// The version of the layout that this is, by the image specification.
@@ -187,6 +189,36 @@ impl Layout {
             Ok(())
         });
         named.await
+    }
+
+    /// The full names in `index.json`, each with its platform or `null`.
+    pub(super) async fn platforms_by_name(&self) -> Result<BTreeMap<String, Value>, PullError> {
+        let path = self.root.join(INDEX_FILE);
+        let mut index = blocking(move || read_index(&path)).await?;
+        let entries = manifests(&mut index).into_iter().flatten();
+        let named = entries.filter_map(|entry| {
+            let name = entry["annotations"][FULL_NAME].as_str()?.to_owned();
+            Some((name, entry["platform"].clone()))
+        });
+        Ok(named.collect())
+    }
+
+    /// Marks the layout as lacking images of a list, until [`Self::finish_list`].
+    pub(super) async fn begin_list(&self) -> Result<(), PullError> {
+        let path = self.root.join(UNFINISHED);
+        let marked = self.directory.spawn(move |created| {
+            if !path.exists() {
+                created.file(&path);
+            }
+            fs::write(&path, "").map_err(PullError::file(&path, "written"))
+        });
+        marked.await
+    }
+
+    pub(super) async fn finish_list(&self) -> Result<(), PullError> {
+        let path = self.root.join(UNFINISHED);
+        let remove = move |_: &_| fs::remove_file(&path).map_err(PullError::file(&path, "removed"));
+        self.directory.spawn(remove).await
     }
 
     fn blob(&self, digest: &Digest) -> PathBuf {

@@ -47,7 +47,7 @@ fn shell(scene: &Scene, system: &System, line: &str) -> Result<Command> {
     Ok(command)
 }
 
-async fn check_fails(command: Command, status: i32, words: &str) -> Result<()> {
+async fn check_ends(command: Command, status: i32, words: &str) -> Result<()> {
     let output = process::finish(command).await?;
     ensure!(
         output.status.code() == Some(status)
@@ -194,7 +194,7 @@ async fn carry(scene: &Scene, count: usize, cosign: Option<&Path>) -> Result<()>
     ensure!(!scene.path("update/blobs/sha256").join(&base).exists());
 
     let site = ClosedSite::start(scene).await?;
-    check_fails(
+    check_ends(
         site.command("darner import update")?,
         1,
         "Nothing was imported",
@@ -206,6 +206,13 @@ async fn carry(scene: &Scene, count: usize, cosign: Option<&Path>) -> Result<()>
     }
     site.run(guide("darner import update")?).await?;
     site.containerd.pull(&next).await?;
+    ensure!(!scene.path("update/unfinished").exists());
+    office
+        .run(&format!(
+            "darner pull --direct {next} {REGISTRY}/typo -o half || true"
+        ))
+        .await?;
+    check_ends(site.command("darner import half")?, 0, "did not finish").await?;
 
     let manifests = format!("curl -sSf http://127.0.0.1:7420/v2/{REGISTRY}/team/app/manifests");
     ensure!(signed.matches(site.run(&format!("{manifests}/1")).await?.as_bytes()));
@@ -220,7 +227,7 @@ async fn carry(scene: &Scene, count: usize, cosign: Option<&Path>) -> Result<()>
             as_referrer != by_tag && by_tag.contains(&signed.hex()),
             "{as_referrer} {by_tag}"
         );
-        check_fails(
+        check_ends(
             site.command(&verify.replace("app:1", "app:2"))?,
             10,
             "no signatures found",
@@ -308,8 +315,22 @@ fn a_pull_in_the_office_says_what_it_lacks() {
                 1,
                 "1 of 2 images",
             ),
+            (
+                format!(
+                    "darner pull --direct {REGISTRY}/team/app:1 --platform linux/arm64 -o some; darner pull --direct {REGISTRY}/team/app:1 --platform linux/amd64 -o some"
+                ),
+                0,
+                "only this platform",
+            ),
+            (
+                format!(
+                    "cp -r some old; darner pull --direct {REGISTRY}/team/app:2 --without old -o some"
+                ),
+                2,
+                "a new directory",
+            ),
         ] {
-            check_fails(office.command(&System::here(), &line)?, status, words).await?;
+            check_ends(office.command(&System::here(), &line)?, status, words).await?;
         }
 
         let certificates = scene.make_directory(format!("host/etc/docker/certs.d/{REGISTRY}"))?;
