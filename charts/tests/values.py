@@ -210,14 +210,13 @@ def the_sidecar_can_write_only_to_directories_of_containerd() -> None:
 
 
 def containerd_is_found_and_explicit_values_keep_their_meaning() -> None:
-    k3s = "--kube-version=1.34.1+k3s1"
     for flags, expected in [
         ([], "'--adopt-plain'"),
         (["--set=mirror.containerd.adopt=false"], "'--leave-foreign'"),
         (["--set=mirror.containerd.adopt=true"], "'--adopt'"),
         ([], "'/var/lib/containerd/io."),
-        ([k3s], "'/var/lib/rancher/k3s/agent/containerd/io."),
-        ([k3s, "--set=mirror.containerd.root=/var/lib/containerd"], "'/var/lib/containerd/io."),
+        ([], "'/var/lib/rancher/k3s/agent/containerd/io."),
+        (["--set=mirror.containerd.root=/data"], "'/data/io."),
     ]:
         assert expected in str(render(*flags)[MIRROR]), flags
 

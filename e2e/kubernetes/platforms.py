@@ -16,13 +16,17 @@ def config_path(path: str) -> str:
     return f"""sed -i 's|config_path = .*|config_path = "{path}"|' {SETTINGS}\n"""
 
 
-def moved(file: str) -> str:
-    return f"mkdir -p $(dirname {file}); mv {SETTINGS} {file}; containerd_flags=(--config {file})\n"
+def moved(file: str, root: str = "/var/lib/containerd") -> str:
+    # The node's other directories cannot hold snapshots.
+    data = f"mkdir -p {root}; mount --bind /var/lib/volumes {root}"
+    flags = f"containerd_flags=(--config {file} --root {root})"
+    return f"{data}; mkdir -p $(dirname {file}); mv {SETTINGS} {file}; {flags}\n"
 
 
 def of_rancher(name: str) -> str:
-    directory = f"/var/lib/rancher/{name}/agent/etc/containerd"
-    return config_path(f"{directory}/certs.d") + moved(f"{directory}/config.toml")
+    agent = f"/var/lib/rancher/{name}/agent"
+    directory = f"{agent}/etc/containerd"
+    return config_path(f"{directory}/certs.d") + moved(f"{directory}/config.toml", f"{agent}/containerd")
 
 
 DISCARDS = f"""printf '[plugins."io.containerd.cri.v1.images"]\\ndiscard_unpacked_layers = true\\n' >>{SETTINGS}\n"""
@@ -46,7 +50,7 @@ REPLICAS = [
     Replica("minikube", HUB_FILE + DISCARDS),
     Replica("k3s", of_rancher("k3s")),
     Replica("RKE2", of_rancher("rke2")),
-    Replica("k0s", moved("/etc/k0s/containerd.toml")),
+    Replica("k0s", moved("/etc/k0s/containerd.toml", "/var/lib/k0s/containerd")),
     Replica("GKE", config_path("") + DISCARDS, "On GKE", "cloud.google.com/gke-nodepool"),
     Replica(
         "Talos",
@@ -57,10 +61,10 @@ REPLICAS = [
 
 
 def runtime_warning(node: Node) -> str | None:
-    """Empty if the mirror has none, and None while it is not ready."""
+    """The warnings about the runtime and its content. Empty if the mirror has none, and None while it is not ready."""
     try:
         with urllib.request.urlopen(f"http://{node.address}:7430/readyz", timeout=5) as response:
-            return json.load(response)["degraded"].get("runtime", "")
+            return " ".join(why for part, why in json.load(response)["degraded"].items() if "runtime" in part + why)
     except OSError:
         return None
 

@@ -14,11 +14,19 @@ rke2: /var/lib/rancher/rke2/agent/etc/containerd
 {{- end -}}
 {{- end }}
 
-{{/* Where containerd keeps its data. The distributions that move it add their name to the version of Kubernetes. */}}
-{{- define "darner.containerdRoot" -}}
-{{- $moved := dict "+k3s" "/var/lib/rancher/k3s/agent/containerd" "+rke2" "/var/lib/rancher/rke2/agent/containerd" "+k0s" "/var/lib/k0s/containerd" -}}
-{{- $found := regexFind "\\+(k3s|rke2|k0s)" .Capabilities.KubeVersion.Version | get $moved | default "/var/lib/containerd" -}}
-{{- with .Values.mirror.containerd.root }}{{ eq . "auto" | ternary $found . }}{{ end -}}
+{{/* Where containerd may keep its data: YAML, by short names. Each pod chooses for its node, since Argo CD and
+     `helm template` do not know the distribution. */}}
+{{- define "darner.containerdRoots" -}}
+{{- with .Values.mirror.containerd.root -}}
+{{- if eq . "auto" -}}
+containerd: /var/lib/containerd
+k0s: /var/lib/k0s/containerd
+k3s: /var/lib/rancher/k3s/agent/containerd
+rke2: /var/lib/rancher/rke2/agent/containerd
+{{- else -}}
+containerd: {{ quote . }}
+{{- end -}}
+{{- end -}}
 {{- end }}
 
 {{/* The labels of nodes that run no DaemonSet, in YAML. */}}

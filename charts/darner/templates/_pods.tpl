@@ -113,7 +113,10 @@ volumeMounts:
   - { name: node-authorities, mountPath: /run/darner-node, readOnly: true }
   {{- end }}
   {{- if and (eq $role "mirror") $values.containerd.root }}
-  - { name: containerd-content, mountPath: /host/containerd/content, readOnly: true }
+  - { name: chosen-containerd, mountPath: /host/containerd }
+  {{- range $short, $_ := include "darner.containerdRoots" $root | fromYaml }}
+  - { name: {{ $short }}-content, mountPath: /host/containerd/{{ $short }}/content, readOnly: true }
+  {{- end }}
   {{- end }}
   {{- with $values.volumeMounts }}
   {{- toYaml . | nindent 2 }}

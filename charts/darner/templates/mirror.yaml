@@ -9,6 +9,7 @@
 {{- end }}
 {{- end }}
 {{- $setsDiscard := kindIs "bool" .Values.mirror.containerd.discardUnpackedLayers }}
+{{- $roots := include "darner.containerdRoots" . | fromYaml }}
 {{- $searched := dict }}
 {{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
@@ -96,12 +97,15 @@ spec:
         - name: runtime-images
           image: {{ include "darner.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: ["setup", "runtime-images", "--metadata=/host/containerd/metadata/meta.db"]
+          args: ["setup", "runtime-images", "--choose-in=/host/containerd"]
           resources: {{- toYaml .Values.mirror.setupResources | nindent 12 }}
           securityContext: {{- include "darner.roleSecurity" (list . "mirror") | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/darner }
-            - { name: containerd-metadata, mountPath: /host/containerd/metadata, readOnly: true }
+            - { name: chosen-containerd, mountPath: /host/containerd }
+            {{- range $short, $_ := $roots }}
+            - { name: {{ $short }}-metadata, mountPath: /host/containerd/{{ $short }}/metadata, readOnly: true }
+            {{- end }}
         {{- end }}
         {{- if .Values.mirror.nodeTrustStore }}
         # Copies the certificate authorities that the node trusts. The mirror itself does not see the node's /etc.
@@ -207,11 +211,15 @@ spec:
           hostPath: { path: {{ $path }}, type: DirectoryOrCreate }
         {{- end }}
         {{- end }}
-        {{- with include "darner.containerdRoot" . }}
-        - name: containerd-content
-          hostPath: { path: {{ . }}/io.containerd.content.v1.content }
-        - name: containerd-metadata
-          hostPath: { path: {{ . }}/io.containerd.metadata.v1.bolt }
+        {{- if $roots }}
+        - name: chosen-containerd
+          emptyDir: { medium: Memory, sizeLimit: 1Mi }
+        {{- end }}
+        {{- range $short, $path := $roots }}
+        - name: {{ $short }}-content
+          hostPath: { path: {{ $path }}/io.containerd.content.v1.content }
+        - name: {{ $short }}-metadata
+          hostPath: { path: {{ $path }}/io.containerd.metadata.v1.bolt }
         {{- end }}
         {{- if or $setsDiscard (include "darner.watchesContainerd" .) }}
         - name: containerd

@@ -2,6 +2,7 @@
 //! The mirror does not read this metadata itself, since it also holds the settings of every container.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -34,6 +35,9 @@ pub struct RuntimeImagesArgs {
         default_value = "/var/lib/containerd/io.containerd.metadata.v1.bolt/meta.db"
     )]
     metadata: PathBuf,
+    /// Choose among the containerds in DIR/*, each with the directories metadata and content, and link DIR/content to its content
+    #[arg(long, value_name = "DIR", conflicts_with = "metadata")]
+    choose_in: Option<PathBuf>,
     /// The list to write
     #[arg(
         long,
@@ -46,9 +50,13 @@ pub struct RuntimeImagesArgs {
 impl RuntimeImagesArgs {
     /// The list: a line for each blob and repository, and one for each image and name.
     pub(crate) fn read(&self) -> io::Result<String> {
+        let metadata = match &self.choose_in {
+            Some(directory) => choose_containerd(directory)?,
+            None => self.metadata.clone(),
+        };
         let mut tries = 1;
         loop {
-            match sources(&self.metadata) {
+            match sources(&metadata) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
                 Err(_) if tries < MAX_ATTEMPTS => {
                     tries += 1;
@@ -58,6 +66,23 @@ impl RuntimeImagesArgs {
             }
         }
     }
+}
+
+/// Links to the content of the kubelet's containerd, and returns the path of its metadata. A node may have several, or the
+/// remains of one. The kubelet's has just recorded this container, so its metadata is the newest.
+fn choose_containerd(directory: &Path) -> io::Result<PathBuf> {
+    let link = directory.join("content");
+    // The container may run twice in one pod.
+    if link.is_symlink() {
+        fs::remove_file(&link)?;
+    }
+    let metadata = |root: &Path| root.join("metadata/meta.db");
+    let roots = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
+    let newest =
+        roots.max_by_key(|root| metadata(root).metadata().and_then(|it| it.modified()).ok());
+    let root = std::path::absolute(newest.ok_or(io::ErrorKind::NotFound)?)?;
+    std::os::unix::fs::symlink(root.join("content"), link)?;
+    Ok(metadata(&root))
 }
 
 fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
@@ -196,6 +221,7 @@ mod tests {
         )
         .unwrap();
         let images = RuntimeImagesArgs {
+            choose_in: None,
             metadata,
             list: PathBuf::new(),
         };
@@ -205,5 +231,27 @@ mod tests {
                 "image {DIGEST} docker.io/library/a:1\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
             )
         );
+    }
+
+    #[test]
+    fn the_containerd_that_wrote_last_is_chosen() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |path: &str| directory.path().join(path);
+        fs::create_dir_all(at("unused/metadata")).unwrap();
+        for (name, seconds, chosen) in [("k3s", 2, "k3s"), ("old", 1, "k3s"), ("new", 3, "new")] {
+            fs::create_dir_all(at(name).join("metadata")).unwrap();
+            let file = fs::File::create(at(name).join("metadata/meta.db")).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(seconds))
+                .unwrap();
+            assert!(
+                choose_containerd(directory.path())
+                    .unwrap()
+                    .starts_with(at(chosen))
+            );
+            assert_eq!(
+                at("content").read_link().unwrap(),
+                at(chosen).join("content")
+            );
+        }
     }
 }

@@ -57,7 +57,7 @@ impl Platform {
 /// What to do about a node whose runtime bypasses the mirror for an unknown reason.
 pub fn advice_for_node(node: &NodeStatus) -> String {
     Platform::of(node).map_or_else(
-        || format!("See the log of the pod's container `containerd`, and {PAGE}"),
+        || format!("Restart the runtime if its settings have changed. Otherwise see the log of the pod's container `containerd`, and {PAGE}"),
         Platform::step,
     )
 }

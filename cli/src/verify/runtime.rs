@@ -18,7 +18,7 @@ pub(super) async fn bypass(via: &Url) -> Result<Option<String>, PullError> {
     let idle = description.runtime_idle_seconds;
     let is_silent = idle.is_none_or(|seconds| seconds > MAX_IDLE_SECONDS);
     let silence = "the container runtime has not asked the mirror for an image in the last minute. \
-                   See docs/how-to/kubernetes-platforms.md";
+                   Restart it if its settings have changed, or see docs/how-to/kubernetes-platforms.md";
     let reported = state.degraded.remove("runtime");
     Ok(reported.or(is_silent.then(|| silence.to_owned())))
 }

@@ -52,7 +52,7 @@ fn node_that_bypasses_its_mirror_reports_cause_and_advice() {
         (
             &[(CONFIG, WITH_HOSTS), (EVERY, TABLE), (own, "")],
             containerd,
-            Some(["ghcr.io have directories of their own", "--adopt"]),
+            Some(["separate directories for ghcr.io", "--adopt"]),
         ),
         (
             &[(CONFIG, WITH_HOSTS), (EVERY, TABLE), (own, TABLE)],

@@ -351,7 +351,7 @@ pub(crate) fn missed(
     let named = names.iter().take(MAX_NAMED).map(String::as_str);
     let named = named.collect::<Vec<_>>().join(", ");
     let found = format!(
-        "{named}{more} have directories of their own in {}",
+        "{} has separate directories for {named}{more}",
         hosts_dir.display()
     );
     explain(found, names.first()?)
