@@ -197,6 +197,8 @@ fn private_images_count_while_containerd_has_them() {
             &[&mirrored.repository],
         )
         .await?;
+        // The store's report may come after those of the runtime and the pull.
+        prints(scene, "images", 0, &[&mirrored.repository]).await?;
         run_json(
             scene,
             &["images", "rm", &mirrored.digest.to_string(), "--wait"],
