@@ -309,7 +309,8 @@ impl RoleProcess {
                 }
                 ExitCode::SUCCESS
             }
-            () = signals.next() => {
+            // Supervisors and wrappers may each send SIGTERM. That must not end a hand-over of imported images.
+            _ = signals.interrupt.recv() => {
                 tracing::warn!("stopped at once, at the second signal");
                 ExitCode::from(INTERRUPTED)
             }
@@ -506,15 +507,15 @@ mod tests {
         kill_process(getpid(), Kind::INT).unwrap();
     }
 
-    /// Runs a process with work that never ends and sends it `signals`, each when it waits for it.
-    async fn interrupted(grace: &str, signals: u32) -> ExitCode {
+    /// Runs a process with work that never ends and interrupts it. It gets `second` while it stops.
+    async fn interrupted(grace: &str, second: Kind) -> ExitCode {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path(), grace);
         let shutdown = process.shutdown.clone();
         let draining = shutdown.clone();
         let work = async move {
             draining.draining().await;
-            (1..signals).for_each(|_| interrupt());
+            kill_process(getpid(), second).unwrap();
             pending::<()>().await;
         };
         let start = async |_: &mut RoleProcess| {
@@ -594,7 +595,7 @@ mod tests {
     #[tokio::test]
     #[ignore = "started by the test above"]
     async fn interrupt_endless_work() {
-        assert_eq!(interrupted("10ms", 1).await, ExitCode::SUCCESS);
-        assert_eq!(interrupted("1h", 2).await, INTERRUPTED.into());
+        assert_eq!(interrupted("200ms", Kind::TERM).await, ExitCode::SUCCESS);
+        assert_eq!(interrupted("1h", Kind::INT).await, INTERRUPTED.into());
     }
 }
