@@ -30,7 +30,7 @@ use crate::run::{USAGE, result, say};
 )]
 pub(crate) struct PullArgs {
     /// Images such as debian:12, ghcr.io/owner/name or name@sha256:…
-    #[arg(required_unless_present = "from", value_name = "IMAGE", add = live_names::images())]
+    #[arg(required = true, conflicts_with = "from", value_name = "IMAGE", add = live_names::images())]
     images: Vec<ImageName>,
     /// A file with one name on each line, or - for standard input; may be repeated
     #[arg(long, short, value_name = "FILE")]
@@ -157,7 +157,7 @@ impl PullArgs {
         } else {
             PullSource::Mirror(MirrorConnection::new(self.via.as_str(), None)?)
         };
-        let is_list = self.images.len() > 1 || !self.from.is_empty();
+        let is_list = self.images.len() != 1;
         let before = bundle.layout.platforms_by_name().await?;
         let listed: HashSet<_> = images.iter().map(ToString::to_string).collect();
         let others = some_names(before.keys().filter(|name| !listed.contains(*name)));
