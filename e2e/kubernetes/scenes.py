@@ -493,6 +493,7 @@ def without_servers(cluster):
 @scene
 def last_release(cluster: Cluster) -> None:
     """An upgrade from the last release and its rollback fail no pull. An uninstall leaves the nodes' files as they were."""
+    wait_for("nodes without host files", 90, lambda: not any(map(host_files, cluster.nodes)))
     own = cluster.nodes[1].disk / "etc/containerd/certs.d/docker.io/hosts.toml"
     own.parent.mkdir(parents=True)
     own.write_text('server = "https://registry-1.docker.io"\n')
@@ -501,7 +502,6 @@ def last_release(cluster: Cluster) -> None:
         paths = [it for node in cluster.nodes for it in (node.disk / "etc/containerd").rglob("*")]
         return {it: it.read_bytes() for it in paths if it.is_file()}
 
-    wait_for("the end of earlier mirrors", 90, lambda: not pods())
     before = files()
     install_released("--set=image.tag=0.1.0", commit=LAST_RELEASE)
     with Pulls("upgrade, rollback and upgrade", cluster.nodes):
