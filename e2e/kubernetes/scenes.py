@@ -553,7 +553,8 @@ def disk_pressure(cluster):
     def shared():
         return metric(node, "darner_store_shared_bytes")
 
-    wait_for("containerd's image to be shared", 180, lambda: shared() > layer_bytes)
+    holders = f"http://127.0.0.1:7420/holders/{layers['unused']}"
+    wait_for("containerd's image to be shared", 180, lambda: '"here":true' in node.run("curl", "--silent", holders))
     # The mirror would keep a copy of a layer that it has served.
     for name, digest in layers.items():
         url = f"http://127.0.0.1:7420/v2/library/{name}/blobs/{digest}?ns=docker.io"
