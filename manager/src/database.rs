@@ -11,6 +11,9 @@
 //!
 //! `begin` and `read` return boxed futures, because they contain all of opening and migrating. The compiler would
 //! otherwise prove again for each handler that all of this is `Send`, which takes a third of this crate's debug build.
+//!
+//! While the database is unavailable, membership goes on from memory. The manager reports itself as degraded, and its
+//! API answers 503. Several managers have no leader: they merge their members and jobs through the database.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! A front end parses a request, calls the [content service](crate::content::service) and formats the answer: [`registry`],
 //! [`models`], [`files`], [`peers`] for other nodes, and [`sites`] on a relay. [`clients`] and [`proxy`] route requests to them. [`respond`] and
 //! [`accounting`] are what they share.
+//!
+//! Front ends do not use each other, except to hand on a whole request, and for the few helpers that
+//! `e2e/tests/e2e/layering.rs` lists.
 
 pub(crate) mod accounting;
 pub(crate) mod clients;

@@ -7,6 +7,7 @@
 //!
 //! The scheduler dials no node, touches no content and sees no credential. Its state is soft: after a
 //! restart, the nodes that connect send everything again.
+//! It grants no lease until they have had time for that.
 
 pub mod driver;
 mod metrics;

@@ -7,6 +7,8 @@
 //! without a request can still become part of that request's trace: see [`orphans`].
 //!
 //! Callers must not put credentials, URLs or the texts of errors into a span. An error's text may quote a signed URL.
+//!
+//! Requests between nodes carry `traceparent`, except those for pieces.
 
 mod client;
 pub mod export;

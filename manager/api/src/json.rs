@@ -1,4 +1,7 @@
 //! Reads the response of a manager of any version.
+//!
+//! The commands read through `ApiJson`. The compiler checks each field, and the JSON of an earlier or later manager
+//! stays intact.
 
 use std::fmt;
 use std::marker::PhantomData;

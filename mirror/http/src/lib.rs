@@ -1,5 +1,8 @@
 //! HTTP listeners: accept connections, and limit their number and duration. A [`Front`] answers
 //! the requests; [`sendfile`] sends the contents of files.
+//!
+//! The listeners use hyper without `axum::serve`, because of `sendfile`. They use neither the limits nor the timeouts
+//! of tower: those end with a response's headers, and a mirror's must last until the body is sent.
 
 mod buffered_body;
 mod head_limits;

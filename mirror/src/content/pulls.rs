@@ -2,6 +2,10 @@
 //!
 //! A [`PullRequest`] measures one request, and a [`DownloadMeter`] one download. [`grouping`] (pure) joins requests into
 //! pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the metrics and the manager.
+//!
+//! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. The
+//! totals grow when a pull or a download ends. All of this is in memory, so a node that stops loses what it could not
+//! report.
 
 mod grouping;
 mod meter;

@@ -3,6 +3,14 @@
 //! A node that lacks a blob reads a [`sample`] of it from the registry, with its own client's credentials, and derives the
 //! blob's [`SwarmKey`]. A node that holds the blob derives the same key from its bytes. No key and no credential is ever
 //! sent. [`offers`] has the keys under which this node serves.
+//!
+//! Each request and each response carries a proof of the key. A request without it gets 404. A response without it
+//! counts as 404, and its piece hashes are not used. Proofs need TLS, so a cluster in plain text shares nothing
+//! private. Manifests, blobs of up to 32 KiB and files with credentials are never shared.
+//!
+//! Only nodes that have joined the task get leases. Each reads with its own client's credentials, so the scheduler
+//! tries all of them. A reader cannot renew those credentials, so it sends one request for all that it has leased. A
+//! scheduler of an earlier version takes the task for a file's, and first leases it to a seed, which declines.
 
 pub(crate) mod offers;
 pub(super) mod sample;

@@ -2,6 +2,9 @@
 //!
 //! Programs on this machine get the public entries. Private ones need the token in the data directory, whose readers can
 //! read the private store anyway.
+//!
+//! The paths are `/darner/pulls` and `/darner/disk` at `[registry] listen`. Files count as private, and so do names
+//! that are not known to be public. Each start writes the bearer token to `records.token`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};

@@ -13,6 +13,9 @@
 //!
 //! The store neither downloads nor serves content. Disk access happens on threads that may block; a
 //! look-up opens one file, and piece maps are read from the index.
+//!
+//! Apart from eviction and orders, a blob is removed only if it is proved corrupt, or its TTL has ended. Damaged
+//! metadata is made again at the start: only a newer format or a foreign directory is refused.
 
 mod arriving;
 mod begin;

@@ -1,4 +1,6 @@
 //! The last steps of storing content. All of them block.
+//!
+//! For content of up to 16 MiB the index is written later. After a crash such content is hashed again.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

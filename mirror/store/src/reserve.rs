@@ -1,4 +1,7 @@
 //! The free space that the stores leave on their disk for other programs, and when they evict to restore it. Pure.
+//!
+//! The reserve is a fifth of a disk that workloads use. Elsewhere the default is a twentieth of the disk or 2 GiB,
+//! whichever is more, but at most a quarter of the available space. All content enters a store through `reserve_room`.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,8 @@
 //! nodes too, so it is also kept for names that this node never held.
 //!
 //! The `target` of a withdrawal is `None` for the whole repository.
+//!
+//! The newest 10,000 are kept, in a table of the index that earlier versions ignore.
 
 use std::collections::HashMap;
 

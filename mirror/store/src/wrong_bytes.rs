@@ -1,5 +1,6 @@
 //! Records the contents of which clients have received bytes that turned out wrong. A client may keep those bytes and
 //! request only the rest, also after a restart of this process.
+//! Earlier versions ignore this record of the index.
 
 use std::time::Duration;
 

@@ -3,6 +3,8 @@
 //! A look-up, download or pass-through that has taken [the last step](super::last_step) records here if upstream then delivered
 //! what the cluster had not. The next ones wait only a moment, so an image of many layers pays the timeout once.
 //! The cluster is still asked first, and its first delivery ends this.
+//!
+//! A failure counts for 30 s. A node that still gets pieces, of any blob, takes the cluster for busy and records none.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -14,6 +14,9 @@
 //! When the keepers take over, all nodes connect to all of them at once. A node treats none as connected until all are,
 //! or a timeout has passed. Otherwise a download would move from keeper to keeper as they connect, and two nodes would
 //! register it with different ones.
+//!
+//! The keepers take over after 0.3 s. A node that alone loses the schedulers uses keepers that the other nodes do not
+//! use, and so reads upstream for itself.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,6 +10,17 @@
 //! A wait is no failure: on a full link, a second read of the same bytes only fills the link further. Nodes that are in contact
 //! take each step in [`Turn`], so that the first one can read for all. A download also complains to its scheduler, which
 //! usually replaces a slow reader long before any of this applies.
+//!
+//! No scheduler can forbid or stop the last step, and no word of another node holds a client forever:
+//!
+//! - A reader reports what it waits for and when it last got a byte. Nodes pass that on unchanged.
+//! - Contact has failed after five seconds without a sign. The node then reads without a lease, until a parent offers
+//!   those pieces.
+//! - A probe requests one byte. The nodes send it one at a time, when the reader has had no byte for 15 s.
+//!
+//! A download outlasts a silent registry for four minutes. Its reader keeps the lease if the download has begun, or if
+//! the registry responded to that node in the minute before. A definite error ends the download, and so does a registry
+//! or storage that cannot be reached from the start.
 
 use std::time::Duration;
 

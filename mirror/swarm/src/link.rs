@@ -1,4 +1,7 @@
 //! The connection to one scheduler: connects, runs a session, and reconnects until it is stopped.
+//!
+//! If messages pile up because the scheduler is overloaded, the node opens a new session and announces everything
+//! again, slowly.
 
 use std::sync::Arc;
 use std::time::Duration;

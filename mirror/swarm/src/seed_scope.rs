@@ -2,6 +2,9 @@
 //!
 //! A seed *declines* a registry that its settings or its policy on addresses rule out. Only the seed's own reply tells this node
 //! so: the node's settings and name servers may differ, and no failure or mirror must be able to change which hosts it trusts.
+//!
+//! If the seeds that own a repository decline, mirrors own it, sign its pieces, and vouch for its tags in an outage.
+//! The node asks the seeds again after a minute, and in an outage. A seed that declines returns a lease at once.
 
 use std::collections::VecDeque;
 use std::time::Duration;

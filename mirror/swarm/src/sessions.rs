@@ -15,6 +15,7 @@
 //! Nodes may see different schedulers for a while, so two schedulers may manage the same task. This node obeys only the
 //! one that it registered the task with. A lease from another causes no second upstream read: the node just reports its
 //! progress there too (as a *secondary*), so that the nodes of that scheduler can fetch the pieces.
+//! Both schedulers pick the same seed. At worst, a blob is read once more for each list of schedulers.
 
 mod finds;
 mod holdings;

@@ -4,6 +4,8 @@
 //! is rate limited, and at a mirror of the registry that demands credentials. It reads only a blob that the registry
 //! has offered anonymously. Other content of the repository proves nothing: a manifest can list any blob, and a
 //! repository can turn private at any moment.
+//!
+//! An anonymous offer counts for ten minutes, or until the registry refuses that blob.
 
 use std::ops::Range;
 use std::time::Duration;

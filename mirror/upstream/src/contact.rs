@@ -4,6 +4,9 @@
 //! name look-up, the connection or TLS has failed after a wait, the host is *cut off*: requests fail at once, and each starts a
 //! probe unless one runs. Probes also go on without requests, so the first pull after an outage is served. Slow responses and
 //! HTTP statuses cut no host off.
+//!
+//! Seeds and registry caches are still asked meanwhile, and downloads go on trying a host that has answered before. The
+//! refusal that a client gets names the cause.
 
 mod failure;
 mod problems;

@@ -1,6 +1,10 @@
 //! Failover between a registry's mirrors and the registry. A mirror that fails is skipped with exponential backoff. The
 //! registry comes last and its response is final. It is never skipped here; callers with an alternative can check
 //! whether it failed recently.
+//!
+//! The backoff begins at five seconds and doubles up to a minute. It also applies to a mirror that breaks off in a blob
+//! or sends other content. The registry's own backoff keeps look-ups of known content away from it, and ends when it
+//! answers any request.
 
 use std::collections::VecDeque;
 use std::time::Duration;

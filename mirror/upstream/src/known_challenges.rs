@@ -2,6 +2,9 @@
 //!
 //! A runtime sends credentials only after a challenge. So where there is none, all runtimes get the same answers. Where
 //! there is one, repeating it from memory saves the request that would only bring it again.
+//!
+//! A challenge is remembered for an hour. A success without credentials ends that early, and so does a failure of the
+//! token service.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -19,6 +19,10 @@
 //!                    '-- token, challenge: tokens                '-- body: stalls, lengths
 //! ```
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
+//!
+//! The library `oci-distribution` (now `oci-client`) provides types, and sends no request. Its version 0.18 follows any
+//! redirect and bounds no body, not even that of a blob's refusal. It also takes challenges only from `/v2/`, lacks
+//! identity tokens, and reads one page of referrers.
 
 mod account;
 mod auth_steps;

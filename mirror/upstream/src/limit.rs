@@ -1,4 +1,7 @@
 //! Limits on requests to one registry: concurrency, and backoff after rate limiting.
+//!
+//! A backoff holds for one repository, method and account. It lasts as long as `Retry-After` says: a minute at most, or
+//! five minutes at the Hugging Face Hub. A 429 for background work alone delays no client.
 
 mod downloads;
 

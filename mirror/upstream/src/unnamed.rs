@@ -3,6 +3,8 @@
 //! They are never at a loopback, link-local or metadata address. A mirror may find them in a private network, as the runtime
 //! beside it would. A seed has another place in the network and serves the whole cluster. So it contacts a private address only
 //! for a registry that a program of its own machine has named, as with `darner up`.
+//!
+//! Only the clients of a loopback listener may name such a registry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

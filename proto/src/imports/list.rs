@@ -1,4 +1,6 @@
 //! The list of imported images, and the exchange by which two lists come to agree.
+//!
+//! Two imports of the same name and digest join their contents.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

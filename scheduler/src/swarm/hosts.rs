@@ -1,4 +1,6 @@
 //! Connected nodes: keep-alives, message rate limits and repository owners.
+//!
+//! A node that vanishes misses its keep-alives, and is in no answer after five seconds.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};

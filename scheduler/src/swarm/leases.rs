@@ -8,6 +8,16 @@
 //!
 //! In order: granting a lease, finding the next reader, splitting a read among seeds, nodes that join with a lease, and
 //! ending a lease.
+//!
+//! A node does not read upstream merely because it has found no peer. The scheduler decides which node reads, so the
+//! number of reads does not depend on timing.
+//!
+//! - Seeds get the leases, in proportion to their `weight`. Without seeds a mirror does. A seed is skipped for content
+//!   above the size that it accepts.
+//! - A lease ends when its holder stops reporting. The pieces that no node holds are then leased again.
+//! - If upstream refuses a seed, one other seed and then a mirror try. After that each node tries for itself.
+//! - Leases are numbered, and a message about an old number changes nothing.
+//! - For every 64 nodes in a task, a seed is invited to keep a copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

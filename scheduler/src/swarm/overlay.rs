@@ -6,6 +6,10 @@
 //!
 //! The nodes of a zone divide the work of bringing pieces into it, so each also needs a parent in every other zone. Where the
 //! rings give it none, it gets that zone's next node in the first ring. These links are not mutual.
+//!
+//! Five rings group the nodes by zone, and two of those by rack. Up to thirteen nodes are all neighbours. A blob of
+//! fewer than six pieces has one ring for each piece, but at least two, since every parent costs an availability
+//! stream. A node gets added parents for four zones at most, and reaches further zones through those.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -2,6 +2,10 @@
 //!
 //! The overlay contains the task's participants and some holders of the content. A participant that finishes stays in
 //! it as a holder. A child's parents are its neighbours; it skips those that are banned or have failed it.
+//!
+//! A node that joins brings up to twelve holders along. A child that reports a failed parent gets the next node in that
+//! ring. If the parent was only slow, it keeps both. Apart from that, the scheduler scores no parent and reconsiders no
+//! link.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

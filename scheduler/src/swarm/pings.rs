@@ -2,6 +2,8 @@
 //!
 //! Only nodes that ask are pinged, and only results count. So a node of an earlier version, which does neither, causes no
 //! false report.
+//!
+//! A node asks every ten seconds, and less often above 500 nodes.
 
 use std::time::Duration;
 

@@ -6,6 +6,9 @@
 //!
 //! A single piece cannot be split, nor can content that upstream sends only whole. The challenger then reads a little of what
 //! the reader reads too.
+//!
+//! Each trial that reads bytes twice makes the next one rarer. Without ranges the winner must begin at the first byte,
+//! so a reader that has read much gets six more seconds to recover.
 
 mod pace;
 

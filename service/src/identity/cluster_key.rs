@@ -3,6 +3,7 @@
 //!
 //! A host with the key can join under any name; a host without it is refused on every port. Members
 //! cannot be revoked: the key has to be replaced on all hosts at once.
+//! A member can also issue itself a seed's certificate, and so decide what tags mean.
 
 use std::time::Duration;
 

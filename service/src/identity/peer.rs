@@ -2,6 +2,8 @@
 //! id>`. No other field of a certificate is read.
 //!
 //! Any trust domain is accepted, as long as an authority of this cluster signed the certificate.
+//!
+//! Host names and addresses are not checked, so a certificate stays valid when they change.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -4,6 +4,10 @@
 //! makes no complete request or reads nothing is sent nothing. A connection that is [in use](SlotInUse) is not replaced.
 //!
 //! The limit of open files may be below the listeners' limits. So all listeners also share a [`FileBudget`].
+//!
+//! That budget gives idle connections half of the open files. The connection that is replaced is the longest idle one
+//! of the network with the most connections, so a proxy with many clients meets no limit per address. A mirror's
+//! response in progress and a member's gRPC connection are in use. In plain text every gRPC client counts as a member.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};

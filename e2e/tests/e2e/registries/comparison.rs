@@ -3,6 +3,20 @@
 //! bounds how often the judge excuses a difference.
 //!
 //! `DARNER_RANDOM_RUNS` is the number of seeds. `DARNER_RANDOM_SEED` runs one seed alone, and prints all of its pulls.
+//!
+//! A pull may cost the registry no more requests than the direct pull, plus the cluster's one read of each layer, plus
+//! these:
+//!
+//! | case | further requests, at most |
+//! |---|---|
+//! | the check of a tag | one |
+//! | a refused or missing tag, which the runtime then tries at the registry | two, and no `GET` of a manifest unless the client sent one |
+//! | after a start, a push or a new refusal, the node and the owner learn the challenge and the anonymous answer | ten, for one pull |
+//! | a plain `GET` of a refused tag, since the anonymous answer must come before the challenge | four |
+//! | a refused name with `public_registry`, or in a repository that has had public images | three anonymous ones, and their tokens |
+//!
+//! When a runtime repeats a request after a 401, the mirror asks the registry each time. An answer from a node's memory
+//! is excused only for the lifetime of that memory.
 
 mod exceptions;
 mod history;

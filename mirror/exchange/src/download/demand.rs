@@ -8,6 +8,10 @@
 //!
 //! A client that has read a long stretch range by range will go on. Its ranges are not urgent, since they would defeat
 //! the rules of the swarm, and as many pieces as it has read are awaited beyond them.
+//!
+//! A short range has up to 16 MiB. A child tells its parents which pieces its clients wait for, and they pass that on
+//! to the lease holder. A parent sends an urgent piece first, even as a second copy. At the registry an urgent piece
+//! has a request of its own, and an awaited one gets the next free connection.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -12,6 +12,13 @@
 //!
 //! A piece is requested only once its hash is known from a trusted signer, or after
 //! [`PeerExchange::accept_untrusted_hashes`].
+//!
+//! A child keeps all its parents busy. It sends each up to two requests, one to be served and one to wait. The node's
+//! downloads share 32 requests, but each may have two. The parent with the shortest waits is asked first, so a slow one
+//! gets less work. A request names up to sixteen pieces: first those that a client needs next, then any.
+//!
+//! A request is *late* after four times the usual time of a piece. A transfer that has begun goes on. One piece in
+//! twenty may be fetched twice, or two pieces of a small blob.
 
 mod awaited;
 mod expected;

@@ -1,4 +1,7 @@
 //! The right to read upstream, and how the leased pieces are cut into range requests.
+//!
+//! The positions of clients are read first, and then the rest in order. A node with a lease for all its missing pieces
+//! opens no availability stream, which would only announce its own pieces back.
 
 mod giving_way;
 mod parallelism;

@@ -1,5 +1,7 @@
 //! Measures how fast this node sends, and derives the number of parallel uploads, the length of a
 //! run, and how long a piece is reserved for one child.
+//!
+//! A node starts with eight slots, and adds one while that raises its throughput.
 
 use std::time::Duration;
 

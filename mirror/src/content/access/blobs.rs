@@ -3,6 +3,8 @@
 //! The request is for the blob's [sample], or for all of a small blob. What it brings is kept
 //! for a moment, so that neither the blob's key nor the download of a small blob needs another request. Of a blob that
 //! the node holds for that repository, the request names the range just behind the end, and so costs no byte.
+//! A 416 with the blob's size then counts as success. A success links the blob to the repository. If the public store
+//! has a blob that is confirmed in this way, it is served from there.
 
 use std::ops::Range;
 

@@ -5,6 +5,9 @@
 //! - While upstream is unreachable, a grant lasts for [`OUTAGE_GRANT_LIFETIME`], and covers the whole repository. In a
 //!   repository that also has public content, a success says nothing about other content, so it covers none.
 //! - Revoking a grant ends both.
+//!
+//! A grant also ends with its token's life while upstream answers. A 401 revokes it, and so does a refusal of known
+//! content.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;

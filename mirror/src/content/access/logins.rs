@@ -2,6 +2,9 @@
 //!
 //! The mirror signs in when the client itself would have: once for each token that the client fetches. So a changed password or
 //! permission counts as soon as it would without a mirror. The logins themselves are not kept.
+//!
+//! The registry's token is kept for its life, by login and repository, or until the registry answers 401. Its grants
+//! can be used for an hour in an outage.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,8 @@
 //!
 //! A piece is hashed and compared with the stored piece map, and then sent by the kernel like any other. Which pieces
 //! are checked depends on the [`ClientKind`]: all, or those that [`unchecked`] names.
+//!
+//! Manifests, models and files are checked each time they are sent.
 
 pub(crate) mod piece_maps;
 mod unchecked;

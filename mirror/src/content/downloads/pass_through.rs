@@ -3,6 +3,9 @@
 //!
 //! Each piece from another node is checked against a trusted hash before any of its bytes is sent. The caller checks whole content
 //! against its digest.
+//!
+//! No seed can sign an imported blob that only mirrors hold. So a node without room trusts the holders' hashes for it,
+//! but only if the client reads the whole blob.
 
 use std::collections::VecDeque;
 use std::io;

@@ -3,6 +3,8 @@
 //!
 //! All downloads share the node's link. So background work stops while a client waits, except for a tenth of the time,
 //! which keeps it from starving on a busy node.
+//!
+//! An urgent range stops it until two seconds later. Other responses stop only the work on content above 4 MiB.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,6 @@
 //! Divides the blobs on the disk among images, models and files.
+//!
+//! The stores keep no URLs, so a file has a name only until the next start.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};

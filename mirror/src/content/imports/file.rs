@@ -1,4 +1,6 @@
 //! The list of imported images in the data directory, with which a node starts while it is alone.
+//!
+//! Version 0.1.0 ignores the file. Version 0.2.0 ignores its platforms and its unconfirmed entries.
 
 use std::fs;
 use std::io::{self, ErrorKind};

@@ -4,6 +4,9 @@
 //! that lack it. So the nodes need not agree on the list of members, and a node without copies has nothing to do. A holder
 //! releases its copy only when it has seen all targets keep theirs. The best holder is a target in every view, so no two
 //! nodes release a blob for each other's sake.
+//!
+//! A blob has three targets. A holder also releases a copy when workloads need the room. A released copy becomes cache,
+//! and counts again if no counted copy is left.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;

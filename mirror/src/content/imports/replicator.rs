@@ -1,4 +1,7 @@
 //! Keeps the copies of imported content: surveys the nodes, plans, and queues the transfers, again and again.
+//!
+//! A round begins every five seconds, or less often among many nodes. It begins at once when the list, the owners or
+//! this node's state change.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! Asks the nodes that keep imported content, and some that could, for their reports.
+//!
+//! Holders, seeds and three mirrors do that. They ask each other and a few spare nodes for their copies and their room.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

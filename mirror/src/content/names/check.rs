@@ -5,6 +5,8 @@
 //! | a tag | `HEAD`; then `GET` by digest if no node has the manifest, and by tag if the registry lacks that digest |
 //! | a manifest by digest | `GET`, as runtimes send it; `HEAD` if it is held and the registry counts `GET` against a quota |
 //! | a blob | `HEAD`; then `GET` for a byte if that is refused, or a node holds the blob for another repository |
+//!
+//! A 401 withdraws the whole repository. So does a 403 for a name that was served.
 
 use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::digest::Digest;

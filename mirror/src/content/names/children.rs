@@ -1,4 +1,8 @@
 //! The records of what a manifest refers to.
+//!
+//! The blobs that a public manifest lists become links of its repository, with their sizes, so pulling them needs no
+//! further look-up. Upstream is asked again only if manifests disagree about a size, or a blob has another size than
+//! its manifest says.
 
 use darner_mirror_store::LinkRecord;
 use darner_proto::digest::Digest;

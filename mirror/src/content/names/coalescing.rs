@@ -4,6 +4,9 @@
 //!
 //! - if it found content by digest, or a tag that `tag_ttl` lets nodes cache;
 //! - or if the registry is so slow that a stale answer is due. Otherwise no retry of a client would get an answer.
+//!
+//! A node has one anonymous check of a name under way, and two at a slow registry. With seeds, only the owner sends
+//! these.
 
 use darner_proto::timeouts;
 use std::hash::Hash;

@@ -1,4 +1,7 @@
 //! When upstream's answers become stale and expire: pure arithmetic over unix milliseconds.
+//!
+//! A repository counts as public for ten minutes after the registry has sent any of its content anonymously. Its blobs
+//! are served without a request in that time. In an outage, stale answers are served for `tag_stale`.
 
 use std::time::Duration;
 

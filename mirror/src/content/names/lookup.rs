@@ -5,6 +5,9 @@
 //! an owner's bad news, and overtakes an owner that takes long if the registry is quick for this node.
 //!
 //! A look-up sends the registry at most one [probe](LookupAction::Probe) and one [check](super::check) by each method.
+//!
+//! The probe is sent after three seconds without an owner's answer. After five seconds without the registry's answer,
+//! the last known one is used, if there is one.
 
 use std::collections::VecDeque;
 use std::time::Duration;

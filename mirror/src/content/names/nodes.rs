@@ -1,4 +1,12 @@
 //! Asks other nodes about a repository, and records their answers.
+//!
+//! A mirror's answer about a tag counts only while upstream is unreachable and no seed has a part in the registry. It
+//! is never fresh, so the client gets it with a `Warning` header. A seed that learns a tag has the next seed in the
+//! repository's order learn it too. So with seeds, a tag is served in an outage as this node or one of those two knew
+//! it.
+//!
+//! Schedulers must learn neither names nor digests of private content. So the search for the last known answer sends
+//! them a hash of the repository's name, and the digest only if a node has seen that repository public.
 
 use std::time::Duration;
 

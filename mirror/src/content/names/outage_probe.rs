@@ -3,6 +3,9 @@
 //!
 //! The mirror probes another public repository. It believes the refusal only if the probe succeeds, or if there is no
 //! repository to probe.
+//!
+//! This applies to registries that always have public content (`public_registry`). One that refuses all of it counts as
+//! unreachable for ten seconds.
 
 use std::sync::Arc;
 use std::time::Duration;

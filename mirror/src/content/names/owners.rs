@@ -2,6 +2,8 @@
 //!
 //! Any node may answer for a digest, since the bytes can be verified. A tag cannot be verified, so only seeds are asked
 //! for tags; without seeds each node asks upstream itself.
+//!
+//! A repository's owners are the first seeds in rendezvous order for it, or the first mirrors if there are no seeds.
 
 use darner_mirror_swarm::MAX_OWNERS;
 use darner_proto::id::{Host, HostId, Role, repository_key};

@@ -3,6 +3,8 @@
 //! A record is used only if it is within the [`StalenessLimit`] and its repository is still public. A manifest's record also
 //! needs the manifest's bytes. By digest it is fresh only for a few minutes after upstream confirmed that very manifest: the
 //! registry may block or delete one image of a repository.
+//! That confirmation lasts five minutes, or `tag_ttl`. It ends early when upstream refuses a tag that meant the
+//! manifest.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,6 +6,8 @@
 //!
 //! The owners know for the cluster. A node that held the name has them look it up again, and an owner that cannot ask
 //! upstream reports the withdrawal in place of an answer.
+//!
+//! A newer digest for a tag outranks older records in the same way.
 
 use darner_mirror_upstream::RefusalGroup;
 use darner_proto::digest::Digest;

@@ -2,6 +2,9 @@
 //!
 //! Its runtime goes to the registry, and still asks the mirror first for each layer. Those requests get the same failure, so they
 //! cost no wait and no request. That never applies to a client with a login, or to content that a public manifest lists.
+//!
+//! A failure is remembered for a minute. A success ends it early, and after an outage so does any response. A name that
+//! the registry has refused this node is remembered as long, so that the client's next retry skips the owners.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,8 @@
 //! file.
 //!
 //! The scheduler allows this only while no other node needs this one's pieces. Whatever fails, a download into the store takes over at the next byte.
+//!
+//! The store keeps the signed piece hashes, which other nodes need to read the runtime's file.
 
 use std::io;
 use std::ops::Range;

@@ -2,6 +2,9 @@
 //!
 //! It is passed through from a node that has it or downloads it. If there is none, and the content will fit when the running
 //! downloads have ended, the client waits for that room. Only otherwise does this node read upstream for itself.
+//!
+//! Content that fits into no store is thus read upstream by each node, so seeds should have the most room. Private
+//! content passes only through nodes that have access.
 
 use std::io;
 use std::ops::Range;

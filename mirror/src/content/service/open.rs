@@ -8,6 +8,9 @@
 //! - The bytes that clients get from a download never add up to the whole content before its digest has matched.
 //! - If it does not match, clients hold wrong bytes. Those that [trust the mirror](ClientKind::Trusting) are then refused
 //!   ranges, which they would join with these bytes.
+//!
+//! If the size of a blob is known and the registry is being asked for it, the headers are sent after six seconds even
+//! without a first byte.
 
 use std::io;
 use std::ops::Range;

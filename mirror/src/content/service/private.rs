@@ -1,4 +1,7 @@
 //! The parts that serve private content, and what the service does with them for other nodes.
+//!
+//! A node without room names a private blob to a seed. The seed reads it if it has credentials of its own and the node
+//! proves the key.
 
 use darner_mirror_swarm::SwarmKey;
 use darner_proto::digest::Digest;

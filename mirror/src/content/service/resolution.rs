@@ -14,6 +14,38 @@
 //!
 //! [`Resolution::decide`] reads like the sequence of requests. It stops at the first answer that it lacks, and the driver
 //! supplies that one. No answer is needed twice, so a request takes at most the steps of [`Need`].
+//!
+//! # Requests
+//!
+//! A runtime first resolves a name with `HEAD`, and sends credentials only after a challenge. A registry may answer
+//! each credential and each method differently. So the mirror asks as the client would, and guesses from no other
+//! request.
+//!
+//! | the client sends | the mirror answers with |
+//! |---|---|
+//! | `GET` without credentials | the anonymous look-up |
+//! | the same by digest, within ten seconds after a `HEAD` has named private content | a challenge: containerd fetches with a second token |
+//! | `HEAD` of a manifest without credentials | a challenge; where the registry has none, the anonymous look-up |
+//! | the mirror's token for a client without a login | the anonymous look-up; if that finds the repository private, the registry's answer to this node |
+//! | credentials, for a tag or with `HEAD` | the registry's answer to the same request with those credentials |
+//! | credentials, with `GET` by digest | public content if the repository has it; else the registry's answer |
+//!
+//! The Hub and the registries with `public_registry` are known to give all accounts the same. The answer of a registry
+//! cache also stands for a runtime. Under a rate limit the client is challenged all the same, since its account may
+//! succeed. A repository is remembered as private for a minute after the last anonymous refusal or private pull, which
+//! saves the look-up.
+//!
+//! Content that upstream has removed is served only with `keep_removed`, and only if it was public when upstream last
+//! answered for it. Credentials that the client sends are checked upstream first.
+//!
+//! # Outages
+//!
+//! Only silence, 5xx, 429 and invalid responses are outages. A node that cannot reach the registry serves all clients
+//! what is public, except under a name for which the registry has shown credentials another digest on this node.
+//! Private content needs an earlier grant.
+//!
+//! A refused, failed or slow login never becomes an anonymous request. It gets a held public image only if the token
+//! service fails anonymous clients too.
 
 use darner_mirror_upstream::{LoginFailure, UpstreamRefusal};
 use darner_proto::digest::Digest;

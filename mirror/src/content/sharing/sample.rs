@@ -3,6 +3,9 @@
 //!
 //! The end comes first: in a compressed layer it depends on all that precedes it. A window that is mostly padding could be
 //! guessed, and is skipped.
+//!
+//! A sample has 2 KiB. If the registry ignores ranges, it comes from the start of the blob. The media type in the
+//! blob's link records that, and earlier versions ignore it.
 
 use std::collections::HashSet;
 use std::ops::Range;

@@ -3,6 +3,13 @@
 //! A client on this machine is sent to [the mirror's token service](super::logins) in place of the registry's. The registry's own
 //! challenge remains for passwords, for a client that has brought the registry's token, and if the mirror cannot connect to the
 //! token service.
+//!
+//! Clients on other machines and those of the proxy get the registry's challenge too. The mirror could not help them in
+//! an outage of the token service, so it fetches a token first if it may hold the image. A demand for a password
+//! (Basic) is passed on only where other machines cannot read the connection.
+//!
+//! While the registry is unreachable, the mirror still demands passwords and its own tokens, so that clients can use
+//! their grants.
 
 use std::net::IpAddr;
 

@@ -2,6 +2,9 @@
 //!
 //! All names in the result follow the grammar of the specification, and the registry is one that
 //! may be contacted. No other code handles paths.
+//!
+//! The registry comes from the parameter `ns`, else from a first path element that is a configured registry, else from
+//! the default. No router of axum does this, because a repository's name has slashes in the middle of the path.
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
 //! Handles a request up to the headers of its response.
+//!
+//! The header `X-Darner-Source` names the source of the first byte: `store`, `peer`, `seed` or `upstream`. It is
+//! missing for a `HEAD` of a blob that is known but not held.
 
 use axum::body::Body;
 use axum::http::request::Parts;

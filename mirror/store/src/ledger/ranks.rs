@@ -1,4 +1,12 @@
 //! The claims on content, and the one rank that follows from them. Eviction looks only at the rank.
+//!
+//! | rank, lowest first | content |
+//! |---|---|
+//! | *cached* | without a claim |
+//! | *preferred* | of a pinned image |
+//! | *irreplaceable* | a counted copy of an import, an upload, or a protected file with a TTL |
+//!
+//! The lower rank is evicted first, and no content evicts an irreplaceable blob.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;

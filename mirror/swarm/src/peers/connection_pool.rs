@@ -1,6 +1,8 @@
 //! A pool of connections for piece requests. Bytes go from the socket, or from TLS, straight into their piece: an HTTP
 //! library would add a buffer and a task for each connection. [`super::Peers`] builds the requests and interprets the
 //! responses.
+//!
+//! Pieces travel over HTTP/1.1, because HTTP/2 would cost several times as much per byte.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

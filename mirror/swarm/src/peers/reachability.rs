@@ -4,6 +4,8 @@
 //! connection that nodes of every version answer from memory, with 404. Requests to a node that does not answer its ping fail
 //! at once, until a later ping gets through. Requests to a node that refuses connections are still sent, since they cost
 //! no time. While this node receives pieces, its link may be full and lose pings, so silence must last longer to count.
+//!
+//! A node is pinged when it has not responded for half a second, and has 1.5 s to answer.
 
 use std::collections::HashMap;
 use std::pin::pin;

@@ -3,6 +3,8 @@
 //! Some registries allow a client only a few downloads at a time, and answer 429 to more. A backoff would then stop the
 //! downloads that the registry does accept. So a 429 among other downloads lowers the number of slots instead, and the
 //! refused download queues again.
+//!
+//! Background downloads get half of the slots at most, and none of them starts just after such a 429.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -1,5 +1,7 @@
 //! The certificate authorities that containerd's files name for each registry, for the mirror beside it. Client certificates and
 //! `skip_verify` are left out: what a mirror reads with them would reach nodes that have neither.
+//!
+//! The list passes between two containers of a pod, and is never stored beyond it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -8,6 +8,8 @@
 //!
 //! A check stays valid for [`CHECK_LIFETIME`] unless the file is written. So a layer that clients pull one after the
 //! other is sent at the kernel's speed. Damage on the disk shows in that time only if the page cache drops the piece.
+//!
+//! This state is in memory, so one more pull can fail if the mirror restarts between two of them.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

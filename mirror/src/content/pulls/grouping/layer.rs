@@ -2,6 +2,7 @@
 //!
 //! containerd reads a layer in parallel with ranges that have no end, and closes each connection when it has its part. What
 //! was sent beyond that part is sent again in the next range, and counts once.
+//! That holds for `darner_served_bytes_total` too.
 
 use std::ops::Range;
 
