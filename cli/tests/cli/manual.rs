@@ -1,4 +1,4 @@
-//! `--help` and the manual pages.
+//! `--help` and the manual pages. Generates `docs/reference/commands.md`.
 
 use std::fs;
 use std::process::Command;
@@ -53,32 +53,59 @@ fn help_starts_with_the_summary_from_the_command_list() {
     }
 }
 
-/// The help of all commands that use the manager's API, and of their subcommands.
+const COMMANDS_HEAD: &str = "\
+# Commands
+
+Generated from the program's help; do not edit. `darner help pulls show` and `man darner-pulls-show` have the same text.
+[Console and command line](../how-to/console.md#the-command-line) explains logins, output and tab completion.
+";
+
 #[test]
-fn help_is_the_committed_one() {
-    let commands = "login status nodes images rollout pulls savings disk tasks top preheat job pin schedule webhook cluster token user completion";
-    let mut all = String::new();
-    for command in commands.split(' ') {
-        add_help(&[command], &mut all);
+fn the_page_of_commands_is_the_committed_one() {
+    let mut page = COMMANDS_HEAD.to_owned();
+    add_command(&[], &mut page);
+    for command in ["up", "pulls show", "manager token create", "completion"] {
+        let heading = format!("\n## darner {command}\n");
+        assert!(page.contains(&heading), "{command} is missing");
     }
-    assert_snapshot("help.txt", &all);
+    assert_snapshot("../../../docs/reference/commands.md", &page);
 }
 
-fn add_help(path: &[&str], all: &mut String) {
+/// Adds a section for the command at `path`, and one for each command below it.
+fn add_command(path: &[&str], page: &mut String) {
     let mut darner = darner();
-    let output = darner.env("COLUMNS", "100").arg("help").args(path).output();
-    let help = String::from_utf8(output.unwrap().stdout).unwrap();
-    *all += &format!("$ darner help {}\n{help}\n", path.join(" "));
-    let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    for line in list.map_while(|line| line.strip_prefix("  ")) {
-        let name = line.split(' ').next().unwrap();
-        if !["", "help"].contains(&name) {
-            add_help(&[path, &[name]].concat(), all);
-        }
+    darner.env_clear().env("COLUMNS", "100");
+    let done = darner.arg("help").args(path).assert().success();
+    let help = String::from_utf8_lossy(&done.get_output().stdout);
+    let mut words = vec!["darner"];
+    words.extend_from_slice(path);
+    let (title, anchor) = (words.join(" "), words.join("-"));
+    let lines: Vec<_> = help.trim_end().lines().map(str::trim_end).collect();
+    *page += &format!("\n## {title}\n\n```text\n{}\n```\n", lines.join("\n"));
+
+    let names = subcommands(&help);
+    if !names.is_empty() {
+        let links = names
+            .iter()
+            .map(|name| format!("[{name}](#{anchor}-{name})"));
+        *page += &format!("\nSee {}.\n", links.collect::<Vec<_>>().join(", "));
+    }
+    for name in names {
+        add_command(&[path, &[name]].concat(), page);
     }
 }
 
-/// Compares `text` with a file beside the tests. `./test generate` writes it, if the test's name has `the_committed_one`.
+/// The commands that a help text lists, under any heading before its options.
+fn subcommands(help: &str) -> Vec<&str> {
+    help.lines()
+        .skip_while(|line| !line.starts_with("Usage:"))
+        .take_while(|line| !matches!(*line, "Arguments:" | "Options:"))
+        .filter_map(|line| line.strip_prefix("  ")?.split(' ').next())
+        .filter(|name| name.starts_with(char::is_lowercase) && *name != "help")
+        .collect()
+}
+
+/// Compares `text` with a file, relative to the tests. `./test generate` writes it, if the test's name has `the_committed_one`.
 pub(crate) fn assert_snapshot(file: &str, text: &str) {
     let path = format!("{}/tests/cli/{file}", env!("CARGO_MANIFEST_DIR"));
     if std::env::var_os("DARNER_WRITE_REFERENCE").is_some() {
