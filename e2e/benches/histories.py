@@ -3,7 +3,9 @@
 
 Each history is three releases of the layer that a usual Dockerfile makes of a program and its dependencies. Buildah builds it,
 and compresses with pgzip. The same tar is also compressed with Go's gzip, as Docker and BuildKit do. The layers stay in
-target/histories, where `e2e/bench relay` finds them. Needs root, uv, npm, Maven, Go and Buildah, on Debian 12.
+DARNER_HISTORIES, else in target/histories. Needs root, uv, npm, Maven, Go and Buildah, on Debian 12.
+
+This file also makes the images of several layers that sites.py pulls.
 """
 
 import json
@@ -13,10 +15,11 @@ import statistics
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-PLACE = Path(os.environ.get("DARNER_HISTORIES", REPOSITORY / "target/histories"))
+PLACE = Path(os.environ.get("DARNER_HISTORIES", REPOSITORY / "target/histories")).resolve()
 # A monthly rebuild takes the newest release of each package on that day.
 DAYS = ("2025-01-15", "2025-02-15", "2025-03-15")
 COMPRESSORS = ("gzip", "pgzip")
@@ -38,13 +41,10 @@ def run(*words: str | Path, cwd: Path = PLACE, **variables: str) -> str:
     return subprocess.run(words, cwd=cwd, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
-def python(*requirements: str, changed: tuple[str, ...] = ()) -> Installer:
-    """With `changed`, the releases differ only in these versions of one package."""
-
+def python(*requirements: str) -> Installer:
     def install(release: int, into: Path) -> None:
-        day, more = (DAYS[-1], [changed[release]]) if changed else (DAYS[release], [])
-        options = ("--quiet", "--link-mode=copy", "--compile-bytecode", f"--exclude-newer={day}")
-        run("uv", "pip", "install", *options, f"--python={sys.executable}", f"--target={into}", *requirements, *more)
+        options = ("--quiet", "--link-mode=copy", "--compile-bytecode", f"--exclude-newer={DAYS[release]}")
+        run("uv", "pip", "install", *options, f"--python={sys.executable}", f"--target={into}", *requirements)
 
     return install
 
@@ -60,6 +60,21 @@ def npm(package: str) -> Installer:
 def jar(artifact: str, *versions: str) -> Installer:
     def install(release: int, into: Path) -> None:
         run("mvn", "-q", "dependency:copy", f"-Dartifact={artifact}:{versions[release]}", f"-DoutputDirectory={into}")
+
+    return install
+
+
+def jars(group: str, artifact: str, *versions: str) -> Installer:
+    """The artifact and each of its dependencies, as separate files."""
+
+    def install(release: int, into: Path) -> None:
+        project = PLACE / "pom.xml"
+        project.write_text(f"""<project><modelVersion>4.0.0</modelVersion>
+            <groupId>bench</groupId><artifactId>bench</artifactId><version>1</version>
+            <dependencies><dependency>
+                <groupId>{group}</groupId><artifactId>{artifact}</artifactId><version>{versions[release]}</version>
+            </dependency></dependencies></project>""")
+        run("mvn", "-q", "-f", project, "dependency:copy-dependencies", f"-DoutputDirectory={into}")
 
     return install
 
@@ -101,8 +116,72 @@ HISTORIES = {
     "postgresql": debian("postgresql-15", "libpq5", "libssl3", "libxml2", "libicu72"),
     "openjdk": debian("openjdk-17-jre-headless", "libnss3", "libfreetype6", "libssl3"),
 }
-# No history: it is made to order, and is not in the median.
-ONE_PACKAGE = python("pandas", "scipy", "pyarrow", changed=("requests==2.31.0", "requests==2.32.2", "requests==2.32.3"))
+BASES = {
+    "debian": debian("libc6", "libssl3", "zlib1g", "dash"),
+    "python": debian("python3.11-minimal", "libpython3.11-minimal", "libpython3.11-stdlib"),
+    "node": debian("nodejs", "libnode108", "libuv1"),
+    "java": debian("openjdk-17-jre-headless"),
+}
+
+
+@dataclass(frozen=True)
+class Image:
+    """Has four layers: Debian's libraries, the language's runtime, the dependencies, and the program."""
+
+    language: str
+    install: Installer
+    # A pattern for the installed paths that belong in the program's layer.
+    program: str
+    # The second release also takes the security updates of the first two layers.
+    updates_base: bool = False
+
+
+IMAGES = {
+    "django": Image("python", HISTORIES["django"], "[Dd]jango*", updates_base=True),
+    "awscli": Image("python", HISTORIES["awscli"], "awscli*"),
+    "fastapi": Image("python", HISTORIES["fastapi"], "fastapi*"),
+    "node-red": Image("node", HISTORIES["node-red"], "node_modules/*node-red"),
+    "wiremock": Image("java", jars("org.wiremock", "wiremock", "3.11.0", "3.12.0"), "wiremock-*"),
+}
+
+
+def compress(into: Path, *command: str | Path) -> None:
+    """Compresses the command's output with Go's gzip. An interrupted run leaves no partial layer."""
+    if not (PLACE / "go-gzip").exists():
+        (PLACE / "go-gzip.go").write_text(GO_GZIP)
+        run("go", "build", "go-gzip.go")
+    run("bash", "-o", "pipefail", "-c", '"$@" | ./go-gzip >partial', "bash", *command)
+    (PLACE / "partial").rename(into)
+
+
+def image_layers(name: str, release: int) -> list[Path]:
+    """Returns the layers of release 0 or 1, and makes those that are missing."""
+    image, work = IMAGES[name], PLACE / "work"
+
+    def install(installer: Installer, number: int, into: Path) -> None:
+        shutil.rmtree(work, ignore_errors=True)
+        into.mkdir(parents=True)
+        installer(number, into)
+
+    def pack(folder: Path, into: Path) -> None:
+        compress(into, "tar", "--create", "--sort=name", "--numeric-owner", f"--directory={folder}", ".")
+        shutil.rmtree(folder)
+
+    base_release = 2 if release and image.updates_base else 0
+    bases = {it: layer(f"base-{it}", base_release, "gzip") for it in ("debian", image.language)}
+    for base, file in bases.items():
+        if not file.exists():
+            install(BASES[base], base_release, work)
+            pack(work, file)
+    dependencies, program = (layer(f"{name}-{part}", release, "gzip") for part in ("dependencies", "program"))
+    if not (dependencies.exists() and program.exists()):
+        installed = work / "dependencies/app"
+        install(image.install, release, installed)
+        for path in list(installed.glob(image.program)):
+            os.renames(path, work / "program/app" / path.relative_to(installed))
+        pack(work / "dependencies", dependencies)
+        pack(work / "program", program)
+    return [*bases.values(), dependencies, program]
 
 
 def layer(name: str, release: int, compressor: str) -> Path:
@@ -119,11 +198,7 @@ def build(name: str, release: int, install: Installer) -> None:
     output = ("--disable-compression=false", f"--tag=oci:{work}/image")
     run("buildah", *storage, "build", "--quiet", "--isolation=chroot", *output, work / "context")
     largest = max((work / "image/blobs/sha256").iterdir(), key=lambda blob: blob.stat().st_size)
-    with (
-        open(layer(name, release, "gzip"), "wb") as packed,
-        subprocess.Popen(["gzip", "-dc", largest], stdout=subprocess.PIPE) as tar,
-    ):
-        subprocess.run([PLACE / "go-gzip"], stdin=tar.stdout, stdout=packed, check=True)
+    compress(layer(name, release, "gzip"), "gzip", "-dc", largest)
     largest.rename(layer(name, release, "pgzip"))
     shutil.rmtree(work)
 
@@ -135,17 +210,13 @@ def share_program() -> str:
 
 
 def main() -> None:
-    installers = HISTORIES | {"one-package": ONE_PACKAGE}
-    names = sys.argv[1:] or list(installers)
-    if not set(names) <= set(installers):
-        sys.exit(f"{__doc__}\nNames: {', '.join(installers)}")
-    PLACE.mkdir(parents=True, exist_ok=True)
-    (PLACE / "go-gzip.go").write_text(GO_GZIP)
-    run("go", "build", "go-gzip.go")
+    names = sys.argv[1:] or list(HISTORIES)
+    if not set(names) <= set(HISTORIES):
+        sys.exit(f"{__doc__}\nNames: {', '.join(HISTORIES)}")
     for name in names:
         for release in range(len(DAYS)):
             if not layer(name, release, "pgzip").exists():
-                build(name, release, installers[name])
+                build(name, release, HISTORIES[name])
     program = os.environ.get("DARNER_SHARE") or share_program()
     shares: dict[str, list[float]] = {compressor: [] for compressor in COMPRESSORS}
     totals = [0.0] * 4
@@ -158,9 +229,9 @@ def main() -> None:
             sums = [sum(column) for column in zip(*figures, strict=True)]
             totals = [total + it for total, it in zip(totals, sums, strict=True)]
             cells.append("; ".join(f"{100 * it[1] / it[0]:.1f}" for it in figures))
-            shares[compressor] += [100 * sums[1] / sums[0]] * (name in HISTORIES)
+            shares[compressor].append(100 * sums[1] / sums[0])
         print(f"| {name} | {layer(name, 1, 'gzip').stat().st_size / 1e6:.0f} | {' | '.join(cells)} |", flush=True)
-    print(f"| median | | {' | '.join(f'{statistics.median(it or [0]):.1f}' for it in shares.values())} |")
+    print(f"| median | | {' | '.join(f'{statistics.median(it):.1f}' for it in shares.values())} |")
     making, rebuilding = (seconds / totals[0] * 1e9 for seconds in totals[2:])
     print(f"\nSeconds for each GB: {making:.0f} to make a patch, {rebuilding:.0f} to rebuild the layer.")
 
