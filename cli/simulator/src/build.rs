@@ -9,6 +9,7 @@ use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, Role, SigningKey};
 use darner_proto::name::Repository;
+use darner_proto::piece_map;
 
 use crate::control_plane::SimSchedulers;
 use crate::count::SimCounters;
@@ -72,6 +73,7 @@ impl World {
                 gone: None,
                 has_room: true,
                 owners: Vec::new(),
+                empty_finds: BTreeMap::new(),
                 is_restarting: false,
                 frozen_until: 0,
                 disk_stalled_until: 0,
@@ -239,8 +241,13 @@ fn contents(plan: &SimPlan) -> Result<Vec<SimContent>, darner_proto::invalid::In
     sizes
         .map(|(number, size)| {
             let geometry = Geometry::of(*size);
+            let name = format!("content {number}");
             Ok(SimContent {
-                task: Digest::sha256(format!("content {number}").as_bytes()),
+                task: if plan.is_private {
+                    Digest::private_task(&piece_map::hash(name.as_bytes()))
+                } else {
+                    Digest::sha256(name.as_bytes())
+                },
                 geometry,
                 source: Repository {
                     registry: "registry.example".parse()?,

@@ -72,7 +72,11 @@ impl World {
         let join = Join {
             task: id,
             size: geometry.size(),
-            repositories: vec![source.clone()],
+            repositories: if self.plan.is_private {
+                Vec::new()
+            } else {
+                vec![source.clone()]
+            },
             held: restoring.clone(),
             lease: lease.as_ref().map(|(_, lease)| LeaseClaim {
                 lease: lease.lease,
@@ -82,6 +86,9 @@ impl World {
         let sources = vec![source.into()];
         let mut task = DownloadState::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
         task.set_location(&node.host);
+        if self.plan.is_private {
+            task.keep_requests_open();
+        }
         task.set_restoring(restoring.clone());
         if !restoring.is_empty() {
             self.queue
@@ -112,7 +119,11 @@ impl World {
             return;
         };
         let node = &self.nodes[host as usize];
-        if !node.has_room {
+        assert!(
+            !self.plan.is_private || node.host.role != Role::Seed,
+            "a seed has got a lease for a private layer"
+        );
+        if !node.has_room || self.plan.is_private {
             let declined = SessionInput::Declined(scheduler, lease);
             self.todo.push_back(SimPendingWork::Input(host, declined));
         } else if node.stored.contains(&content) {

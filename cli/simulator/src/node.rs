@@ -134,6 +134,8 @@ pub(crate) struct SimNode {
     pub(crate) has_room: bool,
     /// Kept only by a host without room.
     pub(crate) owners: Vec<Host>,
+    /// How often a scheduler has found no node for a private layer.
+    pub(crate) empty_finds: BTreeMap<ContentId, u32>,
     pub(crate) is_restarting: bool,
     pub(crate) frozen_until: Time,
     pub(crate) disk_stalled_until: Time,

@@ -44,11 +44,12 @@ impl World {
         self.queue.after(wait, ended);
     }
 
-    /// Whether the host offers the content. A seed that lacks it starts downloading it.
+    /// Whether the host offers the content. A seed that lacks it starts downloading it, unless it is private.
     fn offers(&mut self, host: u32, content: ContentId) -> bool {
         let node = &self.nodes[host as usize];
         if node.behaviour != SimBehaviour::Boaster
             && node.host.role == Role::Seed
+            && !self.plan.is_private
             && !node.offers.contains_key(&content)
         {
             self.begin_download(host, content, None, false);
@@ -309,7 +310,9 @@ impl World {
         let stated = frame.available.iter().cloned().flatten();
         let stated = stated.filter(|index| !frame.lacks_hashes && !task.held().contains(*index));
         let runs = stated.filter_map(|index| signed_hashes[index as usize].as_ref());
-        let runs = runs.map(|(signer, run)| (run.clone(), signers.contains(signer)));
+        // Each parent has proved the key of a private layer.
+        let is_trusted = |signer| self.plan.is_private || signers.contains(signer);
+        let runs = runs.map(|(signer, run)| (run.clone(), is_trusted(signer)));
         let runs: Vec<_> = runs.collect();
         let offered = TaskEvent::Offered {
             parent: parents[at].id.clone(),

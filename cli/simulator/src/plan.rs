@@ -27,6 +27,7 @@ pub(crate) struct SimPlan {
     pub(crate) store_rate: Option<u64>,
     pub(crate) slots: u32,
     pub(crate) ranges: bool,
+    pub(crate) is_private: bool,
     pub(crate) in_order: bool,
     /// Layers that a host pulls at a time.
     pub(crate) layers_in_parallel: usize,
@@ -71,6 +72,7 @@ impl SimPlan {
             store_rate: args.store,
             slots: args.upload_slots,
             ranges: !args.no_ranges,
+            is_private: args.private,
             in_order: args.in_order,
             layers_in_parallel: args.layers_at_once.map_or(layers, usize::from).max(1),
             latency: (crate::queue::nanos(near), crate::queue::nanos(far)),
@@ -109,7 +111,11 @@ impl SimPlan {
     pub(crate) fn bound(&self) -> f64 {
         let image = self.image_bytes() as f64;
         let (mut downloaders, mut uploaders) = (1.0, 1.0);
-        let mut seeds = self.seeds as f64;
+        let mut seeds = if self.is_private {
+            0.0
+        } else {
+            self.seeds as f64
+        };
         let mut further_copies = 0.0;
         for fault in &self.faults {
             match fault {

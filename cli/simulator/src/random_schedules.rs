@@ -3,7 +3,8 @@
 //! - While nodes and scheduler stay in contact, upstream sends one copy and a few pieces.
 //! - Every node that can reach upstream finishes.
 //!
-//! Each schedule runs twice: with room at all nodes, and with some or all of them downloading into windows.
+//! Each schedule runs twice: with room at all nodes, and with some or all of them downloading into windows. Both run with a
+//! public and with a private image.
 //!
 //! `DARNER_RANDOM_RUNS` is the number of seeds. A failure prints the flags for `darner simulate`.
 
@@ -73,9 +74,17 @@ impl Schedule {
         schedule
     }
 
+    fn private(mut self) -> Self {
+        self.flags.push_str(" --private");
+        self
+    }
+
     /// A node without room reads for itself what no seed has read: it does not learn which mirrors had a lease, and are trusted.
+    /// Of a private layer, it reads what no node with room has begun.
     fn copies(&self) -> u64 {
-        let only_seeds_read = self.windows == self.peers && !self.flags.contains("--seeds 0");
+        let only_seeds_read = self.windows == self.peers
+            && !self.flags.contains("--seeds 0")
+            && !self.flags.contains("--private");
         if only_seeds_read {
             1
         } else {
@@ -128,7 +137,14 @@ const BREAKS: [(&str, u64); 9] = [
 fn failures(check: impl Fn(Schedule) -> Result<(), String>) -> String {
     let runs =
         std::env::var("DARNER_RANDOM_RUNS").map_or(DEFAULT_RUNS, |runs| runs.parse().unwrap());
-    let schedules = (1..=runs).flat_map(|seed| [Schedule::new(seed), Schedule::with_windows(seed)]);
+    let schedules = (1..=runs).flat_map(|seed| {
+        [
+            Schedule::new(seed),
+            Schedule::with_windows(seed),
+            Schedule::new(seed).private(),
+            Schedule::with_windows(seed).private(),
+        ]
+    });
     let failed = schedules.filter_map(|schedule| check(schedule).err());
     failed.collect::<Vec<_>>().join("\n")
 }

@@ -52,6 +52,9 @@ pub struct SimScenario {
     /// Upstream ignores range requests and sends whole layers
     #[arg(long)]
     pub(crate) no_ranges: bool,
+    /// The images are private, and the seeds have no credentials for them
+    #[arg(long)]
+    pub(crate) private: bool,
     /// Zones, with the same number of nodes
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(crate) zones: u16,

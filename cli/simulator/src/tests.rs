@@ -185,6 +185,18 @@ fn a_swarm_is_as_fast_behind_a_mirror_as_behind_a_seed() {
 }
 
 #[test]
+fn a_private_image_is_read_once_and_passes_no_seed() {
+    for room in ["", "--fault full=50%"] {
+        let report = run(&format!(
+            "--peers 8 --size 32MB --in-order --private --join 500ms {room}"
+        ));
+        assert!(report.is_complete(), "{room}");
+        assert_eq!(number(&report, "/upstream_ratio"), 1.0, "{room}");
+        assert_eq!(number(&report, "/bytes_from/seed"), 0.0, "{room}");
+    }
+}
+
+#[test]
 fn an_upstream_without_ranges_is_read_once_too() {
     let report = run("--peers 20 --size 64MB --no-ranges");
     assert!(report.is_complete());

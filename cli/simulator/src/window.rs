@@ -10,27 +10,41 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Parent, WantedNodes};
 
 use crate::node::{ContentId, Download};
-use crate::world::{SimPendingWork, World};
+use crate::queue::nanos;
+use crate::world::{SimEvent, SimPendingWork, World};
 
 impl World {
     pub(crate) fn find_parents(&mut self, host: u32, content: ContentId) {
-        let find = SessionInput::Find {
+        let find = self.find(content);
+        self.todo.push_back(SimPendingWork::Input(host, find));
+    }
+
+    fn find(&self, content: ContentId) -> SessionInput {
+        SessionInput::Find {
             request: content.into(),
             key: self.contents[usize::from(content)].task,
             wanted: WantedNodes::HoldersAndDownloads,
-        };
-        self.todo.push_back(SimPendingWork::Input(host, find));
+        }
     }
 
     /// The scheduler has answered [`World::find_parents`].
     pub(crate) fn begin_window(&mut self, host: u32, content: ContentId, found: Vec<Host>) {
-        let node = &self.nodes[host as usize];
+        let node = &mut self.nodes[host as usize];
         if node.gone.is_some()
             || node.downloads.contains_key(&content)
             || !node.wanted.contains(&content)
         {
             return;
         }
+        let finds = node.empty_finds.remove(&content).unwrap_or(0) + 1;
+        if self.plan.is_private && found.is_empty() && finds < WindowPlan::PRIVATE_FINDS {
+            node.empty_finds.insert(content, finds);
+            let retry = SimEvent::Input(host, Box::new(self.find(content)));
+            return self
+                .queue
+                .after(nanos(WindowPlan::PRIVATE_FIND_INTERVAL), retry);
+        }
+        let node = &self.nodes[host as usize];
         let seeds = node.owners.iter().filter(|owner| owner.role == Role::Seed);
         let signers = trusted_hosts(seeds, node.owners.iter().chain(&found));
         let signers = signers

@@ -33,18 +33,22 @@ fn hardly_a_byte_crosses_if_each_zone_has_a_holder() {
     }
 }
 
-/// Without seeds a mirror reads upstream, as for private images.
 #[test]
 fn a_burst_enters_each_zone_about_once_and_is_hardly_slower() {
-    for nodes in [
-        "--peers 12 --seeds 2",
-        "--peers 12 --seeds 0",
-        "--peers 12 --holders 1",
+    for (nodes, slowest) in [
+        ("--peers 12 --seeds 2", 1.1),
+        ("--peers 12 --seeds 0", 1.1),
+        ("--peers 12 --holders 1", 1.1),
+        // The worst of 10 to 14 nodes; the others take up to 1.06.
+        ("--peers 12 --seeds 2 --private", 1.15),
     ] {
         let [one, three] =
             [1, 3].map(|zones| pull(&format!("{nodes} --size 200MB --layers 2 --zones {zones}")));
         let (copies, time) = (crossed_copies(&three), seconds(&three) / seconds(&one));
-        assert!(copies <= 4.0 && time <= 1.1, "{nodes}: {copies}, {time}");
+        assert!(
+            copies <= 4.0 && time <= slowest,
+            "{nodes}: {copies}, {time}"
+        );
     }
 }
 

@@ -62,6 +62,12 @@ pub struct WindowPlan {
     pub needs_parent: bool,
 }
 
+impl WindowPlan {
+    /// How often the schedulers are asked for a private blob: a node with room may be about to start.
+    pub const PRIVATE_FINDS: u32 = 5;
+    pub const PRIVATE_FIND_INTERVAL: Duration = Duration::from_millis(200);
+}
+
 #[derive(Debug)]
 pub(super) struct DownloadWindow {
     pub(super) length: WindowLength,

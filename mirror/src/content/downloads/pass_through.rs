@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::{DownloadEvent, DownloadState, WindowPlan};
@@ -32,10 +31,6 @@ use super::shared::DownloadProgress;
 use super::window::PieceWindow;
 use super::{DownloadError, DownloadFailure, DownloadScope, Downloads, ServedFrom};
 use crate::content::pulls::MeteredDownload;
-
-/// How often the schedulers are asked for a private blob: a node with room may be about to start.
-const PRIVATE_FINDS: u32 = 5;
-const PRIVATE_FIND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why content is not stored, which decides its sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,12 +175,12 @@ async fn find(swarm: &SwarmHandle, request: &PassThroughRequest) -> Vec<Host> {
 }
 
 async fn find_private(swarm: &SwarmHandle, task: &TaskId) -> Vec<Host> {
-    for _ in 1..PRIVATE_FINDS {
+    for _ in 1..WindowPlan::PRIVATE_FINDS {
         let holders = swarm.find(task).await;
         if !holders.is_empty() {
             return holders;
         }
-        sleep(PRIVATE_FIND_INTERVAL).await;
+        sleep(WindowPlan::PRIVATE_FIND_INTERVAL).await;
     }
     swarm.find(task).await
 }
