@@ -417,10 +417,10 @@ impl PeerExchange {
         }
         let moved = idle
             .iter()
-            .find_map(|link| Some((*link, self.moved_pieces(now, link)?)));
+            .find_map(|link| Some((*link, self.moved_pieces(core, link)?)));
         moved.or_else(|| {
             idle.iter()
-                .find_map(|link| Some((*link, self.hedged_piece(now, link)?)))
+                .find_map(|link| Some((*link, self.hedged_piece(core, link)?)))
         })
     }
 
@@ -474,16 +474,35 @@ impl PeerExchange {
         Some(NextRequest::New(pieces))
     }
 
-    fn moved_pieces(&self, now: Duration, link: &ParentLink) -> Option<NextRequest> {
-        self.late_requests(now, ParentRequestStage::Queued)
+    /// The pieces of a `late` request that `link` may send instead. Far parents are mostly idle, so without the zone's rules
+    /// they would get every request that waits at a busy near parent.
+    fn replaceable_pieces(
+        &self,
+        core: &DownloadCore,
+        link: &ParentLink,
+        late: &ParentRequest,
+    ) -> Vec<u32> {
+        let mut offered = PieceSet::empty(core.geometry.pieces());
+        for index in &late.pieces {
+            offered.insert(*index);
+        }
+        offered.intersect(&link.has);
+        if link.is_far {
+            self.keep_in_zone(core, link, &mut offered);
+        }
+        let pieces = late.pieces.iter().copied();
+        pieces.filter(|index| offered.contains(*index)).collect()
+    }
+
+    fn moved_pieces(&self, core: &DownloadCore, link: &ParentLink) -> Option<NextRequest> {
+        self.late_requests(core.now, ParentRequestStage::Queued)
             .find_map(|late| {
-                let pieces = late.pieces.iter().copied();
-                let pieces: Vec<_> = pieces.filter(|index| link.has.contains(*index)).collect();
+                let pieces = self.replaceable_pieces(core, link, late);
                 (!pieces.is_empty()).then_some(NextRequest::Moved(pieces))
             })
     }
 
-    fn hedged_piece(&self, now: Duration, link: &ParentLink) -> Option<NextRequest> {
+    fn hedged_piece(&self, core: &DownloadCore, link: &ParentLink) -> Option<NextRequest> {
         let is_hedged = |index: &u32| {
             self.requests
                 .values()
@@ -491,13 +510,11 @@ impl PeerExchange {
                 .count()
                 > 1
         };
-        let late = self.late_requests(now, ParentRequestStage::Receiving);
+        let late = self.late_requests(core.now, ParentRequestStage::Receiving);
         late.filter(|late| self.hedges_left > 0 && !late.is_hedge)
             .find_map(|late| {
-                let index = late
-                    .pieces
-                    .iter()
-                    .find(|index| link.has.contains(**index) && !is_hedged(index))?;
+                let pieces = self.replaceable_pieces(core, link, late);
+                let index = pieces.iter().find(|index| !is_hedged(index))?;
                 Some(NextRequest::Hedge(*index, late.parent.clone()))
             })
     }

@@ -8,6 +8,7 @@ mod seeds;
 mod stuck;
 mod trust;
 mod window;
+mod zones;
 
 use super::*;
 use darner_proto::digest::Digest;
