@@ -39,6 +39,8 @@ const LEARNING_REQUESTS: usize = 10;
 
 /// What nodes may ask anonymously about a refused name that could be public: three requests, and a token for the node and the owner.
 const ANONYMOUS_CHECKS: usize = 5;
+/// A node reuses an anonymous token that the registry refuses only for this long. On a busy machine, a pull takes longer.
+const REFUSED_TOKEN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// A request through the mirror, and the registry's answers to the same request.
 #[derive(Debug)]
@@ -605,7 +607,7 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
         |entry: &&RegistryLogEntry| is_of_node(entry) && entry.requester.is_anonymous();
     let checks = pull.window().iter().filter(is_anonymous_check).count();
     let allowed = if was_public || pull.public_registry {
-        ANONYMOUS_CHECKS
+        ANONYMOUS_CHECKS + expired_tokens(pull.window())
     } else {
         0
     };
@@ -613,6 +615,17 @@ fn unavoidable_requests(pull: &ComparedPull<'_>, was_public: bool) -> Vec<(RuleE
         (RuleException::RepeatsAfter401, repeats),
         (RuleException::AnonymousChecks, checks.min(allowed)),
     ]
+}
+
+/// How many anonymous tokens the nodes have fetched in place of one that has expired within `window`.
+fn expired_tokens(window: &[RegistryLogEntry]) -> usize {
+    let mut fetched_at = HashMap::new();
+    window
+        .iter()
+        .filter(|entry| is_of_node(entry) && entry.is_for_token && entry.requester.is_anonymous())
+        .filter_map(|entry| Some(entry.time - fetched_at.insert(&entry.sender, entry.time)?))
+        .filter(|age| *age >= REFUSED_TOKEN_LIFETIME)
+        .count()
 }
 
 fn check_cost(pull: &ComparedPull<'_>, counted: usize, may_learn: bool) -> Vec<Violation> {
