@@ -348,8 +348,11 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
             let route = fixture.route(name, mirror, &registries).await?;
             fixture.routes.push(route);
         }
-        let compared = stream::iter(&registries).map(|registry| fixture.compare(registry));
-        let compared: Vec<_> = compared.buffered(CONCURRENCY).collect().await;
+        // The slow registries take minutes, in which the others can run.
+        let mut slow_first: Vec<_> = registries.iter().collect();
+        slow_first.sort_by_key(|registry| !registry.quirk.is_slow);
+        let compared = stream::iter(slow_first).map(|registry| fixture.compare(registry));
+        let compared: Vec<_> = compared.buffer_unordered(CONCURRENCY).collect().await;
         let mut failures = Vec::new();
         for result in compared {
             failures.extend(result?);

@@ -48,5 +48,10 @@ fn status_a_metric_and_an_event_name_a_lost_image() {
 #[test]
 #[ignore = "./test all: each history takes minutes"]
 fn imports_outlast_all_steps_in_random_orders() {
-    (0..4).for_each(|seed| history(seed, ""));
+    // A history mostly waits.
+    std::thread::scope(|scope| {
+        for seeds in [0..2, 2..4] {
+            scope.spawn(|| seeds.for_each(|seed| history(seed, "")));
+        }
+    });
 }
