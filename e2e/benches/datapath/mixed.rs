@@ -1,4 +1,4 @@
-//! A 30-minute soak test with mixed requests and a store that is too small for the content. It shows whether memory,
+//! A 30-minute soak test with mixed requests and a store that is too small for the content. It fails if memory,
 //! open files or threads leak. Runs only when named; `BENCH_SCALE` shortens it.
 
 use std::io::{Read as _, Write as _};
@@ -26,6 +26,10 @@ const CLIENTS: u64 = 4;
 const PAUSE: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const MINUTES: u64 = 30;
+/// A resource leaks if it grows by more than this factor, and [`NOISE`]. Healthy runs stay within a tenth.
+const MAX_GROWTH: f64 = 1.5;
+/// In MiB, files or threads: what the requests in flight may hold.
+const NOISE: f64 = 16.0;
 
 #[derive(Clone, Copy)]
 struct ProcessUsageSample {
@@ -81,6 +85,7 @@ fn report_growth(
         let values: Vec<_> = within.map(value_of).collect();
         values.iter().sum::<f64>() / values.len().max(1) as f64
     };
+    let mut leaks = Vec::new();
     for (unit, value_of) in [
         (
             "MiB anonymous",
@@ -89,13 +94,12 @@ fn report_growth(
         ("open files", |sample| sample.files),
         ("threads", |sample| sample.threads),
     ] {
-        report.add_comparison(
-            &name,
-            "then",
-            unit,
-            mean(1.0, value_of),
-            mean(5.0, value_of),
-        );
+        let (early, late) = (mean(1.0, value_of), mean(5.0, value_of));
+        report.add_comparison(&name, "then", unit, early, late);
+        // In a shortened run, the mirror is still filling its buffers and caches.
+        if scale() == 1 && late > MAX_GROWTH * early + NOISE {
+            leaks.push(format!("from {early:.0} to {late:.0} {unit}"));
+        }
     }
     report.add_figure(&name, Figure::new("requests", requests as f64));
     let evictions = standalone.metric("darner_store_evictions_total")?;
@@ -109,6 +113,7 @@ fn report_growth(
             .map(|sample| (sample.minute.max(0.01), sample.anonymous))
             .collect(),
     });
+    ensure!(leaks.is_empty(), "the mirror grew {}", leaks.join(", "));
     Ok(())
 }
 
