@@ -2,8 +2,7 @@
 //! them, and the manager's steady-state CPU use and peak memory.
 //!
 //! ```text
-//! cargo build --release -p darner
-//! cargo bench -p darner-e2e --bench manager -- [nodes=5000] [changes=5] [seconds=60]
+//! e2e/bench manager [nodes=5000] [changes=5] [seconds=60]
 //! ```
 //! The manager has one thread and uses SQLite. Each node behaves like a real one: it joins with a token, has its own
 //! certificate and mutual TLS 1.3 connection, registers, sends keep-alives with statistics, and watches the

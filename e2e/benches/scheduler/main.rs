@@ -2,8 +2,7 @@
 //! and memory use.
 //!
 //! ```text
-//! cargo build --release -p darner
-//! cargo bench -p darner-e2e --bench scheduler -- [hosts=10000] [tasks=1000] [held=1000] [seconds=20]
+//! e2e/bench scheduler [hosts=10000] [tasks=1000] [held=1000] [seconds=20]
 //! ```
 //! The scheduler has one thread. The load generator runs on the same machine, so throughput is reported per second of
 //! the scheduler's CPU time, which does not depend on other load.
