@@ -1,7 +1,7 @@
 //! The progress of one download, shared by its readers, its children and its driver.
 //!
 //! The [`PartialContent`] (`store/partial.rs`) owns the set of held pieces and their signed hashes. Watchers read them
-//! there after each [`SharedDownload::change`]. Three pure state machines keep copies of the set, fed by events:
+//! there after each [`DownloadProgress::change`]. Three pure state machines keep copies of the set, fed by events:
 //! `DownloadState`, `Uploads` and `Sessions`.
 
 use std::collections::BTreeSet;
