@@ -32,7 +32,9 @@ struct Shape {
 /// The project's targets for 5,000 nodes.
 const TARGETS: [(&str, f64); 3] = [
     ("a change is with every node after, seconds", 2.0),
-    ("steady, hundredths of a core", 10.0),
+    // The nodes send 1,250 keep-alives a second, and each takes about 0.2 ms. With fewer, a dead node would be found later.
+    // Two thirds of a core must remain for the API and for jobs.
+    ("steady, hundredths of a core", 33.0),
     ("memory at its peak, MiB", 512.0),
 ];
 /// The time for the manager's deferred writes to finish before a measurement.

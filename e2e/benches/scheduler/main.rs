@@ -41,8 +41,9 @@ const JOINS_PER_SECOND: u64 = 500;
 /// Downloads per host in the memory measurement. The first is not counted, since it also grows the connection's
 /// buffers.
 const DOWNLOADS: usize = 5;
-/// The project's targets.
-const TARGETS: [(&str, f64, bool); 5] = [
+/// The project's targets. Those for the memory of a holding and of a download are in `scheduler/tests/memory.rs`, which
+/// counts allocations. Resident memory also grows with the connections' buffers, and gives ten times as much in some runs.
+const TARGETS: [(&str, f64, bool); 4] = [
     (
         "piece completions per second of processor time",
         200_000.0,
@@ -50,12 +51,8 @@ const TARGETS: [(&str, f64, bool); 5] = [
     ),
     ("selections per second of processor time", 5_000.0, true),
     ("p99 of a decision, ms", 2.0, false),
-    ("bytes per complete holding", 16.0, false),
-    (
-        "bytes per active download, without its piece set",
-        300.0,
-        false,
-    ),
+    // 42 to 64 KB have been measured.
+    ("resident bytes per connected host", 80_000.0, false),
 ];
 
 fn main() {
@@ -104,17 +101,13 @@ fn shape() -> Result<Shape, String> {
 }
 
 /// The figures, in the order of [`TARGETS`].
-async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
+async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 4]> {
     let empty = scheduler.memory()?;
     let mut fleet = Fleet::open_session(scheduler.url()?, shape).await?;
     scheduler
         .wait_for("darner_scheduler_hosts", shape.hosts)
         .await?;
-    let connected = scheduler.memory()?;
-    print_figure(
-        "a host that attends, bytes",
-        (connected - empty) / shape.hosts as f64,
-    );
+    let per_host = (scheduler.memory()? - empty) / shape.hosts as f64;
 
     let started = Instant::now();
     // The first half is not counted, since it also grows the connections' buffers.
@@ -132,6 +125,7 @@ async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
         .wait_for("darner_scheduler_holdings", holdings)
         .await?;
     let per_holding = (scheduler.memory()? - listed) / (holdings - half).max(1) as f64;
+    print_figure("a complete holding, bytes", per_holding);
     print_figure(
         "all holdings listed, seconds",
         started.elapsed().as_secs_f64(),
@@ -175,8 +169,7 @@ async fn measure(scheduler: &Scheduler, shape: Shape) -> Result<[f64; 5]> {
         progress.completions / progress.processor_seconds,
         selections.selections / selections.processor_seconds,
         p99 * 1000.0,
-        per_holding,
-        per_download,
+        per_host,
     ])
 }
 

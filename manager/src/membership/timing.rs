@@ -12,7 +12,7 @@ pub const MISSED_KEEP_ALIVES: u32 = 3;
 /// How long members need to reconnect to a restarted manager: they back off for up to five seconds,
 /// and connecting may take three more.
 pub const REPORT_TIME: Duration = Duration::from_secs(10);
-/// Rate at which mirrors' keep-alives are spread out, per second. One costs some 70 us (measured
+/// Rate at which mirrors' keep-alives are spread out, per second. One costs some 200 us (measured
 /// with e2e/bench manager), and most of a core should be left for people.
 const KEEP_ALIVES_PER_SECOND: u32 = 1250;
 /// The longest interval, as a multiple of [`Timing::keep_alive`]: after a longer silence, jobs
