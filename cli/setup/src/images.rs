@@ -1,7 +1,7 @@
 //! Lists the repositories that containerd pulled its blobs from, which it records in each blob's labels, and its images' names.
 //! The mirror does not read this metadata itself, since it also holds the settings of every container.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use clap::Args;
 use darner_proto::digest::Digest;
-use darner_proto::name::Repository;
+use darner_proto::name::{RegistryName, Repository, RepositoryName};
 use darner_proto::oci::ImageName;
 
 use crate::bolt::{BoltBucket, BoltDatabase, BoltItem};
 
-/// The prefix of labels whose name ends in a registry and whose value lists repositories of that registry.
+/// The prefix of labels whose name ends in a registry's host and whose value lists repositories of that registry.
 const SOURCE: &str = "containerd.io/distribution.source.";
+/// The prefix of labels whose value is the digest of a blob that this index or manifest lists.
+const CHILD: &str = "containerd.io/gc.ref.content.";
 /// containerd may write while this reads.
 const MAX_ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -45,6 +47,13 @@ pub struct RuntimeImagesArgs {
         default_value = "/var/lib/darner/runtime-images"
     )]
     pub(crate) list: PathBuf,
+}
+
+#[derive(Debug, Default)]
+struct BlobLabels {
+    /// Hosts and repositories that the blob was pulled from.
+    sources: Vec<(String, RepositoryName)>,
+    children: Vec<Digest>,
 }
 
 impl RuntimeImagesArgs {
@@ -95,9 +104,15 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
         let BoltItem::Bucket(namespace) = item else {
             continue;
         };
-        if let Some(images) = database.bucket(&namespace, "images")? {
-            lines.extend(names(&database, &images)?);
-        }
+        let images = database.bucket(&namespace, "images")?;
+        let images = images.map_or(Ok(Vec::new()), |it| names(&database, &it))?;
+        // Earlier versions skip these lines.
+        lines.extend(
+            images
+                .iter()
+                .map(|(digest, name)| format!("image {digest} {name}\n")),
+        );
+        let mut labels = BTreeMap::new();
         let content = database.bucket(&namespace, "content")?;
         let blobs = match &content {
             Some(content) => database.bucket(content, "blob")?,
@@ -108,16 +123,17 @@ fn sources(metadata: &Path) -> io::Result<BTreeSet<String>> {
                 .ok()
                 .and_then(|name| name.parse().ok());
             if let (Some(digest), BoltItem::Bucket(blob)) = (digest, item) {
-                lines.extend(lines_of(&database, &digest, &blob)?);
+                labels.insert(digest, labels_of(&database, &blob)?);
             }
         }
+        lines.extend(source_lines(&images, &labels));
     }
     Ok(lines)
 }
 
-/// The lines `image DIGEST NAME`, which earlier versions skip.
-fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<String>> {
-    let mut lines = Vec::new();
+/// The images, each with the digest of its index or manifest.
+fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<(Digest, ImageName)>> {
+    let mut found = Vec::new();
     for (name, item) in database.items(images)? {
         // The runtime also names each image by its id.
         let name = String::from_utf8(name).ok().filter(|it| it.contains('/'));
@@ -130,22 +146,18 @@ fn names(database: &BoltDatabase, images: &BoltBucket) -> io::Result<Vec<String>
             if let (b"digest", BoltItem::Value(digest)) = (&key[..], item)
                 && let Ok(digest) = String::from_utf8_lossy(&digest).parse::<Digest>()
             {
-                lines.push(format!("image {digest} {name}\n"));
+                found.push((digest, name.clone()));
             }
         }
     }
-    Ok(lines)
+    Ok(found)
 }
 
-fn lines_of(
-    database: &BoltDatabase,
-    digest: &Digest,
-    blob: &BoltBucket,
-) -> io::Result<Vec<String>> {
+fn labels_of(database: &BoltDatabase, blob: &BoltBucket) -> io::Result<BlobLabels> {
+    let mut found = BlobLabels::default();
     let Some(labels) = database.bucket(blob, "labels")? else {
-        return Ok(Vec::new());
+        return Ok(found);
     };
-    let mut lines = Vec::new();
     for (key, item) in database.items(&labels)? {
         let BoltItem::Value(value) = item else {
             continue;
@@ -154,19 +166,75 @@ fn lines_of(
             String::from_utf8_lossy(&key),
             String::from_utf8_lossy(&value),
         );
-        let Some(registry) = key.strip_prefix(SOURCE).and_then(|name| name.parse().ok()) else {
-            continue;
-        };
-        let repositories = value.split(',').filter_map(|name| name.parse().ok());
-        lines.extend(repositories.map(|repository| {
-            let source = Repository {
-                registry: Clone::clone(&registry),
-                name: repository,
-            };
-            format!("{digest} {source}\n")
-        }));
+        if let Some(host) = key.strip_prefix(SOURCE) {
+            let names = value
+                .split(',')
+                .filter_map(|name| name.parse::<RepositoryName>().ok());
+            found
+                .sources
+                .extend(names.map(|name| (host.to_ascii_lowercase(), name)));
+        } else if key.starts_with(CHILD) {
+            found.children.extend(value.parse::<Digest>().ok());
+        }
     }
-    Ok(lines)
+    Ok(found)
+}
+
+/// The lines `DIGEST REPOSITORY` of one namespace.
+///
+/// containerd's labels omit the registry's port, so it comes from the names of the images that contain the blob. A name
+/// alone proves nothing, since any image can be tagged with it. A label whose port is in doubt is left out: a public
+/// repository on one port must not vouch for a private blob from another.
+fn source_lines(
+    images: &[(Digest, ImageName)],
+    blobs: &BTreeMap<Digest, BlobLabels>,
+) -> Vec<String> {
+    let containing = repositories_by_blob(images, blobs);
+    let registries = images.iter().map(|(_, name)| &name.repository.registry);
+    let with_port: BTreeSet<_> = registries.filter(|it| it.has_port()).map(host_of).collect();
+    let mut lines = Vec::new();
+    for (digest, labels) in blobs {
+        for (host, name) in &labels.sources {
+            let named = containing.get(digest).into_iter().flatten();
+            let mut named =
+                named.filter(|it| it.name == *name && host_of(&it.registry) == host.as_str());
+            let registry: Option<RegistryName> = match (named.next(), named.next()) {
+                (Some(only), None) => Some(only.registry.clone()),
+                (None, _) if !with_port.contains(host.as_str()) => host.parse().ok(),
+                _ => None,
+            };
+            lines.extend(registry.map(|registry| format!("{digest} {registry}/{name}\n")));
+        }
+    }
+    lines
+}
+
+/// For each blob, the repositories in the names of the images that contain it.
+fn repositories_by_blob<'a>(
+    images: &'a [(Digest, ImageName)],
+    blobs: &BTreeMap<Digest, BlobLabels>,
+) -> BTreeMap<Digest, BTreeSet<&'a Repository>> {
+    let mut found = BTreeMap::<Digest, BTreeSet<&Repository>>::new();
+    for (target, name) in images {
+        let mut unvisited = vec![*target];
+        while let Some(digest) = unvisited.pop() {
+            if found.entry(digest).or_default().insert(&name.repository)
+                && let Some(labels) = blobs.get(&digest)
+            {
+                unvisited.extend_from_slice(&labels.children);
+            }
+        }
+    }
+    found
+}
+
+/// A registry as in containerd's labels: without its port, and without the brackets of an IPv6 address.
+fn host_of(registry: &RegistryName) -> &str {
+    let name = registry.as_str();
+    let parts = name.rsplit_once(':').filter(|_| registry.has_port());
+    parts
+        .map_or(name, |(host, _)| host)
+        .trim_matches(['[', ']'])
 }
 
 #[cfg(test)]
@@ -231,6 +299,54 @@ mod tests {
                 "image {DIGEST} docker.io/library/a:1\n{DIGEST} docker.io/library/a\n{DIGEST} docker.io/team/b\n{DIGEST} r.example:5000/c\n"
             )
         );
+    }
+
+    /// The repositories of layer 2, which index 0 contains through manifest 1. All three have the label `host` = `a`.
+    fn sources_of_layer(host: &str, images: &[(u8, &str)]) -> String {
+        let digest = |number: u8| Digest::sha256(&[number]);
+        let blobs = BTreeMap::from([0_u8, 1, 2].map(|number| {
+            let labels = BlobLabels {
+                sources: vec![(host.to_owned(), "a".parse().unwrap())],
+                children: vec![digest(number + 1)],
+            };
+            (digest(number), labels)
+        }));
+        let images: Vec<(Digest, ImageName)> = images
+            .iter()
+            .map(|(target, name)| (digest(*target), name.parse().unwrap()))
+            .collect();
+        let (lines, layer) = (source_lines(&images, &blobs), digest(2).to_string());
+        lines
+            .iter()
+            .filter_map(|line| line.strip_prefix(layer.as_str()))
+            .map(str::trim)
+            .collect()
+    }
+
+    #[test]
+    fn a_label_gets_the_port_of_the_image_that_contains_the_blob() {
+        let (plain, port) = ("r.test/a:1", "r.test:5000/a:1");
+        assert_eq!(
+            sources_of_layer("r.test", &[(0, port), (9, plain)]),
+            "r.test:5000/a"
+        );
+        assert_eq!(
+            sources_of_layer("r.test", &[(9, port), (0, plain)]),
+            "r.test/a"
+        );
+        assert_eq!(
+            sources_of_layer("::1", &[(0, "[::1]:5000/a:1")]),
+            "[::1]:5000/a"
+        );
+        assert_eq!(sources_of_layer("other.test", &[(0, port)]), "other.test/a");
+    }
+
+    #[test]
+    fn a_label_whose_port_is_in_doubt_is_left_out() {
+        let (plain, port) = ("r.test/a:1", "r.test:5000/a:1");
+        assert_eq!(sources_of_layer("r.test", &[(0, port), (0, plain)]), "");
+        assert_eq!(sources_of_layer("r.test", &[(9, port)]), "");
+        assert_eq!(sources_of_layer("r.test", &[(0, "r.test:5000/b:1")]), "");
     }
 
     #[test]
