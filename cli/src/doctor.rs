@@ -52,7 +52,7 @@ pub(crate) struct Doctor {
     /// Output format
     #[arg(long, short, value_name = "FORM", default_value = "text")]
     output: OutputFormat,
-    /// Ask no registry
+    /// Ask no registry and no relay
     #[arg(long)]
     offline: bool,
     /// The root directory of the host whose runtimes are looked at
@@ -154,6 +154,7 @@ impl Doctor {
             return findings;
         }
         findings.extend(self.check_registries(given, found).await);
+        findings.extend(found.check_relay(given).await);
         findings.extend(upstreams::open_repositories(settings));
         if let Some(connection) = &found.connection {
             findings.extend(self.round_trip(connection).await);

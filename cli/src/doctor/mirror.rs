@@ -5,7 +5,9 @@ use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use darner_mirror::frontends::diagnosis::{CHECK_PATH, MirrorDescription};
+use darner_mirror::frontends::diagnosis::{
+    CHECK_PATH, MirrorDescription, RELAY_CHECK_PATH, RelayCheck,
+};
 use darner_mirror_upstream::diagnosis::{RegistryCheck, RegistryDescription};
 use darner_mirror_upstream::{Access, Upstreams};
 use darner_proto::oci::ImageName;
@@ -73,6 +75,34 @@ impl FoundMirror {
             findings,
         }
     }
+
+    /// Has the mirror try its relay, with its own key and proxy. `None` without a relay.
+    pub(super) async fn check_relay(&self, given: &Settings) -> Option<Finding> {
+        if let (Some(mirror), Some(description)) = (&self.connection, &self.description)
+            && let Some(address) = &description.relay
+        {
+            let token = operator_token(&description.settings.data_dir);
+            let request = authorized(
+                mirror.request(Method::GET, RELAY_CHECK_PATH),
+                token.as_ref(),
+            );
+            let check = mirror
+                .json("the mirror's check of its relay", request)
+                .await;
+            return Some(relay_finding(address, check));
+        }
+        let found = "not tried: that needs a running mirror of 0.3.0 or later with this setting";
+        let address = given.relay.address.as_ref()?;
+        Some(Finding::note("relay", address, found))
+    }
+}
+
+fn relay_finding(address: &str, check: Result<RelayCheck, PullError>) -> Finding {
+    match check.map(|it| it.fault) {
+        Ok(None) => Finding::ok("relay", address, "answers, and accepts this site's key"),
+        Ok(Some(fault)) => Finding::failure("relay", address, fault),
+        Err(error) => Finding::failure("relay", address, error.full_message()),
+    }
 }
 
 /// Uses plain HTTP if the mirror accepts that.
@@ -125,5 +155,29 @@ impl RegistryChecker<'_> {
             }
             Self::Local(upstreams) => Ok(upstreams.check(image, Access::Configured).await),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use darner_setup::Level;
+
+    use super::*;
+
+    #[test]
+    fn a_fault_of_the_relay_is_a_failure_with_its_reason() {
+        let finding = |fault| relay_finding("relay.test:7425", Ok(RelayCheck { fault }));
+        assert_eq!(finding(None).level, Level::Ok);
+        let failed = finding(Some("wrong key".to_owned()));
+        assert_eq!(failed.level, Level::Failure);
+        assert_eq!(failed.found, "wrong key");
+    }
+
+    #[test]
+    fn the_description_of_an_earlier_mirror_names_no_relay() {
+        let earlier = r#"{"registries": [], "settings": {"node": "a", "data_dir": "/data", "listeners": [],
+            "admin": "127.0.0.1:7430", "has_tls": false, "open_repositories": []}}"#;
+        let description: MirrorDescription = serde_json::from_str(earlier).unwrap();
+        assert_eq!(description.relay, None);
     }
 }

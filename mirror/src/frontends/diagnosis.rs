@@ -24,11 +24,14 @@ use url::form_urlencoded;
 use crate::frontends::accounting::runtime_requests::RuntimeRequests;
 use crate::frontends::files::FileRefusal;
 use crate::frontends::records::OperatorToken;
+use crate::relay::RelayClient;
 
 /// Returns a [`MirrorDescription`].
 pub const DESCRIPTION_PATH: &str = "/darner/settings";
 /// Returns the check of the image in the parameters `ns`, `repository` and `reference`, or `null` if the mirror does not serve its registry.
 pub const CHECK_PATH: &str = "/darner/check";
+/// Tries the mirror's relay, and returns a [`RelayCheck`].
+pub const RELAY_CHECK_PATH: &str = "/darner/check-relay";
 /// Further checks wait.
 pub const MAX_CONCURRENT_CHECKS: usize = 16;
 
@@ -39,6 +42,14 @@ pub struct MirrorDescription {
     pub registries: Vec<RegistryDescription>,
     /// The time since the last request of a container runtime on its host; `None` before the first.
     pub runtime_idle_seconds: Option<u64>,
+    /// The address of its relay. Mirrors up to 0.2.0 leave it out, and lack [`RELAY_CHECK_PATH`].
+    pub relay: Option<String>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RelayCheck {
+    /// Why the relay cannot be used, and what to do about it.
+    pub fault: Option<String>,
 }
 
 /// The settings of a mirror that concern its host. They contain no secret.
@@ -94,25 +105,28 @@ impl HostSettings {
 pub(crate) struct DiagnosisFront {
     settings: HostSettings,
     upstreams: Upstreams,
+    relay: Option<RelayClient>,
     runtime_requests: RuntimeRequests,
     token: OperatorToken,
     checks: Semaphore,
 }
 
 pub(crate) fn is_ours(path: &str) -> bool {
-    matches!(path, DESCRIPTION_PATH | CHECK_PATH)
+    matches!(path, DESCRIPTION_PATH | CHECK_PATH | RELAY_CHECK_PATH)
 }
 
 impl DiagnosisFront {
     pub(crate) fn new(
         settings: HostSettings,
         upstreams: &Upstreams,
+        relay: Option<RelayClient>,
         runtime_requests: RuntimeRequests,
         token: OperatorToken,
     ) -> Self {
         Self {
             settings,
             upstreams: upstreams.clone(),
+            relay,
             runtime_requests,
             token,
             checks: Semaphore::new(MAX_CONCURRENT_CHECKS),
@@ -141,8 +155,17 @@ impl DiagnosisFront {
                     .runtime_requests
                     .last()
                     .map(|time| time.elapsed().unwrap_or_default().as_secs()),
+                relay: self.relay.as_ref().map(|it| it.address().to_owned()),
             };
             return Ok(Json(description).into_response());
+        }
+        if request.uri.path() == RELAY_CHECK_PATH {
+            let relay = self.relay.as_ref().ok_or_else(|| {
+                FileRefusal::new(StatusCode::NOT_FOUND, "this mirror has no relay")
+            })?;
+            let _permit = self.checks.acquire().await;
+            let fault = relay.check().await.err();
+            return Ok(Json(RelayCheck { fault }).into_response());
         }
         let image = image_in(request.uri.query().unwrap_or_default()).ok_or_else(|| {
             FileRefusal::new(

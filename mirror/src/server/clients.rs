@@ -89,6 +89,7 @@ impl ClientListeners {
             diagnosis: DiagnosisFront::new(
                 HostSettings::of(command, settings),
                 upstreams,
+                parts.relay.clone(),
                 images.runtime_requests.clone(),
                 token,
             ),
