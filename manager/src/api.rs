@@ -34,6 +34,7 @@ use crate::members::Members;
 use crate::oidc::OidcLogin;
 use crate::pulls::PullHistory;
 use crate::removals::Removals;
+use crate::sites::ReportedSites;
 use crate::swarms::SwarmsCache;
 use crate::users::password::PasswordHasher;
 use crate::users::throttle::Throttle;
@@ -64,6 +65,7 @@ pub(crate) mod removals;
 pub(crate) mod rollout;
 pub(crate) mod schedules;
 pub(crate) mod session;
+mod sites;
 pub(crate) mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -105,6 +107,7 @@ pub struct Api {
     pub images: ImageCatalogHandle,
     pub imports: Imports,
     pub pulls: PullHistory,
+    pub(crate) sites: ReportedSites,
     pub removals: Removals,
     /// Running downloads between nodes.
     pub swarms: SwarmsCache,
@@ -171,6 +174,7 @@ impl Api {
             members,
             clusters,
             pulls: PullHistory::new(database.clone()),
+            sites: ReportedSites::default(),
             schedules: Schedules::new(database.clone(), jobs.clone()),
             jobs,
             pins,
@@ -264,6 +268,7 @@ fn routes_by_access() -> [(AccessRequirement, Vec<ApiRoute>); 5] {
         route!(get, "/swarm", tasks::swarm),
         route!(get, "/images/{digest}/nodes", images::nodes),
         route!(get, "/seeds", members::seeds),
+        route!(get, "/sites", sites::list_sites),
         route!(get, "/schedulers", members::schedulers),
         route!(get, "/configuration", members::configuration),
         route!(get, "/clusters", clusters::list),

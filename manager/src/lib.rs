@@ -35,5 +35,6 @@ pub mod random;
 pub mod removals;
 pub mod rpc;
 pub mod server;
+mod sites;
 pub mod swarms;
 pub mod users;

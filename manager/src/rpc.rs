@@ -36,6 +36,7 @@ use crate::membership::{MAX_MIRRORS, MemberKey, MembershipRefusal};
 use crate::metrics::ManagerMetrics;
 use crate::pulls::writer::PullReportQueue;
 use crate::removals::Removals;
+use crate::sites::ReportedSites;
 
 mod catalog;
 mod pulls;
@@ -91,6 +92,7 @@ pub(crate) struct RpcParts {
     pub(crate) images: ImageCatalogHandle,
     pub(crate) imports: Imports,
     pub(crate) pull_reports: PullReportQueue,
+    pub(crate) sites: ReportedSites,
     pub(crate) metrics: ManagerMetrics,
 }
 
@@ -106,10 +108,12 @@ pub(crate) async fn serve(listener: Listener, parts: RpcParts, shutdown: Process
         images,
         imports,
         pull_reports,
+        sites,
         metrics,
     } = parts;
     let pulls = pulls::PullsService {
         reports: pull_reports,
+        sites,
     };
     let catalog = catalog::CatalogService {
         images: images.clone(),

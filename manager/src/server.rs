@@ -275,6 +275,7 @@ impl ManagerInstance {
         } = self;
         let parts = rpc::RpcParts {
             pull_reports: pulls_writer.queue(),
+            sites: served.sites.clone(),
             identity: identity.clone(),
             authority: authority.clone(),
             members: members.clone(),

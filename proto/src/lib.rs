@@ -34,6 +34,7 @@ pub mod rendezvous;
 pub mod rules;
 pub mod scheduler;
 pub mod shortcoming;
+pub mod sites;
 pub mod swarms;
 pub mod timeouts;
 pub mod trust;

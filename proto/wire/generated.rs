@@ -3555,6 +3555,27 @@ pub struct PullsReport {
     pub problems: ::prost::alloc::vec::Vec<ProblemTotal>,
     #[prost(message, optional, tag = "10")]
     pub disk: ::core::option::Option<DiskUsage>,
+    /// Some of a relay's sites. Each replaces its earlier figures. Managers up to 0.2.0 ignore them.
+    #[prost(message, repeated, tag = "11")]
+    pub sites: ::prost::alloc::vec::Vec<SiteFigures>,
+}
+/// `proto/src/sites.rs` describes the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SiteFigures {
+    #[prost(string, tag = "1")]
+    pub site: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub last_contact_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub sent_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub layer_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub refusals: u64,
+    #[prost(uint64, tag = "6")]
+    pub last_refusal_ms: u64,
+    #[prost(string, tag = "7")]
+    pub last_refusal: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PullsReply {

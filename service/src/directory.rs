@@ -40,6 +40,7 @@ mod manager_problem;
 pub mod orders;
 pub mod pulls;
 mod session;
+pub mod sites;
 mod stored_configuration;
 #[cfg(test)]
 mod tests;

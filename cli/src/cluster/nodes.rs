@@ -3,9 +3,10 @@
 use clap::{Args, Subcommand, ValueEnum};
 use darner_api::ApiJson;
 use darner_api::members::{JoiningRole, MemberInfo, MemberQuery, NodeQuery, NodeRole};
+use darner_api::sites::SiteInfo;
 
 use super::cells;
-use super::client::ClientError;
+use super::client::{ClientError, NO_FILTER};
 use super::cluster_document::cluster_names;
 use super::clusters::parse_label;
 use super::collection::{ApiCollection, ApiSession};
@@ -27,6 +28,29 @@ const NODES: ApiCollection<MemberInfo> = ApiCollection {
             column("VERSION", Omit, |it| it.version().text()),
             column("LAST HEARD", Keep, |it| cells::ago(it.last_seen_ms().get())),
             column("LABELS", Below, |it| cells::labels(&it.labels())),
+        ],
+    },
+};
+
+const SITES: ApiCollection<SiteInfo> = ApiCollection {
+    path: "/api/v1/sites",
+    table: CliTable {
+        id: |it| it.name().text(),
+        columns: &[
+            column("SITE", Keep, |it| it.name().text()),
+            column("LAST HEARD", Keep, |it| match it.last_contact_ms().get() {
+                None => "not yet".to_owned(),
+                at => cells::ago(at),
+            }),
+            column("SENT", Keep, |it| cells::bytes(it.sent_bytes().get())),
+            column("SAVED", Keep, |it| cells::bytes(it.saved_bytes().get())),
+            column("REFUSALS", Keep, |it| it.refusals().text()),
+            column("LAST REFUSAL", Below, |it| {
+                match it.last_refusal_ms().get() {
+                    None => String::new(),
+                    at => format!("{}: {}", cells::ago(at), it.last_refusal().text()),
+                }
+            }),
         ],
     },
 };
@@ -54,6 +78,9 @@ pub(crate) struct NodesArgs {
     /// Only members whose id starts with this
     #[arg(long, value_name = "PREFIX", add = live_names::members())]
     id: Option<String>,
+    /// List the sites of this cluster's relay instead, with their traffic since the relay started
+    #[arg(long, conflicts_with_all = ["role", "state", "cluster", "labels", "id"])]
+    sites: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -95,6 +122,9 @@ impl NodesArgs {
                 api.remove(&NODES, id).await?;
             }
             return Ok(());
+        }
+        if self.sites {
+            return api.print_list(&SITES, NO_FILTER).await;
         }
         let filter = MemberQuery {
             label: self.selection.label(),

@@ -154,6 +154,9 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
         if let Some(line) = versions(&overview) {
             print_line(&line);
         }
+        if let Some(line) = sites(&overview) {
+            print_line(&line);
+        }
         for problem in &overview.problems().elements() {
             print_line(&described(problem));
         }
@@ -170,7 +173,8 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
         for line in open_repositories(&overview) {
             print_line(&line);
         }
-        if is_healthy && overview.requests().is(0) && terminal::size().is_some() {
+        let is_unused = overview.requests().is(0) && sites(&overview).is_none();
+        if is_healthy && is_unused && terminal::size().is_some() {
             print_line("No client has pulled through a mirror yet.");
             print_line("  next: on each node, sudo darner setup; darner doctor checks the result");
         }
@@ -211,6 +215,18 @@ fn versions(overview: &ApiJson<Overview>) -> Option<String> {
             ))
         }
     }
+}
+
+/// `None` without sites, and from managers up to 0.2.0.
+fn sites(overview: &ApiJson<Overview>) -> Option<String> {
+    let sites = overview.sites();
+    let count = sites.count().get().filter(|count| *count > 0)?;
+    Some(format!(
+        "sites: {} of {count} heard in the last 2 hours, {} sent, {} saved; darner nodes --sites lists them",
+        sites.heard().get()?,
+        size_text(sites.sent_bytes().get()?),
+        size_text(sites.saved_bytes().get()?)
+    ))
 }
 
 /// The private repositories that need no credentials.

@@ -54,6 +54,7 @@ fn rows() -> Vec<(&'static str, String, &'static str)> {
         ("connections to a registry", count(config::default_connections(Role::Mirror)), "requests wait; `max_connections` sets it, and seeds have four times as many"),
         ("registries without their own entry that a node counts by name", count(mirror::upstream::MAX_NAMED_HOSTS), "further ones count together, as `*` or under their pattern"),
         ("registries that a node reports to the manager", count(darner_proto::figures::MAX_UPSTREAMS), "further ones are only in its metrics; with long names, those beyond 16"),
+        ("sites that a relay lists", count(darner_proto::sites::MAX_SITES), "further ones are served, and count only in `darner savings`"),
         ("redirects of a registry", count(mirror::upstream::MAX_REDIRECTS), "503, or 404 for a blob; the log has the limit"),
         ("redirects of a file's server", count(mirror::files::MAX_REDIRECTS), "the download fails"),
         ("headers of a registry's response", count(mirror::upstream::MAX_HEADERS), "503, or 404 for a blob; the log has the limit"),

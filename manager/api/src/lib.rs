@@ -19,6 +19,7 @@ pub mod pins;
 pub mod plan;
 pub mod problem;
 pub mod pulls;
+pub mod sites;
 pub mod tasks;
 pub mod triggers;
 pub mod users;

@@ -3,6 +3,8 @@
 use darner_proto::figures::BytesBySource;
 use serde::{Deserialize, Serialize};
 
+use crate::sites::SiteSums;
+
 /// An overview of the cluster. Sums are over the nodes that this manager has heard, each since its own start.
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -72,6 +74,8 @@ pub struct Overview {
     pub open_repositories_unlisted: usize,
     /// The versions of Darner that this manager and the members run, the most frequent first.
     pub versions: Vec<RunningVersion>,
+    /// The sites of the relays that report to this manager.
+    pub sites: SiteSums,
 }
 
 /// The state of the whole cluster.

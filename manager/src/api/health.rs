@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use darner_api::members::NodePresence;
 use darner_api::overview::{HealthProblem, Severity};
+use darner_api::pulls::views::count_text;
 use darner_proto::id::{Role, has_temporary_volume};
 use darner_proto::imports::some_names;
 use darner_proto::invalid::Invalid;
+use darner_service::clock::now_ms;
 
 use super::Api;
 use super::concealed::HIDDEN;
@@ -173,6 +175,17 @@ pub(crate) fn problems(api: &Api, visibility: Visibility) -> Vec<ClusterProblem>
                 .next(next)
                 .page("/savings"),
         );
+    }
+    let refused = api.sites.recently_refused(now_ms());
+    if let Some(latest) = refused.first() {
+        let what = format!(
+            "the relay refused requests of {} in the last 24 hours, most recently of {}: {}",
+            count_text(refused.len() as u64, "site"),
+            latest.name,
+            latest.last_refusal.as_deref().unwrap_or_default()
+        );
+        let next = "darner nodes --sites shows the last refusal of each site";
+        problems.push(problem(Severity::Note, "refused_sites", what).next(next));
     }
     let jobs = api.jobs.running();
     if jobs >= MAX_RUNNING {

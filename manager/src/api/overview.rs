@@ -9,6 +9,7 @@ use darner_api::overview::{
 };
 use darner_proto::figures::Figures;
 use darner_proto::id::{HostId, Role};
+use darner_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
 
 use super::Api;
@@ -267,6 +268,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
         });
     let problems = Vec::from_iter(problems(api, visibility).into_iter().map(|it| it.shown));
     let nodes = api.members.with_state(NodeCount::new);
+    let sites = api.sites.sums(now_ms());
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
         let saving = board.saving();
@@ -322,6 +324,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
             open_repositories: open.collect(),
             open_repositories_unlisted: unlisted,
             versions: running_versions(board),
+            sites,
         }
     })
 }

@@ -10,11 +10,12 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use darner_api::images::{ImageRollout, RolloutNode, RolloutQuery, RolloutState, RolloutTag};
 use darner_api::members::{MemberQuery, NodeRole};
-use darner_api::pulls::views::PullView;
+use darner_api::pulls::views::{PullView, count_text};
 use darner_proto::hub::Revision;
 use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
+use darner_service::clock::now_ms;
 use tokio::time::{Instant, sleep};
 
 use super::Api;
@@ -126,9 +127,16 @@ pub(crate) async fn answer(
         .images
         .with_state(|catalog| RolloutTarget::find(catalog, visibility, name, meaning));
     let target = target.map_err(bad_image)?;
+    let sites = api.sites.sums(now_ms()).count as u64;
     let rollout_with = |pulls: &[PullView]| {
-        api.images
-            .with_state(|catalog| target.rollout(catalog, visibility, &nodes, &elsewhere, pulls))
+        let mut rollout = api
+            .images
+            .with_state(|catalog| target.rollout(catalog, visibility, &nodes, &elsewhere, pulls));
+        if sites > 0 {
+            let sites = count_text(sites, "site");
+            rollout.summary += &format!("; this does not count the relay's {sites}");
+        }
+        rollout
     };
     // The records cost a search of the database, and change nothing for a node that holds the image.
     let rollout = rollout_with(&[]);

@@ -3,15 +3,18 @@
 use darner_proto::pulls::MAX_REPORT;
 use darner_proto::wire;
 use darner_proto::wire::pulls_server::{Pulls, PullsServer};
+use darner_service::clock::now_ms;
 use darner_service::identity::PeerCaller;
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use crate::pulls::writer::PullReportQueue;
+use crate::sites::ReportedSites;
 
 #[derive(Debug)]
 pub(super) struct PullsService {
     pub(super) reports: PullReportQueue,
+    pub(super) sites: ReportedSites,
 }
 
 impl PullsService {
@@ -30,6 +33,7 @@ impl Pulls for PullsService {
         let caller = PeerCaller::of(&request);
         let request = request.into_inner();
         let key = super::node_key(&caller, &request.id, request.role())?;
+        self.sites.report(&key.id, &request.sites, now_ms());
         let bytes = request.encoded_len();
         match self.reports.submit((key, request.into()), bytes).await {
             Some(needs_disk) => Ok(Response::new(wire::PullsReply { needs_disk })),

@@ -21,8 +21,10 @@ use std::time::{Duration, Instant};
 
 use darner_mirror_limits::records::{MAX_KEPT, MAX_LOG_LINES};
 use darner_proto::digest::Digest;
+use darner_proto::name::Repository;
 use darner_proto::pulls::{
-    HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullOutcome, PullRecord, PullsReport, WaitCause,
+    ByteSource, HOUR_MS, MAX_RECORDS, MAX_TOTALS, NodePulls, PullOutcome, PullRecord, PullsReport,
+    SourceBytes, WaitCause,
 };
 use darner_service::clock::now_ms;
 use darner_service::directory::pulls::PullsSource;
@@ -145,6 +147,15 @@ impl PullRecorder {
             problems,
             ..NodePulls::default()
         }
+    }
+
+    /// Counts bytes of a layer that a site got from this relay, and so did not read from the registry.
+    pub(crate) fn served_to_site(&self, repository: &Repository, is_private: bool, bytes: u64) {
+        self.0.metrics.served(bytes);
+        let served = SourceBytes::of(ByteSource::Store, bytes);
+        self.0.state.lock().add_to_totals(|totals, hour| {
+            totals.add_served(hour, Some((repository.clone(), is_private)), served);
+        });
     }
 
     /// Microseconds since the start.

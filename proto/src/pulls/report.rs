@@ -39,7 +39,7 @@ pub struct TrafficTotal {
     pub private: bool,
     /// Clients' pulls that got bytes of a layer.
     pub pulls: u64,
-    /// Bytes of layers and files sent to clients.
+    /// Bytes of layers and files sent to clients, and to a relay's sites.
     pub served: SourceBytes,
     /// Bytes that reached the node over the network, also for preheats and for other nodes.
     pub fetched: SourceBytes,

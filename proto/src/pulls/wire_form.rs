@@ -55,7 +55,7 @@ fn text_or_empty(text: Option<&impl ToString>) -> String {
 }
 
 impl From<&PullsReport> for wire::PullsReport {
-    /// The sender fills in its id and role.
+    /// The sender fills in its id, its role and its sites.
     fn from(report: &PullsReport) -> Self {
         Self {
             id: String::new(),
@@ -68,6 +68,7 @@ impl From<&PullsReport> for wire::PullsReport {
             traffic: encoded(&report.traffic),
             problems: encoded(&report.problems),
             disk: report.disk.as_ref().map(Into::into),
+            sites: Vec::new(),
         }
     }
 }

@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::holdings::random_delay;
 use super::session::with_timeout;
+use super::sites::{SiteReports, SitesSource};
 use crate::clock::now_ms;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -41,6 +42,7 @@ pub trait PullsSource: fmt::Debug + Send + Sync {
 #[derive(Debug, Clone, Default)]
 pub struct ReportedPulls {
     source: Arc<OnceLock<Box<dyn PullsSource>>>,
+    sites: Arc<OnceLock<Box<dyn SitesSource>>>,
     disk: watch::Sender<Option<DiskUsage>>,
 }
 
@@ -48,6 +50,11 @@ impl ReportedPulls {
     /// Starts the reports. Only the first call has an effect.
     pub fn take_from(&self, source: impl PullsSource + 'static) {
         self.source.get_or_init(|| Box::new(source));
+    }
+
+    /// Adds a relay's sites to the reports. Only the first call has an effect.
+    pub fn take_sites_from(&self, source: impl SitesSource + 'static) {
+        self.sites.get_or_init(|| Box::new(source));
     }
 
     pub fn set_disk(&self, mut disk: DiskUsage) {
@@ -63,6 +70,7 @@ pub(super) struct PullsReporter<'a> {
     host: &'a Host,
     client: PullsClient<Channel>,
     disk: watch::Receiver<Option<DiskUsage>>,
+    sites: SiteReports,
     run: u64,
     sequence: u64,
     unacknowledged: Option<wire::PullsReport>,
@@ -79,6 +87,7 @@ impl<'a> PullsReporter<'a> {
             host,
             client: PullsClient::new(channel),
             disk,
+            sites: SiteReports::default(),
             // Two processes of one node never start in the same millisecond.
             run: now_ms(),
             sequence: 0,
@@ -135,7 +144,11 @@ impl<'a> PullsReporter<'a> {
         if self.disk.has_changed().unwrap_or(false) {
             report.disk = self.disk.borrow_and_update().clone();
         }
-        if report == PullsReport::default() && Instant::now() < self.due_at {
+        let sites = match self.pulls.sites.get() {
+            Some(source) => self.sites.take(source.as_ref(), Instant::now()),
+            None => Vec::new(),
+        };
+        if report == PullsReport::default() && sites.is_empty() && Instant::now() < self.due_at {
             return None;
         }
         self.due_at = Instant::now() + IDLE_INTERVAL;
@@ -145,6 +158,7 @@ impl<'a> PullsReporter<'a> {
             role: wire::Role::from(self.host.role).into(),
             run: self.run,
             sequence: self.sequence,
+            sites,
             ..(&report).into()
         })
     }

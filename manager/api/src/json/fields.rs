@@ -30,6 +30,7 @@ use crate::plan::JobPlan;
 use crate::problem::ProblemDocument;
 use crate::pulls::totals::{BypassList, RegistryBypass, RepositorySavings, Savings, TrafficSums};
 use crate::pulls::views::{DiskView, PullView};
+use crate::sites::{SiteInfo, SiteSums};
 use crate::tasks::{PieceRange, ShownTask, TaskList, TaskNode, TaskSummary};
 use crate::triggers::{Hook, MadeHook, RegistryKind, Schedule};
 use crate::users::{Account, MadeToken, Me, NewToken, StartedSession, TokenInfo, UserRole};
@@ -277,7 +278,23 @@ fields! {
         command: String,
         warning: String,
     }
+    SiteInfo {
+        name: String,
+        last_contact_ms: u64,
+        sent_bytes: u64,
+        saved_bytes: u64,
+        refusals: u64,
+        last_refusal_ms: u64,
+        last_refusal: String,
+    }
+    SiteSums {
+        count: usize,
+        heard: usize,
+        sent_bytes: u64,
+        saved_bytes: u64,
+    }
     Overview {
+        sites: SiteSums,
         health: ClusterHealth,
         problems: Vec<HealthProblem>,
         temporary: bool,

@@ -585,3 +585,35 @@ async fn unchanged_responses_are_not_sent_again() {
         .await;
     assert_eq!(head.status(), StatusCode::UNAUTHORIZED);
 }
+
+#[tokio::test]
+async fn sites_are_listed_and_summed_up_and_a_rollout_leaves_them_out() {
+    let fixture = ApiFixture::with(&[("seed", MemberRole::Seed)]).await;
+    let now_ms = darner_service::clock::now_ms();
+    let sites = ["ship", "shop"].map(|site| darner_proto::wire::SiteFigures {
+        site: site.to_owned(),
+        last_contact_ms: now_ms,
+        sent_bytes: 2,
+        layer_bytes: 100,
+        refusals: 1,
+        last_refusal_ms: now_ms,
+        last_refusal: "no account".to_owned(),
+    });
+    fixture
+        .api
+        .sites
+        .report(&"seed".parse().unwrap(), &sites, now_ms);
+    assert_eq!(get(&fixture, "/api/v1/sites?limit=1").await["next"], "ship");
+    let page = get(&fixture, "/api/v1/sites?after=ship").await;
+    assert_eq!(page["items"][0]["name"], "shop");
+    let overview = get(&fixture, "/api/v1/overview").await;
+    assert_eq!(overview["sites"]["saved_bytes"], 196);
+    let remarks = overview["remarks"].to_string();
+    assert!(remarks.contains("ship: no account"), "{remarks}");
+    let uri = format!("/api/v1/rollout?image=r.test/a@sha256:{}", "a".repeat(64));
+    let summary = get(&fixture, &uri).await["summary"].to_string();
+    assert!(
+        summary.contains("not count the relay's 2 sites"),
+        "{summary}"
+    );
+}

@@ -303,6 +303,6 @@ impl Drop for ServedFile {
         let served = sources(download).scaled_to(self.sent);
         self.recorder.0.metrics.served(served.total());
         let mut state = self.recorder.0.state.lock();
-        state.add_to_totals(|totals, hour| totals.add_served_file(hour, served));
+        state.add_to_totals(|totals, hour| totals.add_served(hour, None, served));
     }
 }

@@ -53,10 +53,10 @@ impl NodeTotals {
         }
     }
 
-    pub(super) fn add_served_file(&mut self, hour: u64, served: SourceBytes) {
+    pub(super) fn add_served(&mut self, hour: u64, name: Option<TrafficName>, served: SourceBytes) {
         self.traffic.add(
             hour,
-            None,
+            name,
             TrafficAmounts {
                 served,
                 ..TrafficAmounts::default()
