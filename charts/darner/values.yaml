@@ -85,7 +85,7 @@ pods: { networks: [], port: 7428 }
 
 # For sites behind slow links: docs/how-to/sites.md. Near the registry, set `enabled`: the first seed becomes the relay,
 # behind the Service <release>-relay. At a site, set `address` to that Service's host:port. Both need a Secret whose
-# `relay.key` has the same 64 hexadecimal digits.
+# `relay.key` has the site's key, or at the relay the keys of all sites.
 relay:
   enabled: false
   address: ""
