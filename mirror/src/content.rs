@@ -5,6 +5,7 @@
 //! that wait for it. [`sharing`] decides which other nodes get private blobs.
 
 pub mod access;
+pub(crate) mod bases;
 pub(crate) mod blocked;
 pub mod downloads;
 mod flights;
@@ -20,3 +21,4 @@ pub(crate) mod repair;
 pub(crate) mod runtime;
 pub(crate) mod service;
 pub(crate) mod sharing;
+pub(crate) mod sites;

@@ -1,51 +1,60 @@
 //! A site's client for its relay: a mirror near the registries, which sends layers whole or as patches.
 //!
-//! The relay gets only names of blobs, never a client's credentials. For a private blob the site proves the same key as to
-//! its peers. Names are resolved at the registry as ever, and the digest confirms all that the relay sends.
+//! The relay is one more place from which a lease holder reads a blob, ahead of the registry. It gets only names of blobs, never a
+//! client's credentials. For a private blob the site proves the same key as to its peers. Names and access are checked at the registry
+//! as ever, and the digest confirms all that the relay sends.
+//!
+//! | where | what |
+//! |---|---|
+//! | [`plan`] | decides between a patch, the whole blob and the registry |
+//! | `content/downloads/relayed.rs` | carries that out for one download |
+//! | `content/bases.rs` | finds the old images in the site |
+//! | `content/service/relay.rs`, `content/patches.rs` | the relay: checks access, and makes each patch once |
+//! | [`darner_patch`] | the format of a patch |
+//! | [`darner_service::identity::relay`] | keys and TLS |
+//!
+//! When one download has given the relay up, the node *bypasses* it until it answers a ping. So later pulls do not wait again.
 
-mod choice;
+mod connections;
+mod plan;
 mod request;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_swarm::{Prover, SwarmKey};
-use darner_proto::id::Role;
-use darner_service::backoff::{Backoff, Pauses};
-use darner_service::health::HealthPart;
-use darner_service::identity::{
-    ConnectError, Connector, PeerRole, ProcessIdentity, Protocol, TlsSessionId,
-};
+use darner_proto::name::Repository;
+use darner_service::backoff::Pauses;
+use darner_service::identity::TlsSessionId;
+use darner_service::identity::relay::RelayKeys;
 use darner_service::metrics::MetricsRegistry;
+use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
-use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt as _, Full};
+use http::{Response, StatusCode};
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::rt::Executor as _;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use choice::{LinkSpeeds, MAX_PATCH_WAIT};
-pub(crate) use request::{MAX_MESSAGE, PATH, PatchOffer, RelayRequest, RelayRequestKind};
+use connections::RelayConnections;
+pub(crate) use plan::{RelayPlan, RelayedSource};
+pub(crate) use request::{
+    BASES, MAX_MESSAGE, MAX_OFFERED_BASES, PATH, PING_PATH, PatchOffer, RelayRequest,
+    RelayRequestKind,
+};
 
-const RELAYS: &[PeerRole] = &[PeerRole::Member(Role::Seed)];
-/// A full link queues packets for seconds.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The relay answers within this time, whatever its registry does.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(8);
-const RESPONSE_TIMEOUT: Duration = ANSWER_WITHIN.saturating_add(CONNECT_TIMEOUT);
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const BACKOFF_RANGE: Pauses = Pauses::new(Duration::from_secs(5), Duration::from_secs(60));
-const MAX_CONNECTIONS_KEPT: usize = 16;
-/// Routers that translate addresses forget an idle connection without a word.
-const REUSE_WITHIN: Duration = Duration::from_secs(10);
-/// Each takes a processor, and up to 30 MiB of memory.
-const MAX_REBUILDS: usize = 2;
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A ping costs about 3 KB, and shows the relay that the site is alive.
+const PING_INTERVAL: Duration = Duration::from_secs(3600);
+const PING_BACKOFF: Pauses = Pauses::new(Duration::from_secs(5), Duration::from_secs(60));
+const MIN_PING_INTERVAL: Duration = Duration::from_millis(200);
+const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
@@ -53,40 +62,35 @@ pub struct RelayClient(Arc<RelayClientInner>);
 
 #[derive(Debug)]
 struct RelayClientInner {
-    address: String,
-    connector: Connector,
-    connections: Mutex<Vec<RelayConnection>>,
-    backoff: Mutex<Backoff>,
-    speeds: Mutex<LinkSpeeds>,
-    rebuilds: Semaphore,
-    health: HealthPart,
+    connections: RelayConnections,
+    is_bypassed: watch::Sender<bool>,
+    is_legacy: AtomicBool,
+    wants_ping: Notify,
+    /// The last failure, unless the relay has answered since.
+    failure: Mutex<Option<String>>,
+    /// The last blob that the relay did not deliver, unless it has delivered one of that repository since.
+    refusal: Mutex<Option<(Repository, Instant, String)>>,
     received: Counter,
     failures: Counter,
 }
 
 #[derive(Debug)]
-struct RelayConnection {
-    sender: SendRequest<Full<Bytes>>,
-    session: TlsSessionId,
-    used_at: Instant,
-}
-
-/// The body of a response.
-#[derive(Debug)]
-pub(crate) struct RelayBody {
-    body: Incoming,
-    relay: RelayClient,
+pub(crate) struct RelayResponse {
+    response: Response<Incoming>,
+    received: Counter,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RelayError {
     /// The relay works, and other blobs may come through it.
-    #[error("it does not send this blob (status {0})")]
-    Refused(u16),
-    #[error("TLS fails; both ends need the same [relay] key_file, and the right time")]
-    Key(#[source] std::io::Error),
-    #[error(transparent)]
-    Connect(ConnectError),
+    #[error("it has refused the layer (status {}); `darner status` at the relay says why", .0.as_u16())]
+    Refused(StatusCode),
+    #[error(
+        "it lacks this site's key, or a proxy inspects TLS; compare [relay] key_file at both ends"
+    )]
+    Key,
+    #[error("no connection to [relay] address")]
+    Connect(#[source] std::io::Error),
     #[error("the connection has broken")]
     Broken(#[from] hyper::Error),
     #[error("it does not answer")]
@@ -96,11 +100,12 @@ pub(crate) enum RelayError {
 }
 
 impl RelayClient {
-    pub(crate) fn new(
+    /// Pings the relay until the process drains.
+    pub(crate) fn start(
         address: String,
-        identity: &ProcessIdentity,
-        health: HealthPart,
+        keys: RelayKeys,
         metrics: &MetricsRegistry,
+        shutdown: &ProcessShutdown,
     ) -> Self {
         let (received, failures) = (Counter::default(), Counter::default());
         metrics.register(|registry| {
@@ -111,37 +116,100 @@ impl RelayClient {
             );
             registry.register(
                 "relay_failures",
-                "Requests to the relay that failed, so that the registry was read instead",
+                "Requests to the relay for layers that failed or were refused",
                 failures.clone(),
             );
         });
-        health.ready();
-        let connector = identity.connector(Protocol::Http1, RELAYS);
-        Self(Arc::new(RelayClientInner {
-            address,
-            connector: connector.waiting(CONNECT_TIMEOUT),
-            connections: Mutex::default(),
-            backoff: Mutex::default(),
-            speeds: Mutex::default(),
-            rebuilds: Semaphore::new(MAX_REBUILDS),
-            health,
+        let client = Self(Arc::new(RelayClientInner {
+            connections: RelayConnections::new(address, keys),
+            is_bypassed: watch::Sender::new(false),
+            is_legacy: AtomicBool::new(false),
+            wants_ping: Notify::new(),
+            failure: Mutex::default(),
+            refusal: Mutex::default(),
             received,
             failures,
-        }))
+        }));
+        let (pinging, ending) = (client.clone(), shutdown.clone());
+        shutdown.spawn(async move {
+            tokio::select! {
+                () = pinging.keep_pinging() => {}
+                () = ending.draining() => {}
+            }
+        });
+        client
     }
 
-    /// False for a while after a failure.
-    pub(crate) fn may_ask(&self) -> bool {
-        self.0.backoff.lock().is_over(Instant::now())
+    pub(crate) fn address(&self) -> &str {
+        &self.0.connections.address
     }
 
-    pub(crate) fn speeds(&self) -> MutexGuard<'_, LinkSpeeds> {
-        self.0.speeds.lock()
+    pub(crate) fn problem(&self) -> Option<String> {
+        let relay = self.address();
+        if let Some(error) = &*self.0.failure.lock() {
+            return Some(format!(
+                "the relay at {relay} fails, so layers come whole from the registries: {error}"
+            ));
+        }
+        let (repository, at, error) = self.0.refusal.lock().clone()?;
+        let registry = repository.registry;
+        (at.elapsed() < REFUSAL_REPORTED_FOR).then(|| {
+            format!("a layer came whole from {registry}, past the relay at {relay}: {error}")
+        })
     }
 
-    /// The right to rebuild one segment of a layer.
-    pub(crate) async fn rebuild_permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.0.rebuilds.acquire().await.ok()
+    pub(crate) fn is_bypassed(&self) -> bool {
+        *self.0.is_bypassed.borrow()
+    }
+
+    /// Whether the relay is of version 0.2.0, which lacks [`RelayRequestKind::Segments`].
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.0.is_legacy.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn bypass(&self) {
+        if !self.0.is_bypassed.send_replace(true) {
+            tracing::warn!(
+                relay = self.address(),
+                "reading the registries until the relay answers"
+            );
+        }
+    }
+
+    /// Returns when the relay is not bypassed. It is pinged often meanwhile.
+    pub(crate) async fn until_back(self) {
+        let mut is_bypassed = self.0.is_bypassed.subscribe();
+        while *is_bypassed.borrow_and_update() {
+            self.0.wants_ping.notify_one();
+            let _ = timeout(PING_BACKOFF.first, is_bypassed.changed()).await;
+        }
+    }
+
+    /// Pings the relay.
+    pub(crate) async fn check(&self) -> Result<(), String> {
+        let response = self.0.connections.post(PING_PATH, &|_| Vec::new()).await;
+        let status = response
+            .map_err(|error| self.record_failure(&error))?
+            .status();
+        self.0
+            .is_legacy
+            .store(status == StatusCode::NOT_FOUND, Ordering::Relaxed);
+        self.0.is_bypassed.send_replace(false);
+        *self.0.failure.lock() = None;
+        Ok(())
+    }
+
+    async fn keep_pinging(&self) {
+        let mut backoff = PING_BACKOFF.first;
+        loop {
+            let pause;
+            (pause, backoff) = match self.check().await {
+                Ok(()) => (PING_INTERVAL, PING_BACKOFF.first),
+                Err(_) => (backoff, PING_BACKOFF.after(backoff)),
+            };
+            sleep(MIN_PING_INTERVAL).await;
+            let _ = timeout(pause, self.0.wants_ping.notified()).await;
+        }
     }
 
     /// Sends a request, with the proofs of `keys`.
@@ -149,118 +217,84 @@ impl RelayClient {
         &self,
         request: &RelayRequest,
         keys: &[SwarmKey],
-    ) -> Result<RelayBody, RelayError> {
-        let sent = async {
-            if let Some(used) = self.idle_connection() {
-                // The relay may have closed it.
-                match self.exchange(used, request, keys).await {
-                    Err(RelayError::Broken(_)) => {}
-                    sent => return sent,
-                }
+    ) -> Result<RelayResponse, RelayError> {
+        let body = |session: &TlsSessionId| {
+            let proofs = keys
+                .iter()
+                .map(|key| key.proof(Prover::Site, session))
+                .collect();
+            RelayRequest {
+                proofs,
+                ..request.clone()
             }
-            self.exchange(self.connect().await?, request, keys).await
+            .to_json()
         };
-        sent.await.inspect_err(|error| self.failed(error))
-    }
-
-    /// Has the site read the registries for a while, unless the relay has only refused a blob.
-    pub(crate) fn failed(&self, error: &RelayError) {
-        if matches!(error, RelayError::Refused(_)) {
-            return;
-        }
-        let (relay, error) = (&self.0.address, with_causes(error));
-        tracing::warn!(relay, error, "the relay fails; reading the registry");
-        self.0.failures.inc();
-        self.0.backoff.lock().failed(Instant::now(), BACKOFF_RANGE);
-        self.0.health.degraded(format!(
-            "the relay at {relay} has failed, so layers come whole from the registries: {error}"
-        ));
-    }
-
-    fn idle_connection(&self) -> Option<RelayConnection> {
-        let mut connections = self.0.connections.lock();
-        connections.retain(|it| !it.sender.is_closed() && it.used_at.elapsed() < REUSE_WITHIN);
-        let idle = connections.iter().position(|it| it.sender.is_ready())?;
-        Some(connections.swap_remove(idle))
-    }
-
-    async fn connect(&self) -> Result<RelayConnection, RelayError> {
-        let stream = self.0.connector.open(&self.0.address).await;
-        let stream = stream.map_err(|error| match error {
-            ConnectError::Tls(error) => RelayError::Key(error),
-            error => RelayError::Connect(error),
-        })?;
-        let session = stream.session().ok_or(RelayError::Silent)?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // It ends with its sender and its last response.
-        TokioExecutor::new().execute(connection);
-        Ok(RelayConnection {
-            sender,
-            session,
-            used_at: Instant::now(),
-        })
-    }
-
-    async fn exchange(
-        &self,
-        mut connection: RelayConnection,
-        request: &RelayRequest,
-        keys: &[SwarmKey],
-    ) -> Result<RelayBody, RelayError> {
-        let prove = |key: &SwarmKey| key.proof(Prover::Site, &connection.session);
-        let proved = RelayRequest {
-            proofs: keys.iter().map(prove).collect(),
-            ..request.clone()
-        };
-        let request = Request::post(PATH).header(header::HOST, "relay");
-        let request = request.body(Full::from(proved.to_json()));
-        let request = request.map_err(|_| RelayError::Wrong)?;
-        let response = timeout(RESPONSE_TIMEOUT, connection.sender.send_request(request));
-        let response = response.await.map_err(|_| RelayError::Silent)??;
-        connection.used_at = Instant::now();
-        let mut connections = self.0.connections.lock();
-        if connections.len() < MAX_CONNECTIONS_KEPT {
-            connections.push(connection);
-        }
+        let response = self.0.connections.post(PATH, &body).await?;
+        *self.0.failure.lock() = None;
         match response.status() {
-            StatusCode::OK => Ok(RelayBody {
-                body: response.into_body(),
-                relay: self.clone(),
-            }),
-            status => Err(RelayError::Refused(status.as_u16())),
+            StatusCode::OK => {}
+            // The link was cut within the request.
+            StatusCode::REQUEST_TIMEOUT => return Err(RelayError::Silent),
+            status => {
+                self.0
+                    .is_legacy
+                    .fetch_or(status == StatusCode::BAD_REQUEST, Ordering::Relaxed);
+                return Err(RelayError::Refused(status));
+            }
         }
+        let received = self.0.received.clone();
+        Ok(RelayResponse { response, received })
+    }
+
+    /// A request has failed, and may be retried.
+    pub(crate) fn failed(&self, error: &RelayError) {
+        self.0.failures.inc();
+        self.record_failure(error);
+        self.0.wants_ping.notify_one();
+    }
+
+    /// A blob of the repository is left to the registry.
+    pub(crate) fn not_delivered(&self, repository: &Repository, error: &RelayError) {
+        let error = with_causes(error);
+        tracing::warn!(source = %repository, error, "the relay leaves a blob to the registry");
+        self.0.failures.inc();
+        *self.0.refusal.lock() = Some((repository.clone(), Instant::now(), error));
+    }
+
+    pub(crate) fn delivers(&self, repository: &Repository) {
+        self.0.refusal.lock().take_if(|it| it.0 == *repository);
+    }
+
+    fn record_failure(&self, error: &RelayError) -> String {
+        let error = with_causes(error);
+        if self.0.failure.lock().replace(error.clone()).as_ref() != Some(&error) {
+            tracing::warn!(relay = self.address(), error, "the relay fails");
+        }
+        error
     }
 }
 
-impl RelayBody {
-    /// The next bytes; `None` at the end, and after a failure.
-    pub(crate) async fn next(&mut self) -> Option<Bytes> {
-        let relay = &self.relay.0;
-        let error = match timeout(STALL_TIMEOUT, self.body.frame()).await {
-            Ok(Some(Ok(frame))) => {
-                let bytes = frame.into_data().ok()?;
-                relay.received.inc_by(bytes.len() as u64);
-                return Some(bytes);
-            }
-            Ok(None) => {
-                *relay.backoff.lock() = Backoff::default();
-                relay.health.ready();
-                return None;
-            }
-            Ok(Some(Err(error))) => error.into(),
-            Err(_) => RelayError::Silent,
-        };
-        self.relay.failed(&error);
-        None
+impl RelayResponse {
+    /// The next bytes of the body; `None` at its end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, RelayError> {
+        let frame = timeout(STALL_TIMEOUT, self.response.body_mut().frame()).await;
+        let frame = frame.map_err(|_| RelayError::Silent)?.transpose()?;
+        let bytes = frame.and_then(|frame| frame.into_data().ok());
+        Ok(bytes.inspect(|bytes| _ = self.received.inc_by(bytes.len() as u64)))
     }
 
-    pub(crate) async fn offer(mut self) -> Option<PatchOffer> {
+    /// See [`BASES`]; `None` unless the body is a patch.
+    pub(crate) fn bases(&self) -> Option<Vec<usize>> {
+        serde_json::from_slice(self.response.headers().get(BASES)?.as_bytes()).ok()
+    }
+
+    pub(crate) async fn offer(mut self) -> Result<PatchOffer, RelayError> {
         let mut json = Vec::new();
         while json.len() <= MAX_MESSAGE
-            && let Some(bytes) = self.next().await
+            && let Some(bytes) = self.next().await?
         {
             json.extend_from_slice(&bytes);
         }
-        serde_json::from_slice(&json).ok()
+        Ok(serde_json::from_slice(&json).unwrap_or(PatchOffer::Never))
     }
 }

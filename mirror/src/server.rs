@@ -19,9 +19,9 @@ use darner_service::config::ProcessCommand;
 use darner_service::directory::orders::Orders;
 use darner_service::directory::{Directory, DirectoryError};
 use darner_service::health::{HealthPart, ProcessHealth};
+use darner_service::identity::ProcessIdentity;
 use darner_service::identity::local::LocalError;
 use darner_service::identity::signer::{SignerError, piece_signer};
-use darner_service::identity::{IdentityError, ProcessIdentity};
 use darner_service::kubernetes::NodeCordon;
 use darner_service::listener;
 use darner_service::metrics::MetricsRegistry;
@@ -32,9 +32,10 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::content::access::RandomKeyError;
+use crate::content::bases::SiteBases;
 use crate::content::downloads::buffers::Buffers;
 use crate::content::downloads::metrics::DownloadMetrics;
-use crate::content::downloads::{DownloadDependencies, Downloads, StoreKind};
+use crate::content::downloads::{DownloadDependencies, Downloads, SiteRelay, StoreKind};
 use crate::content::holdings::{HeldImagesReporter, StoreScanner};
 use crate::content::imports::{
     ImportReplicator, ImportSpreader, ImportsFile, ImportsFileError, KnownImports, listed_blobs,
@@ -161,8 +162,6 @@ pub enum MirrorStartError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot make a certificate from [relay] key_file")]
-    RelayKey(#[source] Box<IdentityError>),
     /// The listener's address is a wildcard, so the address to advertise cannot be derived from it.
     #[error(
         "[pieces] advertise is needed where [pieces] listen is {0} and no route leads to a manager"
@@ -203,7 +202,10 @@ impl MirrorServer {
             store: store.clone(),
             kind: StoreKind::Public,
             upstreams: upstreams.clone(),
-            relay: relay::client(settings, health, metrics, shutdown).await?,
+            relay: relay::client(settings, health, metrics, shutdown).map(|client| SiteRelay {
+                client,
+                bases: SiteBases::new(&store, &known_imports, &upstreams, &swarm, &peers),
+            }),
             swarm: swarm.clone(),
             peers: peers.clone(),
             buffers: Buffers::new(metrics),
@@ -287,8 +289,8 @@ impl MirrorServer {
         let for_nodes = private
             .as_ref()
             .map(|private| PrivatePieces::new(&serving, private));
-        let relay = RelayListener::bind(settings, &content, metrics, shutdown).await?;
-        let for_sites = relay.as_ref().map(|relay| relay.service.clone());
+        let relay =
+            RelayListener::bind(settings, &content, &directory, health, metrics, shutdown).await?;
         Ok(Self {
             clients,
             relay,
@@ -308,7 +310,6 @@ impl MirrorServer {
             preheat: Preheater::new(
                 content,
                 files,
-                for_sites,
                 upstreams,
                 settings.runtimes.unpacker.clone(),
             ),

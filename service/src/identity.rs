@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_proto::id::{HostId, Role};
+use darner_proto::id::HostId;
 use darner_proto::timeouts;
 use darner_proto::trust::Trust;
 use parking_lot::RwLock;
@@ -27,7 +27,6 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::clock::now_seconds;
-use crate::secret::Secret;
 use crate::settings::Settings;
 use crate::shutdown::ProcessShutdown;
 
@@ -43,6 +42,7 @@ mod material;
 mod metrics;
 pub mod peer;
 mod read_ahead;
+pub mod relay;
 mod renewal;
 pub mod signer;
 mod stored;
@@ -174,22 +174,6 @@ impl ProcessIdentity {
             return files::open(settings, role, metrics, shutdown);
         }
         join::open(settings, role, metrics, shutdown).await
-    }
-
-    /// The identity for the link between a relay and its sites. It has an authority of its own, so it opens no port of a
-    /// cluster, even if that has the same key.
-    ///
-    /// # Errors
-    /// No certificate could be made.
-    pub async fn of_relay_key(
-        key: &Secret,
-        role: Role,
-        id: HostId,
-        shutdown: &ProcessShutdown,
-    ) -> Result<Self, IdentityError> {
-        let key = Secret::new(format!("relay {}", key.reveal().to_ascii_lowercase()));
-        let issuer = Arc::new(ClusterKey::new(key, role.into(), id));
-        Self::issued(issuer, &IdentityMetrics::default(), shutdown).await
     }
 
     /// Checks that [`ProcessIdentity::open`] would find what it needs on this machine, without contacting the

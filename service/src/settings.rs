@@ -319,15 +319,16 @@ pub struct PodsSettings {
 }
 
 /// `[relay]`: a relay is a mirror near the registries. Sites behind slow links read layers through it, and get only what
-/// has changed since an earlier layer.
+/// has changed since an earlier image.
 #[derive(Debug, Clone, Default)]
 pub struct RelaySettings {
     /// Makes this mirror a relay: the address to which sites connect, such as `0.0.0.0:7427`.
     pub listen: Option<SocketAddr>,
     /// Makes this mirror part of a site: `host:port` of its relay.
     pub address: Option<String>,
-    /// File with 64 hexadecimal digits, as `openssl rand -hex 32` prints. The relay and its sites need the same.
-    pub key: Option<Secret>,
+    /// File with a key of 64 hexadecimal digits, as `openssl rand -hex 32` prints. At the relay it has the keys of all sites, one on each
+    /// line, each followed by its site's name or by nothing. Changes apply without a restart.
+    pub key_file: Option<PathBuf>,
 }
 
 /// `[pieces]`

@@ -24,6 +24,7 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use darner_service::identity::local::LocalTlsServer;
+use darner_service::identity::relay::RelayKeys;
 use darner_service::identity::{
     AcceptedCallers, PeerCaller, PeerRole, PeerStream, ProcessIdentity, Protocol, TlsSessionId,
 };
@@ -102,6 +103,11 @@ pub trait Front: Send + Sync + 'static {
 
     /// This node's identity, if only members of the cluster may connect.
     fn members(&self) -> Option<&ProcessIdentity> {
+        None
+    }
+
+    /// A relay's keys, if only its sites may connect.
+    fn sites(&self) -> Option<&RelayKeys> {
         None
     }
 
@@ -215,11 +221,15 @@ async fn connection(
     };
     match peeked {
         Ok(Ok(1)) if first[0] == TLS_HANDSHAKE => {
-            let Some(tls) = front.tls() else {
-                metrics.refused(options.name, ConnectionRefusal::Tls);
-                return refuse(stream, NOT_TLS).await;
+            let accepted = match (front.sites(), front.tls()) {
+                (Some(keys), _) => Box::pin(keys.accept(stream)).await,
+                (None, Some(tls)) => tls.accept(stream).await,
+                (None, None) => {
+                    metrics.refused(options.name, ConnectionRefusal::Tls);
+                    return refuse(stream, NOT_TLS).await;
+                }
             };
-            match tls.accept(stream).await {
+            match accepted {
                 Ok(stream) => {
                     let caller = ConnectedCaller::of(&stream);
                     serve(

@@ -79,13 +79,22 @@ pub mod hub {
 
 /// A relay, and its patches.
 pub mod relay {
+    use std::time::Duration;
+
     /// A site has a few for each layer that it is reading.
     pub const MAX_CONNECTIONS: usize = 8192;
-    /// A patch would save a smaller layer less time than it takes to ask for one.
+    /// A patch would save a smaller layer little, and each request would have to name many more.
     pub const MIN_LAYER: u64 = 256 << 10;
     pub const MAX_LAYER: u64 = 4 << 30;
-    /// Earlier layers that a site names, and that the relay tries in turn.
-    pub const MAX_BASES: usize = 3;
+    /// The layers of a base. Docker allows an image 127.
+    pub const MAX_BASES: usize = 128;
+    pub const MAX_BASE_BYTES: u64 = MAX_LAYER;
+    /// How long a site waits for a segment of a small layer. Some runtimes cancel a pull after a minute without progress.
+    pub const MIN_PATCH_WAIT: Duration = Duration::from_secs(45);
+    /// The same for gigabytes. containerd waits five minutes.
+    pub const MAX_PATCH_WAIT: Duration = Duration::from_secs(180);
+    /// How long a site retries a relay that fails while the registry answers. That outlasts a restart.
+    pub const FAILING_FOR: Duration = Duration::from_secs(30);
     pub const MAX_PATCH: u64 = 512 << 20;
     /// Each patch is an open file.
     pub const MAX_PATCHES: usize = 256;

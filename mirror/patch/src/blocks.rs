@@ -7,16 +7,16 @@ use crate::{Blob, PatchError};
 /// Most blocks are shorter than a quarter of this.
 const WINDOW: usize = 256 << 10;
 
-pub(crate) struct BlockReader<'a, B: ?Sized> {
-    blob: &'a B,
+pub(crate) struct BlockReader<'a> {
+    blob: &'a dyn Blob,
     window: Vec<u8>,
     window_start: u64,
     /// The next block begins at this bit of the file.
     pub(crate) position: u64,
 }
 
-impl<'a, B: Blob + ?Sized> BlockReader<'a, B> {
-    pub(crate) fn at(blob: &'a B, position: u64) -> Self {
+impl<'a> BlockReader<'a> {
+    pub(crate) fn at(blob: &'a dyn Blob, position: u64) -> Self {
         Self {
             blob,
             window: Vec::new(),
@@ -25,7 +25,7 @@ impl<'a, B: Blob + ?Sized> BlockReader<'a, B> {
         }
     }
 
-    pub(crate) fn at_first_block(blob: &'a B) -> Result<Self, PatchError> {
+    pub(crate) fn at_first_block(blob: &'a dyn Blob) -> Result<Self, PatchError> {
         let mut reader = Self::at(blob, 0);
         reader.fill(WINDOW)?;
         let header = tokens::gzip_header(&reader.window).ok_or(PatchError::NotGzip)?;

@@ -5,7 +5,7 @@
 //! inflated, so any block can be read without those before it.
 //!
 //! A patch is a sequence of [`segment`]s. Each rebuilds one range of the target from a few parts of the base, which bounds the
-//! memory at both ends, and lets a transfer go on at any segment.
+//! memory at both ends, and lets a transfer go on at any segment. The base is one file, or several one after the other.
 
 mod bits;
 mod blocks;
@@ -19,8 +19,9 @@ mod tokens;
 
 use std::io;
 
-pub use make::{SegmentStart, make};
+pub use make::PatchMaker;
 pub use segment::{SegmentHeader, rebuild};
+pub use similar::LayerIndex;
 
 /// The number of the format, with which each segment begins.
 pub const FORMAT: u8 = 1;
@@ -36,8 +37,6 @@ pub trait Blob {
 pub enum PatchError {
     #[error("a layer is not gzip, or has a form of it that cannot be patched")]
     NotGzip,
-    #[error("the layers have too little in common")]
-    TooDifferent,
     #[error("the patch has format {0}, and this version reads format {FORMAT}")]
     Format(u8),
     #[error("the patch is damaged, or was made for another base: {0}")]
@@ -48,7 +47,7 @@ pub enum PatchError {
     Io(#[from] io::Error),
 }
 
-impl Blob for [u8] {
+impl Blob for &[u8] {
     fn size(&self) -> u64 {
         self.len() as u64
     }

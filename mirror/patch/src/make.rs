@@ -1,74 +1,69 @@
-//! Makes a patch. Pure.
-
-use std::io::Write;
+//! Makes a patch, one segment at a time. Pure.
 
 use zstd_safe::{CCtx, CParameter};
 
 use crate::blocks::BlockReader;
 use crate::segment::{self, SEGMENT_TOKENS, SegmentHeader, TokenBody};
-use crate::similar::BaseIndex;
+use crate::similar::{LayerIndex, regions_like};
 use crate::{Blob, PatchError};
 
-/// Where a segment begins. The last one of a patch stands for the end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SegmentStart {
-    pub in_target: u64,
-    pub in_patch: u64,
+/// How far a patch has come. It holds no buffers, so many patches can take turns.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PatchMaker {
+    /// The bit of the target at which the next segment begins.
+    position: u64,
 }
 
-/// Writes the patch from `base` to `target`. Gives up when it has more than `limit` bytes.
-pub fn make(
-    base: &(impl Blob + ?Sized),
-    target: &(impl Blob + ?Sized),
-    limit: u64,
-    out: &mut impl Write,
-) -> Result<Vec<SegmentStart>, PatchError> {
-    let mut blocks = BlockReader::at_first_block(target)?;
-    let index = BaseIndex::of(base)?;
-    let (mut starts, mut next) = (Vec::new(), SegmentStart::default());
-    let (mut tokens, mut bytes) = (Vec::new(), Vec::new());
-    // The first segment is gzip's header, and has no tokens.
-    let mut leading_count = 0;
-    loop {
-        bytes.resize((blocks.position / 8 - next.in_target) as usize, 0);
-        target.read_at(next.in_target, &mut bytes)?;
-        let leading = (leading_count, bytes[0] & ((1 << leading_count) - 1));
-        let patched = token_body(base, &index, leading, &tokens)?;
+impl PatchMaker {
+    /// The bytes of the target that the segments so far rebuild.
+    pub fn covered(&self) -> u64 {
+        self.position / 8
+    }
+
+    /// The next segment with its header; `None` after the last. Each call must name the same files.
+    pub fn next_segment(
+        &mut self,
+        base: &[(&dyn Blob, &LayerIndex)],
+        target: &dyn Blob,
+    ) -> Result<Option<Vec<u8>>, PatchError> {
+        let start = self.covered();
+        let mut tokens = Vec::new();
+        let mut blocks = BlockReader::at(target, self.position);
+        if self.position == 0 {
+            // The first segment is gzip's header, and has no tokens.
+            blocks = BlockReader::at_first_block(target)?;
+        } else if blocks.is_at_end() {
+            return Ok(None);
+        } else {
+            blocks.read(&mut tokens, SEGMENT_TOKENS)?;
+        }
+        let mut bytes = vec![0; (blocks.position / 8 - start) as usize];
+        target.read_at(start, &mut bytes)?;
+        let leading_count = (self.position % 8) as u8;
+        let first = bytes.first().ok_or(PatchError::NotGzip)?;
+        let leading = (leading_count, first & ((1 << leading_count) - 1));
+        let patched = token_body(base, leading, &tokens)?;
         let body = patched.as_ref().filter(|body| body.len() < bytes.len());
         let body = body.unwrap_or(&bytes);
-        starts.push(next);
-        out.write_all(&SegmentHeader::of(next.in_target, &bytes, body).to_bytes())?;
-        out.write_all(body)?;
-        next.in_target += bytes.len() as u64;
-        next.in_patch += (SegmentHeader::SIZE + body.len()) as u64;
-        if next.in_patch > limit {
-            return Err(PatchError::TooDifferent);
-        }
-        if blocks.is_at_end() {
-            starts.push(next);
-            return Ok(starts);
-        }
-        leading_count = (blocks.position % 8) as u8;
-        tokens.clear();
-        blocks.read(&mut tokens, SEGMENT_TOKENS)?;
-        if blocks.position / 8 == next.in_target {
-            return Err(PatchError::NotGzip);
-        }
+        let mut segment = SegmentHeader::of(start, &bytes, body).to_bytes();
+        segment.extend_from_slice(body);
+        self.position = blocks.position;
+        Ok(Some(segment))
     }
 }
 
 /// `None` if the base has nothing like these tokens.
 fn token_body(
-    base: &(impl Blob + ?Sized),
-    index: &BaseIndex,
+    base: &[(&dyn Blob, &LayerIndex)],
     (leading_count, leading_bits): (u8, u8),
     tokens: &[u8],
 ) -> Result<Option<Vec<u8>>, PatchError> {
-    let regions = index.regions_like(tokens);
+    let (layers, indexes): (Vec<_>, Vec<_>) = base.iter().copied().unzip();
+    let regions = regions_like(&indexes, tokens);
     if tokens.is_empty() || regions.is_empty() {
         return Ok(None);
     }
-    let frame = compress(&segment::dictionary(base, &regions)?, tokens);
+    let frame = compress(&segment::dictionary(&layers, &regions)?, tokens);
     let frame = frame.map_err(|code| PatchError::Zstd(zstd_safe::get_error_name(code)))?;
     let body = TokenBody {
         leading_count,

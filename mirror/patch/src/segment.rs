@@ -8,7 +8,7 @@
 //! ```
 //! Numbers are big-endian. The check is the start of the BLAKE3 hash of the rebuilt bytes. The frame has the tokens, and its
 //! prefix is the tokens of the regions. A block may begin within a byte: that byte belongs to the later segment, whose leading
-//! bits are the end of the earlier block.
+//! bits are the end of the earlier block. Regions come in the order of the base, and each lies within one of its files.
 
 use std::ops::Range;
 
@@ -140,7 +140,7 @@ impl<'a> TokenBody<'a> {
         bytes
     }
 
-    fn decompress(&self, base: &(impl Blob + ?Sized)) -> Result<Vec<u8>, PatchError> {
+    fn decompress(&self, base: &[&dyn Blob]) -> Result<Vec<u8>, PatchError> {
         let dictionary = dictionary(base, &self.regions)?;
         let (mut zstd, mut tokens) = (DCtx::create(), Vec::with_capacity(self.tokens_length));
         let done = zstd.ref_prefix(&dictionary);
@@ -163,7 +163,7 @@ impl<'a> TokenBody<'a> {
 
 /// The bytes of [`SegmentHeader::range`]. They are those that the sender had, which a digest must still confirm.
 pub fn rebuild(
-    base: &(impl Blob + ?Sized),
+    base: &[&dyn Blob],
     header: &SegmentHeader,
     body: &[u8],
 ) -> Result<Vec<u8>, PatchError> {
@@ -182,18 +182,29 @@ pub fn rebuild(
 
 /// The tokens of the regions, one after the other.
 pub(crate) fn dictionary(
-    base: &(impl Blob + ?Sized),
+    base: &[&dyn Blob],
     regions: &[BaseRegion],
 ) -> Result<Vec<u8>, PatchError> {
     let mut tokens = Vec::with_capacity(regions.iter().map(|it| it.length).sum());
-    let mut blocks = BlockReader::at(base, 0);
-    for region in regions {
-        let end = tokens.len() + region.length;
-        blocks.position = region.first_bit;
-        blocks.read(&mut tokens, end)?;
-        if tokens.len() != end {
-            return Err(PatchError::Wrong("a region of the base"));
+    let (mut regions, mut start) = (regions, 0);
+    for layer in base {
+        let bits = start..start + 8 * layer.size();
+        let mut blocks = BlockReader::at(*layer, 0);
+        while let [region, rest @ ..] = regions
+            && bits.contains(&region.first_bit)
+        {
+            let end = tokens.len() + region.length;
+            blocks.position = region.first_bit - bits.start;
+            blocks.read(&mut tokens, end)?;
+            if tokens.len() != end {
+                return Err(PatchError::Wrong("a region of the base"));
+            }
+            regions = rest;
         }
+        start = bits.end;
+    }
+    if !regions.is_empty() {
+        return Err(PatchError::Wrong("a region outside the base"));
     }
     Ok(tokens)
 }

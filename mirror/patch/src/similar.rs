@@ -11,7 +11,7 @@ use crate::{Blob, PatchError};
 
 /// The base is chosen in regions of about this many bytes of tokens.
 const REGION: usize = 128 << 10;
-/// A large base has its anchors further apart, so that it has half as many as this.
+/// A large layer has its anchors further apart, so that it has half as many as this.
 const MAX_ANCHORS: usize = 2 << 20;
 const MIN_ZEROS: u32 = 9;
 /// Repeated tokens would have an anchor at each repetition.
@@ -34,16 +34,18 @@ static GEAR: [u64; 256] = {
     table
 };
 
+/// The anchors of one file of a base.
 #[derive(Debug)]
-pub(crate) struct BaseIndex {
+pub struct LayerIndex {
+    size: u64,
     zeros: u32,
     regions: Vec<BaseRegion>,
     /// Each with the number of its region, in order.
     anchors: Vec<(u32, u32)>,
 }
 
-impl BaseIndex {
-    pub(crate) fn of(base: &(impl Blob + ?Sized)) -> Result<Self, PatchError> {
+impl LayerIndex {
+    pub fn of(base: &dyn Blob) -> Result<Self, PatchError> {
         // Tokens take about twice the room of their blocks.
         let distance = 4 * base.size() / MAX_ANCHORS as u64;
         let zeros = distance.next_power_of_two().ilog2().max(MIN_ZEROS);
@@ -54,50 +56,77 @@ impl BaseIndex {
             tokens.clear();
             blocks.read(&mut tokens, REGION)?;
             let found = anchors_in(&tokens, zeros).into_iter();
-            let room = MAX_ANCHORS - anchors.len();
+            let room = max_anchors(base.size()) - anchors.len();
             anchors.extend(found.map(|anchor| (anchor, number)).take(room));
             let length = tokens.len();
             regions.push(BaseRegion { first_bit, length });
         }
         anchors.sort_unstable();
         anchors.dedup();
+        anchors.shrink_to_fit();
         Ok(Self {
+            size: base.size(),
             zeros,
             regions,
             anchors,
         })
     }
 
-    /// The regions that together have most of the anchors of `tokens`, in the order of the base.
-    pub(crate) fn regions_like(&self, tokens: &[u8]) -> Vec<BaseRegion> {
-        if self.regions.iter().map(|it| it.length).sum::<usize>() <= 2 * REGION {
-            return self.regions.clone();
-        }
-        let wanted = anchors_in(tokens, self.zeros);
+    /// Its bytes.
+    pub fn memory(&self) -> usize {
+        size_of_val(&self.anchors[..]) + size_of_val(&self.regions[..])
+    }
+
+    /// The most bytes that the anchors of a file of this size take.
+    pub fn max_memory(size: u64) -> usize {
+        max_anchors(size) * size_of::<(u32, u32)>()
+    }
+}
+
+fn max_anchors(size: u64) -> usize {
+    MAX_ANCHORS.min(1024 + (size / 128) as usize)
+}
+
+/// The regions that together have most of the anchors of `tokens`, in the order of the base. Of equally good ones the first is chosen.
+pub(crate) fn regions_like(base: &[&LayerIndex], tokens: &[u8]) -> Vec<BaseRegion> {
+    if let [only] = base
+        && only.regions.iter().map(|it| it.length).sum::<usize>() <= 2 * REGION
+    {
+        return only.regions.clone();
+    }
+    // An anchor with more zeros is also one with fewer.
+    let zeros = base.iter().map(|it| it.zeros).min().unwrap_or(MIN_ZEROS);
+    let wanted = anchors_in(tokens, zeros);
+    let (mut ranked, mut start) = (Vec::new(), 0);
+    for layer in base {
         let mut common = BTreeMap::<u32, Vec<usize>>::new();
         for (index, anchor) in wanted.iter().enumerate() {
-            let from = &self.anchors[self.anchors.partition_point(|it| it.0 < *anchor)..];
+            let from = &layer.anchors[layer.anchors.partition_point(|it| it.0 < *anchor)..];
             let places = from.iter().take_while(|it| it.0 == *anchor);
             if places.clone().nth(MAX_PLACES).is_none() {
                 places.for_each(|it| common.entry(it.1).or_default().push(index));
             }
         }
-        let mut ranked = Vec::from_iter(common);
-        ranked.sort_by_key(|(_, anchors)| Reverse(anchors.len()));
-        let (mut chosen, mut room) = (Vec::new(), MAX_DICTIONARY);
-        let mut is_covered = vec![false; wanted.len()];
-        for (number, anchors) in ranked {
-            let region = self.regions[number as usize];
-            let new = anchors.iter().filter(|it| !is_covered[**it]).count();
-            if new >= MIN_COMMON && region.length <= room && chosen.len() < MAX_REGIONS {
-                anchors.iter().for_each(|it| is_covered[*it] = true);
-                room -= region.length;
-                chosen.push(region);
-            }
+        for (number, anchors) in common {
+            let mut region = layer.regions[number as usize];
+            region.first_bit += start;
+            ranked.push((anchors.len() << (layer.zeros - zeros), region, anchors));
         }
-        chosen.sort_by_key(|region| region.first_bit);
-        chosen
+        start += 8 * layer.size;
     }
+    ranked.sort_by_key(|(likeness, ..)| Reverse(*likeness));
+    let (mut chosen, mut room) = (Vec::new(), MAX_DICTIONARY);
+    let mut is_covered = vec![false; wanted.len()];
+    for (_, region, anchors) in ranked {
+        let new = anchors.iter().filter(|it| !is_covered[**it]).count();
+        if new >= MIN_COMMON && region.length <= room && chosen.len() < MAX_REGIONS {
+            anchors.iter().for_each(|it| is_covered[*it] = true);
+            room -= region.length;
+            chosen.push(region);
+        }
+    }
+    chosen.sort_by_key(|region| region.first_bit);
+    chosen
 }
 
 fn anchors_in(tokens: &[u8], zeros: u32) -> Vec<u32> {

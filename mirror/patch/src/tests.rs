@@ -49,13 +49,43 @@ fn gzip(bytes: &[u8], level: u32) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
+/// The last one of a patch stands for the end.
+#[derive(Debug, Default)]
+struct SegmentStart {
+    in_target: u64,
+    in_patch: u64,
+}
+
 fn patch_of(base: &[u8], target: &[u8]) -> Result<(Vec<u8>, Vec<SegmentStart>), PatchError> {
-    let mut patch = Vec::new();
-    let starts = make(base, target, u64::MAX, &mut patch)?;
+    patch_of_layers(&[&base], target)
+}
+
+fn patch_of_layers(
+    base: &[&dyn Blob],
+    target: &[u8],
+) -> Result<(Vec<u8>, Vec<SegmentStart>), PatchError> {
+    let indexes = base
+        .iter()
+        .map(|it| LayerIndex::of(*it))
+        .collect::<Result<Vec<_>, _>>()?;
+    let base = Vec::from_iter(base.iter().copied().zip(&indexes));
+    let (mut patch, mut starts) = (Vec::new(), vec![SegmentStart::default()]);
+    let mut maker = PatchMaker::default();
+    while let Some(segment) = maker.next_segment(&base, &target)? {
+        patch.extend(segment);
+        starts.push(SegmentStart {
+            in_target: maker.covered(),
+            in_patch: patch.len() as u64,
+        });
+    }
     Ok((patch, starts))
 }
 
-fn apply(base: &[u8], mut patch: &[u8]) -> Result<Vec<u8>, PatchError> {
+fn apply(base: &[u8], patch: &[u8]) -> Result<Vec<u8>, PatchError> {
+    apply_to_layers(&[&base], patch)
+}
+
+fn apply_to_layers(base: &[&dyn Blob], mut patch: &[u8]) -> Result<Vec<u8>, PatchError> {
     let mut rebuilt = Vec::new();
     while let Some((header, rest)) = patch.split_first_chunk() {
         let header = SegmentHeader::parse(header)?;
@@ -69,7 +99,7 @@ fn apply(base: &[u8], mut patch: &[u8]) -> Result<Vec<u8>, PatchError> {
 
 /// Turns all blocks into tokens and back. A patch would hide a fault, by sending the bytes themselves.
 fn through_tokens(file: &[u8]) -> Result<Vec<u8>, PatchError> {
-    let (mut blocks, mut tokens) = (BlockReader::at_first_block(file)?, Vec::new());
+    let (mut blocks, mut tokens) = (BlockReader::at_first_block(&file)?, Vec::new());
     let mut again = file[..blocks.position as usize / 8].to_vec();
     blocks.read(&mut tokens, usize::MAX)?;
     let (mut writer, mut tokens) = (BitWriter::new(&mut again), &tokens[..]);
@@ -128,11 +158,23 @@ fn moved_parts_are_found_and_each_segment_stands_alone() {
         let expected = &target[pair[0].in_target as usize..pair[1].in_target as usize];
         assert!(apply(&base, segment).unwrap() == expected);
     }
-    assert_eq!(starts.last().unwrap().in_target, target.size());
+    assert_eq!(starts.last().unwrap().in_target, target.len() as u64);
     let other = gzip(&content(4, 9 << 20), 1);
     assert!(apply(&other, &patch).is_err());
-    let unrelated = make(&other[..], &target[..], target.size() / 2, &mut Vec::new());
-    assert!(matches!(unrelated, Err(PatchError::TooDifferent)));
+    let (unrelated, starts) = patch_of(&other, &target).unwrap();
+    assert!(unrelated.len() < target.len() + starts.len() * SegmentHeader::SIZE);
+}
+
+#[test]
+fn parts_are_found_in_all_layers_of_a_base() {
+    let parts = [1, 2, 3].map(|seed| content(seed, 1 << 20));
+    let layers = parts.each_ref().map(|part| gzip(part, 6));
+    let [one, two, three] = layers.each_ref().map(Vec::as_slice);
+    let target = gzip(&[&parts[2][..], &parts[0]].concat(), 6);
+    let (patch, _) = patch_of_layers(&[&one, &two, &three], &target).unwrap();
+    assert!(patch.len() < target.len() / 10, "{}", patch.len());
+    assert!(apply_to_layers(&[&one, &two, &three], &patch).unwrap() == target);
+    assert!(apply_to_layers(&[&one, &two], &patch).is_err());
 }
 
 #[test]
@@ -180,7 +222,8 @@ fn mutated_patches_give_an_error_or_a_part_of_the_target() {
 #[test]
 fn mutated_tokens_write_a_bounded_number_of_bytes() {
     let (file, mut tokens) = (gzip(&content(1, 900), 6), Vec::new());
-    let mut blocks = BlockReader::at_first_block(&file[..]).unwrap();
+    let file = file.as_slice();
+    let mut blocks = BlockReader::at_first_block(&file).unwrap();
     blocks.read(&mut tokens, usize::MAX).unwrap();
     darner_mutate::each("patch-tokens", &[&tokens], |mut tokens| {
         let (most, mut bytes) = (2 * tokens.len() + 8, Vec::new());

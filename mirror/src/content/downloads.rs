@@ -57,7 +57,6 @@ use tokio_util::task::TaskTracker;
 use crate::content::access::credentials::CredentialCache;
 use crate::content::blocked::Blocklist;
 use crate::content::pulls::{MeteredDownload, PullRecorder};
-use crate::relay::RelayClient;
 use buffers::Buffers;
 use child_hints::ChildHints;
 use driver::{DownloadContext, DownloadInbox, DownloadStart};
@@ -67,6 +66,7 @@ use metrics::DownloadMetrics;
 use place::PiecePlace;
 pub use priority::ClientActivity;
 use relayed::RelayedDownload;
+pub use relayed::SiteRelay;
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
 use shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
@@ -198,7 +198,7 @@ pub struct DownloadDependencies {
     pub kind: StoreKind,
     pub upstreams: Upstreams,
     /// `None` unless the node is part of a site.
-    pub relay: Option<RelayClient>,
+    pub relay: Option<SiteRelay>,
     /// Finds other nodes that hold the content.
     pub swarm: SwarmHandle,
     /// The client for requests to other nodes.

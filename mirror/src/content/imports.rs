@@ -37,7 +37,7 @@ use darner_proto::imports::{ImportList, ImportLists, ImportedImage};
 use darner_proto::invalid::Invalid;
 use tokio::sync::{Mutex, watch};
 
-pub(crate) use discovery::announced_keys;
+pub(crate) use discovery::{NodeGroup, announced_keys};
 pub use file::{IMPORTS_FILE, ImportsFile, ImportsFileError};
 pub(crate) use replicator::ImportReplicator;
 pub(crate) use spreading::ImportSpreader;

@@ -25,6 +25,7 @@ use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::{ContentStore, StoreEvent, StoredContent};
 use darner_mirror_swarm::SwarmKey;
 use darner_mirror_swarm::sessions::SessionInput;
+use darner_mirror_upstream::Upstreams;
 use darner_proto::digest::Digest;
 use darner_proto::id::TaskId;
 use darner_proto::name::{RegistryName, Repository};
@@ -32,6 +33,7 @@ use darner_service::telemetry::with_causes;
 use futures_util::StreamExt as _;
 use tokio::sync::broadcast::error::RecvError;
 
+use crate::content::access::credentials::CredentialCache;
 use crate::content::access::links::{PrivateLinks, PrivateReadPermit};
 use crate::content::downloads::read::{self, ReadError};
 use crate::content::downloads::{DownloadScope, Downloads};
@@ -93,7 +95,14 @@ impl PrivateSharing {
         // A slow registry is asked once: the request goes on when the client has left.
         let sampled = self.downloads.parts().shutdown.spawn(async move {
             let blob = (from.registry.clone(), digest, size);
-            let key = sharing.key_from_upstream(&from, &digest, size);
+            let parts = sharing.downloads.parts();
+            let key = key_from_upstream(
+                &parts.upstreams,
+                parts.kind.client_credentials(),
+                &from,
+                &digest,
+                size,
+            );
             sharing.keys.try_get_with(blob, key).await
         });
         match sampled.await {
@@ -217,63 +226,69 @@ impl PrivateSharing {
         let upstream = self.downloads.parts().upstreams.get(registry);
         self.is_secure && upstream.is_some_and(|upstream| !upstream.keep_private_on_node())
     }
+}
 
-    async fn key_from_upstream(
-        &self,
-        repository: &Repository,
-        digest: &Digest,
-        size: u64,
-    ) -> Result<Option<SwarmKey>, ReadError> {
-        let derive =
-            |sample: (u64, &[u8])| SwarmKey::derive(&repository.registry, (digest, size), sample);
-        for window in sample::windows(size) {
-            let (is_ranged, bytes) = self
-                .read_window(repository, digest, (window.clone(), size))
-                .await?;
-            if !is_ranged {
-                return Ok(sample::in_start(&bytes).map(derive));
-            }
-            if sample::is_usable(&bytes) {
-                return Ok(Some(derive((window.start, &bytes))));
-            }
+/// `None` for a blob that has no usable sample.
+pub(in crate::content) async fn key_from_upstream(
+    upstreams: &Upstreams,
+    credentials: Option<&CredentialCache>,
+    repository: &Repository,
+    digest: &Digest,
+    size: u64,
+) -> Result<Option<SwarmKey>, ReadError> {
+    let derive =
+        |sample: (u64, &[u8])| SwarmKey::derive(&repository.registry, (digest, size), sample);
+    for window in sample::windows(size) {
+        let (is_ranged, bytes) = read_window(
+            upstreams,
+            credentials,
+            repository,
+            digest,
+            (window.clone(), size),
+        )
+        .await?;
+        if !is_ranged {
+            return Ok(sample::in_start(&bytes).map(derive));
         }
-        Ok(None)
+        if sample::is_usable(&bytes) {
+            return Ok(Some(derive((window.start, &bytes))));
+        }
     }
+    Ok(None)
+}
 
-    /// Returns whether upstream honours the range, and then its bytes; otherwise the start of the blob.
-    async fn read_window(
-        &self,
-        repository: &Repository,
-        digest: &Digest,
-        (window, size): (Range<u64>, u64),
-    ) -> Result<(bool, Vec<u8>), ReadError> {
-        let parts = self.downloads.parts();
-        let (credentials, part) = (parts.kind.client_credentials(), (window.clone(), size));
-        if let Some(credentials) = credentials
-            && let Some(checked) = credentials.checked(repository, digest).await
-            && !checked.is_ranged
-        {
-            return Ok((false, checked.bytes.into()));
-        }
-        let mut body =
-            read::open_blob(&parts.upstreams, credentials, repository, digest, part).await?;
-        let length = if body.ranged {
-            window.end - window.start
-        } else {
-            SEARCHED_START
-        } as usize;
-        let mut bytes = Vec::new();
-        while bytes.len() < length {
-            let chunk = body.stream.next().await.ok_or(ReadError::NoProgress)?;
-            bytes.extend_from_slice(&chunk.map_err(ReadError::Upstream)?);
-        }
-        // A body that is read to its end leaves its connection for the next request.
-        if body.ranged {
-            body.stream.next().await;
-        }
-        bytes.truncate(length);
-        Ok((body.ranged, bytes))
+/// Returns whether upstream honours the range, and then its bytes; otherwise the start of the blob.
+async fn read_window(
+    upstreams: &Upstreams,
+    credentials: Option<&CredentialCache>,
+    repository: &Repository,
+    digest: &Digest,
+    (window, size): (Range<u64>, u64),
+) -> Result<(bool, Vec<u8>), ReadError> {
+    let part = (window.clone(), size);
+    if let Some(credentials) = credentials
+        && let Some(checked) = credentials.checked(repository, digest).await
+        && !checked.is_ranged
+    {
+        return Ok((false, checked.bytes.into()));
     }
+    let mut body = read::open_blob(upstreams, credentials, repository, digest, part).await?;
+    let length = if body.ranged {
+        window.end - window.start
+    } else {
+        SEARCHED_START
+    } as usize;
+    let mut bytes = Vec::new();
+    while bytes.len() < length {
+        let chunk = body.stream.next().await.ok_or(ReadError::NoProgress)?;
+        bytes.extend_from_slice(&chunk.map_err(ReadError::Upstream)?);
+    }
+    // A body that is read to its end leaves its connection for the next request.
+    if body.ranged {
+        body.stream.next().await;
+    }
+    bytes.truncate(length);
+    Ok((body.ranged, bytes))
 }
 
 /// The key that a node derives from the repository's sample of this stored blob.

@@ -38,7 +38,6 @@ use resolve::PreheatContent;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::content::service::relay::RelayService;
 use crate::content::service::{ContentService, FileService};
 
 /// Blobs of one image that are downloaded at the same time: as many as containerd fetches, so that
@@ -53,8 +52,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Preheater {
     content: ContentService,
     files: FileService,
-    /// `None` unless this mirror is a relay.
-    relay: Option<RelayService>,
     upstreams: Upstreams,
     /// The socket of the unpacker.
     unpacker: PathBuf,
@@ -74,14 +71,12 @@ impl Preheater {
     pub(crate) fn new(
         content: ContentService,
         files: FileService,
-        relay: Option<RelayService>,
         upstreams: Upstreams,
         unpacker: PathBuf,
     ) -> Self {
         Self {
             content,
             files,
-            relay,
             upstreams,
             unpacker,
             pinned: Arc::default(),
@@ -249,9 +244,6 @@ impl Preheater {
         }
         for content in wanted.manifests.iter().chain(wanted.blobs.values()) {
             self.content.require_stored(content)?;
-        }
-        if let Some(relay) = &self.relay {
-            wanted.blobs.values().for_each(|blob| relay.prepare(blob));
         }
         Ok(wanted.progress(&self.content, &completed))
     }

@@ -192,6 +192,10 @@ impl PeerListener {
                 post(hold_requests::hold),
             )
             .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
+            .route(
+                &format!("{PATH_PREFIX}/repositories/{{key}}/images"),
+                get(held_images),
+            )
             .route(&format!("{PATH_PREFIX}/imports"), post(imports::exchange))
             .route(
                 &format!("{PATH_PREFIX}/imports/unconfirmed"),
@@ -439,6 +443,15 @@ async fn resolve(
     Ok(wire::ResolveReply::from(&reply)
         .encode_to_vec()
         .into_response())
+}
+
+/// A node of the same site looks for the base of a patch.
+async fn held_images(
+    State(serving): State<PeerServerState>,
+    Path(key): Path<String>,
+) -> Result<Response, PieceRefusal> {
+    let images = serving.content.held_images(Digest::parse_key(&key)?).await;
+    Ok(axum::Json(images.ok_or(PieceRefusal::NotHeld)?).into_response())
 }
 
 /// Reads a request's body, of at most `limit` bytes.

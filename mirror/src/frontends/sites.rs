@@ -1,4 +1,4 @@
-//! A relay's listener for its sites. Only nodes with the relay's key can connect.
+//! A relay's listener for its sites. Only nodes with one of the relay's keys can connect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,10 @@ use axum::http::{Request, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use darner_mirror_http::{BodyOutlet, Front, FrontOptions, PendingResponse};
 use darner_mirror_limits::relay::MAX_CONNECTIONS;
-use darner_service::identity::{ProcessIdentity, TlsSessionId};
+use darner_service::identity::relay::RelayKeys;
+use darner_service::identity::{PeerCaller, TlsSessionId};
 use darner_service::metrics::MetricsRegistry;
-use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::timeout;
@@ -19,24 +20,20 @@ use tokio::time::timeout;
 use crate::content::service::ContentBody;
 use crate::content::service::relay::{RelayAnswer, RelayService};
 use crate::frontends::respond;
-use crate::relay::{MAX_MESSAGE, PATH, RelayRequest};
+use crate::relay::{BASES, MAX_MESSAGE, PATH, PING_PATH, RelayRequest};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct SitesFront {
     relay: RelayService,
-    identity: ProcessIdentity,
+    keys: RelayKeys,
     blob_bytes: Counter,
     patch_bytes: Counter,
 }
 
 impl SitesFront {
-    pub(crate) fn new(
-        relay: RelayService,
-        identity: ProcessIdentity,
-        metrics: &MetricsRegistry,
-    ) -> Self {
+    pub(crate) fn new(relay: RelayService, keys: RelayKeys, metrics: &MetricsRegistry) -> Self {
         let (blob_bytes, patch_bytes) = (Counter::default(), Counter::default());
         metrics.register(|registry| {
             registry.register(
@@ -52,7 +49,7 @@ impl SitesFront {
         });
         Self {
             relay,
-            identity,
+            keys,
             blob_bytes,
             patch_bytes,
         }
@@ -64,41 +61,39 @@ impl SitesFront {
         outlet: &BodyOutlet,
     ) -> Result<Response<Body>, StatusCode> {
         let (head, body) = request.into_parts();
-        let session = head.extensions.get::<Option<TlsSessionId>>();
-        let session = session
-            .copied()
-            .flatten()
-            .filter(|_| head.uri.path() == PATH);
-        let session = session.ok_or(StatusCode::NOT_FOUND)?;
-        let json = timeout(REQUEST_TIMEOUT, to_bytes(Body::new(body), MAX_MESSAGE)).await;
-        let request = json.ok().and_then(|json| RelayRequest::parse(&json.ok()?));
-        let request = request.ok_or(StatusCode::BAD_REQUEST)?;
-        let answer = self.relay.answer(&request, &session).await;
-        let (length, body) = match answer.ok_or(StatusCode::NOT_FOUND)? {
-            RelayAnswer::Offer(offer) => return Ok(Json(offer).into_response()),
-            RelayAnswer::Blob(length, body) => (length, counted(body, self.blob_bytes.clone())),
-            RelayAnswer::Patch(length, body) => (length, counted(body, self.patch_bytes.clone())),
+        let (Some(PeerCaller::Known(site)), Some(Some(session))) = (
+            head.extensions.get(),
+            head.extensions.get::<Option<TlsSessionId>>(),
+        ) else {
+            return Err(StatusCode::NOT_FOUND);
         };
-        let mut response = Response::new(respond::body(body, outlet));
-        response
-            .headers_mut()
-            .insert(header::CONTENT_LENGTH, length.into());
-        Ok(response)
-    }
-}
-
-fn counted(body: ContentBody, bytes: Counter) -> ContentBody {
-    match body {
-        ContentBody::Spans(spans) => ContentBody::Spans(
-            spans
-                .inspect_ok(move |it| _ = bytes.inc_by(it.len()))
-                .boxed(),
-        ),
-        ContentBody::Chunks(chunks) => {
-            let count = move |chunk: &bytes::Bytes| _ = bytes.inc_by(chunk.len() as u64);
-            ContentBody::Chunks(chunks.inspect_ok(count).boxed())
+        self.relay.sites.contact(&site.id);
+        match head.uri.path() {
+            PATH => {}
+            PING_PATH => return Ok(StatusCode::NO_CONTENT.into_response()),
+            _ => return Err(StatusCode::NOT_FOUND),
         }
-        ContentBody::Manifest(_) => body,
+        let json = timeout(REQUEST_TIMEOUT, to_bytes(Body::new(body), MAX_MESSAGE)).await;
+        let json = json.map_err(|_| StatusCode::REQUEST_TIMEOUT)?;
+        let request = json.ok().and_then(|json| RelayRequest::parse(&json));
+        let request = request.ok_or(StatusCode::BAD_REQUEST)?;
+        let counted = |body: ContentBody, counter: &Counter| {
+            let counter = counter.clone();
+            respond::body(body.counted(move |bytes| _ = counter.inc_by(bytes)), outlet)
+        };
+        let answer = self.relay.answer(&site.id, &request, session).await;
+        Ok(match answer.ok_or(StatusCode::NOT_FOUND)? {
+            RelayAnswer::Offer(offer) => Json(offer).into_response(),
+            RelayAnswer::Blob(length, body) => (
+                [(header::CONTENT_LENGTH, length)],
+                counted(body, &self.blob_bytes),
+            )
+                .into_response(),
+            RelayAnswer::Patch(bases, body) => {
+                let bases = serde_json::Value::from(bases).to_string();
+                ([(BASES, bases)], counted(body, &self.patch_bytes)).into_response()
+            }
+        })
     }
 }
 
@@ -113,8 +108,12 @@ impl Front for SitesFront {
         }
     }
 
-    fn members(&self) -> Option<&ProcessIdentity> {
-        Some(&self.identity)
+    fn accepts_plain_http(&self) -> bool {
+        false
+    }
+
+    fn sites(&self) -> Option<&RelayKeys> {
+        Some(&self.keys)
     }
 
     fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse {

@@ -89,7 +89,7 @@ impl ClientListeners {
             diagnosis: DiagnosisFront::new(
                 HostSettings::of(command, settings),
                 upstreams,
-                parts.relay.clone(),
+                parts.relay.as_ref().map(|site| site.client.clone()),
                 images.runtime_requests.clone(),
                 token,
             ),

@@ -1,11 +1,12 @@
 //! Read access to all records, for reports about what this node holds. It does not count as a use.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind::{NotFound, UnexpectedEof};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
+use darner_proto::id::repository_key;
 use darner_proto::name::{RegistryName, Repository, Tag};
 
 use super::records::StoreRecords;
@@ -82,9 +83,37 @@ impl ContentStore {
         drop(records);
         blobs.sort_unstable();
         let linked = blobs.into_iter().rev().map(|(_, digest)| digest);
-        linked
-            .chain(self.runtime_evidence().pulled_from(repository))
-            .collect()
+        let pulled = self
+            .runtime_evidence()
+            .labels()
+            .iter()
+            .filter(|it| it.1 == *repository);
+        linked.chain(pulled.map(|it| it.0)).collect()
+    }
+
+    /// The manifests of the repository that has this key, and all that the runtime has pulled from it, held or not.
+    pub fn possible_manifests(&self, key: &Digest) -> HashSet<Digest> {
+        let pulled = self
+            .runtime_evidence()
+            .labels()
+            .iter()
+            .filter(|it| repository_key(&it.1) == *key);
+        let mut found: HashSet<_> = pulled.map(|it| it.0).collect();
+        let name = self
+            .repository_names()
+            .into_iter()
+            .find(|it| repository_key(it) == *key);
+        let records = self.inner.records.lock();
+        if let Some(entry) = name.and_then(|name| records.repositories.get(&name)) {
+            found.extend(
+                entry
+                    .links
+                    .iter()
+                    .filter(|it| it.1.record.manifest)
+                    .map(|it| *it.0),
+            );
+        }
+        found
     }
 
     /// The public repositories of a registry, and when upstream last allowed anonymous access.

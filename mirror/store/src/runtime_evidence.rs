@@ -43,9 +43,8 @@ impl RuntimeEvidence {
         self.labels.get_or_init(|| labels);
     }
 
-    pub(super) fn pulled_from(&self, repository: &Repository) -> impl Iterator<Item = Digest> {
-        let labels = self.labels.get().into_iter().flat_map(|all| all.iter());
-        labels.filter(move |it| it.1 == *repository).map(|it| it.0)
+    pub(super) fn labels(&self) -> &[(Digest, Repository)] {
+        self.labels.get().map_or(&[], |all| all)
     }
 
     pub fn expect(&self, digest: Digest, blob: PassedBlob) {

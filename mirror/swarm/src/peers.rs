@@ -208,6 +208,12 @@ impl Peers {
         Ok((size, ends_in.map(Duration::from_millis)))
     }
 
+    /// The JSON in which a node of a site lists its images of the repository that has this key.
+    pub async fn held_images(&self, host: &Host, key: &TaskId) -> Result<Bytes, PeerError> {
+        let request = PeerRequest::new(Method::GET, format!("/repositories/{key}/images"));
+        self.read(host, request).await
+    }
+
     /// Tells a peer that bytes it sent do not match their hash, so that it verifies its own copy.
     pub async fn report_corrupt(&self, host: &Host, task: &TaskId) {
         let peer_request = PeerRequest::new(Method::POST, format!("/tasks/{task}/doubt"));

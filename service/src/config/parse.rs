@@ -580,6 +580,15 @@ pub(super) fn seal_key(item: &SettingItem) -> Result<Secret, String> {
     }
 }
 
+/// A file with keys of a relay, which is read again while the process runs.
+pub(super) fn relay_keys(item: &SettingItem) -> Result<PathBuf, String> {
+    let path = path(item)?;
+    match crate::identity::relay::key_file::parse(secret(item)?.reveal()) {
+        Ok(_) => Ok(path),
+        Err(why) => Err(format!("is a file that {why}")),
+    }
+}
+
 /// The URL of a PostgreSQL database in a file, since it may contain a password.
 pub(super) fn postgres_url(item: &SettingItem) -> Result<Secret, String> {
     let secret = secret(item)?;

@@ -46,14 +46,14 @@ fn one_database(settings: &Settings, file: Option<&Path>, reader: &SettingsReade
 
 fn one_end_of_a_relay(settings: &Settings, file: Option<&Path>, reader: &SettingsReader) {
     let relay = &settings.relay;
-    let (setting, message) = match (relay.listen, &relay.address, &relay.key) {
+    let (setting, message) = match (relay.listen, &relay.address, &relay.key_file) {
         (Some(_), Some(_), _) => (
             "relay.address",
             "and [relay] listen are both set: a mirror is either a relay or part of a site",
         ),
         (Some(_), _, None) | (_, Some(_), None) if !reader.is_bad("relay.key_file") => (
             "relay.key_file",
-            "must be set: make a key with `openssl rand -hex 32`, and give the same file to the relay and its sites",
+            "must be set: make a key with `openssl rand -hex 32`, and give it to the relay and its site",
         ),
         _ => return,
     };

@@ -351,12 +351,12 @@ fn pods(mut section: Section<'_>) -> PodsSettings {
 fn relay(mut section: Section<'_>) -> RelaySettings {
     let listen = section.read("listen", parse::socket);
     let address = section.read("address", parse::advertised);
-    let key = section.read("key_file", parse::seal_key);
+    let key_file = section.read("key_file", parse::relay_keys);
     section.close();
     RelaySettings {
         listen,
         address,
-        key,
+        key_file,
     }
 }
 

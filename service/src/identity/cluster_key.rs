@@ -12,10 +12,10 @@ use bytes::Bytes;
 use darner_proto::id::HostId;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData as _, SanType, SerialNumber,
+    KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType, SerialNumber,
     SubjectPublicKeyInfo,
 };
-use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 
 use super::issued::{IssueError, IssueFuture, IssuedChain, Issuer};
@@ -78,9 +78,30 @@ impl ClusterKey {
         Ok(issued)
     }
 
+    /// A new key, its certificate and that of the authority. They are valid for as long as the authority is.
+    pub(super) fn lasting_certificate(
+        &self,
+    ) -> Result<
+        (
+            PrivateKeyDer<'static>,
+            CertificateDer<'static>,
+            CertificateDer<'static>,
+        ),
+        rcgen::Error,
+    > {
+        let (key, authority) = (KeyPair::generate()?, authority_of(self.key.reveal())?);
+        let (mut own, lasting) = (self.node_certificate(&key, 0)?, authority_params()?);
+        (own.not_before, own.not_after) = (lasting.not_before, lasting.not_after);
+        Ok((
+            PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+            own.signed_by(&key, &authority)?.der().clone(),
+            root(&authority)?.to_vec().into(),
+        ))
+    }
+
     fn node_certificate(
         &self,
-        public: &SubjectPublicKeyInfo,
+        public: &impl PublicKeyData,
         now: u64,
     ) -> Result<CertificateParams, rcgen::Error> {
         let mut params = params(now.saturating_sub(SKEW), now + LIFETIME);

@@ -31,6 +31,8 @@ const RECORD: usize = 16 << 10;
 const BULK: usize = 256 << 10;
 /// How long a bulk read waits for them, so that a slow sender still shows progress.
 const BULK_TIMEOUT: Duration = Duration::from_millis(200);
+/// The label of a [`TlsSessionId`].
+pub(super) const CHANNEL_BINDING: &[u8] = b"EXPORTER-Channel-Binding";
 
 sockopt_impl!(
     /// The kernel wakes a reader only when it has this many bytes, or the connection has ended.
@@ -79,7 +81,7 @@ impl PeerStream {
             TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(WRITE)),
             TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(WRITE)),
         }
-        let label = b"EXPORTER-Channel-Binding";
+        let label = CHANNEL_BINDING;
         let session = match &tls {
             TlsStream::Client(tls) => tls.get_ref().1.export_keying_material([0; 32], label, None),
             TlsStream::Server(tls) => tls.get_ref().1.export_keying_material([0; 32], label, None),

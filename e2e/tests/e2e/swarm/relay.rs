@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darner_e2e::blob_key::{BlobKey, SAMPLE};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::up_settings;
+use darner_e2e::cluster::{self, TestCluster, up_settings};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::image::{self, TestImage};
@@ -16,13 +16,12 @@ use darner_e2e::operator::{self, run_json};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::thin_link::ThinLink;
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{damage, file_commands, preheating, wait};
-use darner_proto::id::Role;
-use darner_service::identity::{PeerRole, ProcessIdentity, Protocol};
-use darner_service::secret::Secret;
+use darner_e2e::{damage, file_commands, wait};
+use darner_service::identity::relay::RelayKeys;
 use darner_service::shutdown::ProcessShutdown;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 const KEY: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 /// A layer takes five seconds.
@@ -86,16 +85,6 @@ impl<'a> RelayScene<'a> {
         Ok(Site { node, link })
     }
 
-    /// A busy machine would otherwise decide how much of the layer a site reads before the patch is ready.
-    async fn preheat_new(&self) -> Result<()> {
-        operator::set_up(self.scene, &self.relay)?;
-        wait::until("a job for the relay", async || {
-            preheating::begin(self.scene, &self.new.reference(NAME)).ok()
-        })
-        .await?;
-        wait::until_true("the patch", || self.patches_made() > 0).await
-    }
-
     fn patches_made(&self) -> usize {
         self.relay.output().matches("made a patch").count()
     }
@@ -112,13 +101,13 @@ impl<'a> RelayScene<'a> {
 
     /// The response to a request for the new layer by a node that has the relay's key, and proves these keys of blobs.
     async fn ask(&self, kind: &Value, keys: &[&BlobKey]) -> Result<String> {
-        let (key, shutdown) = (Secret::new(KEY), ProcessShutdown::default());
-        let identity = ProcessIdentity::of_relay_key(&key, Role::Mirror, "x".parse()?, &shutdown);
-        let connector = identity.await?.connector(Protocol::Http1, PeerRole::NODES);
-        let mut stream = connector
-            .open(&self.relay.address("relay")?.to_string())
-            .await?;
-        let session = stream.session().context("no TLS")?;
+        let own = RelayKeys::follow(
+            &self.scene.path("relay.key"),
+            "x".parse()?,
+            &ProcessShutdown::default(),
+        );
+        let tcp = TcpStream::connect(self.relay.address("relay")?).await?;
+        let (mut stream, session) = own.connect(tcp).await?;
         let body = json!({
             "repository": format!("{NAME}/{}", self.new.repository),
             "digest": self.new.largest()?.digest,
@@ -191,7 +180,6 @@ fn containerd_gets_a_new_release_by_a_patch_and_the_records_say_so() {
             Containerd::start(scene, "containerd", &site.node.url("registry")?).await?;
         containerd.pull(&rig.old.reference(NAME)).await?;
         rig.stored_layer(&site.node, &rig.old).await?;
-        rig.preheat_new().await?;
         let before = site.link.carried();
         containerd.pull(&rig.new.reference(NAME)).await?;
         containerd.check_blobs(&rig.new.blobs)?;
@@ -233,10 +221,7 @@ fn a_private_layer_leaves_the_registry_once_and_only_for_sites_that_prove_access
             rig.site("three", KEY).await?,
         ];
         futures_util::future::try_join_all(sites.iter().map(|it| it.share_of(&rig.old))).await?;
-        // The first site has the patch made, and may have read the layer by then.
-        sites[0].share_of(&rig.new).await?;
-        wait::until_true("the patch", || rig.patches_made() > 0).await?;
-        for site in &sites[1..] {
+        for site in &sites {
             let share = site.share_of(&rig.new).await?;
             ensure!(share < 0.1, "{share}");
         }
@@ -265,10 +250,14 @@ fn a_private_layer_leaves_the_registry_once_and_only_for_sites_that_prove_access
         let blob = json!({"blob": {"range": range}});
         let patch = json!({"patch": {"base": base, "range": range}});
         let offer = json!({"offer": {"bases": [base], "format": 1, "wait_ms": 5000}});
+        let segments = json!({"segments": {"bases": [base], "format": 1, "range": range}});
         for (kind, keys, expected) in [
             (&blob, &[][..], "404 Not Found"),
             (&blob, &[old], "404 Not Found"),
             (&blob, &[new], "200 OK"),
+            (&segments, &[old], "404 Not Found"),
+            (&segments, &[new], "never"),
+            (&segments, &[old, new], "darner-bases: [0]"),
             (&offer, &[old], "404 Not Found"),
             (&offer, &[new], "never"),
             (&offer, &[old, new], "ready"),
@@ -317,7 +306,7 @@ fn a_transfer_goes_on_after_a_cut_and_a_restart() {
             .sum("darner_upstream_bytes_total", "");
         let from_registry = from_registry / size as f64;
         ensure!(
-            from_registry < 0.7 && share + from_registry < 1.3,
+            from_registry == 0.0 && share < 1.3,
             "{share}, {from_registry}"
         );
         Ok(())
@@ -338,7 +327,6 @@ fn a_site_gets_the_right_layer_whatever_is_wrong_with_its_relay_or_its_base() {
         stranger.node.stop().await?;
 
         site.share_of(&rig.old).await?;
-        rig.preheat_new().await?;
         damage::flip_bit(&rig.stored_layer(&site.node, &rig.old).await?)?;
         site.share_of(&rig.new).await?;
         ensure!(site.node.output().contains("a patch cannot be used"));
@@ -362,6 +350,96 @@ fn a_site_gets_the_right_layer_whatever_is_wrong_with_its_relay_or_its_base() {
         fs::remove_dir_all(scene.path("data-site/store"))?;
         site.node.restart().await?;
         ensure!(site.share_of(&rig.new).await? == 0.0);
+        let failures = async || {
+            anyhow::Ok(
+                site.node
+                    .metrics()
+                    .await?
+                    .sum("darner_relay_failures_total", ""),
+            )
+        };
+        let before = failures().await?;
+        site.share_of(&rig.old).await?;
+        ensure!(
+            before > 0.0 && failures().await? == before,
+            "a later pull has tried the relay again"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn the_node_that_reads_gets_the_old_layer_from_another_node() {
+    for is_private in [false, true] {
+        scene::run(&format!("relay_peers_{is_private}"), async |scene| {
+            let rig = RelayScene::start(scene).await?;
+            if is_private {
+                rig.require_login();
+            }
+            let servers = TestCluster::start(scene, &rig.upstream, cluster::seeds(0)).await?;
+            let mut nodes = Vec::new();
+            for name in ["one", "two"] {
+                let link = ThinLink::to(rig.relay.address("relay")?, 100 * LINK_SPEED).await?;
+                let settings = cluster::mirror_settings(scene, &rig.upstream, name)?
+                    .set(
+                        "relay.key_file",
+                        scene.path("relay.key").display().to_string(),
+                    )
+                    .set("relay.address", link.address().to_string());
+                let node =
+                    cluster::join_with(scene, &servers.manager, settings, "mirror", name).await?;
+                nodes.push(Site { node, link });
+                cluster::wait_for_nodes(&servers.scheduler, nodes.len()).await?;
+                nodes[0].share_of(&rig.old).await?;
+            }
+            let before = nodes[0].link.carried();
+            let share = nodes[1].share_of(&rig.new).await?;
+            ensure!(
+                share > 0.0 && share < 0.1 && nodes[0].link.carried() - before < 10_000,
+                "{share}"
+            );
+            // Nothing but samples came from the registry, or twice.
+            let copies = [&rig.old, &rig.new].map(|it| rig.upstream.request_log().ratio(it));
+            ensure!(copies.iter().all(|it| *it < 1.05), "{copies:?}");
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn the_relay_lists_a_site_under_the_name_of_its_key_and_shuts_it_out_without_a_restart() {
+    scene::run("relay_keys", async |scene| {
+        let rig = RelayScene::start(scene).await?;
+        let own = KEY.replace('0', "1");
+        let changes = || rig.relay.output().matches("keys have changed").count();
+        let write_keys = async |text: String| {
+            let before = changes();
+            fs::write(scene.path("new.key"), text)?;
+            fs::rename(scene.path("new.key"), scene.path("relay.key"))?;
+            wait::until_true("the new keys", || changes() > before).await
+        };
+        write_keys(format!("{KEY}\n{own} ship\n")).await?;
+        let site = rig.site("site", &own).await?;
+        site.share_of(&rig.old).await?;
+        site.share_of(&rig.new).await?;
+        operator::set_up(scene, &rig.relay)?;
+        wait::until("the site's saving", async || {
+            let sites = run_json(scene, &["nodes", "--sites"]).ok()?;
+            let listed = sites.get("items").unwrap_or(&sites).get(0)?;
+            (listed["name"] == "ship" && listed["saved_bytes"].as_u64()? > rig.new.bytes() * 9 / 10)
+                .then_some(())
+        })
+        .await?;
+
+        write_keys(KEY.to_owned()).await?;
+        ensure!(site.share_of(&rig.unrelated).await? < 0.05);
+        ensure!(
+            site.node
+                .admin("/readyz")
+                .await?
+                .1
+                .contains("lacks this site's key")
+        );
         Ok(())
     });
 }

@@ -32,6 +32,7 @@ use super::relayed::{RelayedOpening, RelayedRead};
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::Bottleneck;
+use crate::relay::RelayedSource;
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;
@@ -423,7 +424,9 @@ impl UpstreamRangeReader {
         &mut self,
         origin: &ContentOrigin,
     ) -> Result<Option<UpstreamError>, ReadError> {
-        let (body, is_relayed) = self.open(origin).await?;
+        let (body, source) = self.open(origin).await?;
+        let (is_patch, meter) = (source == RelayedSource::Patch, self.context.meter.meter());
+        let _patching = is_patch.then(|| meter.block(Bottleneck::PATCH));
         if !body.ranged && self.context.place.needs_ranges() {
             return Err(ReadError::NoRanges);
         }
@@ -432,7 +435,8 @@ impl UpstreamRangeReader {
                 view.read_at.push(origin.clone());
             }
         });
-        if !self.start_reported || !body.ranged {
+        // Support for ranges would have the scheduler split the lease, when most of a patch is on its way already.
+        if !is_patch && (!self.start_reported || !body.ranged) {
             self.start_reported = true;
             self.context
                 .send(DownloadEvent::ReadAnswered {
@@ -459,7 +463,7 @@ impl UpstreamRangeReader {
                 Ok(chunk) => chunk,
                 Err(error) => return Ok(Some(error)),
             };
-            if !is_relayed {
+            if source == RelayedSource::Registry {
                 self.received(chunk.len() as u64).await;
                 self.context.upstream_limits(chunk.len() as u64).await;
             }
@@ -483,23 +487,23 @@ impl UpstreamRangeReader {
         self.end = place.wanted_of(0..shared.geometry.size()).end;
     }
 
-    /// Opens the rest of the range, and says whether the relay sends it.
-    async fn open(&self, origin: &ContentOrigin) -> Result<(BlobBody, bool), ReadError> {
+    /// Opens the rest of the range.
+    async fn open(&self, origin: &ContentOrigin) -> Result<(BlobBody, RelayedSource), ReadError> {
         let (Some(download), Some(repository)) = (&self.context.relayed, origin.repository())
         else {
-            return Ok((self.open_upstream(origin).await?, false));
+            return Ok((self.open_upstream(origin).await?, RelayedSource::Registry));
         };
         let read = RelayedRead {
             context: self.context.clone(),
             download: download.clone(),
             repository: repository.clone(),
         };
-        match Box::pin(read.open(self.offset..self.end)).await {
-            RelayedOpening::Body(body) => Ok((body, true)),
+        match Box::pin(read.open(self.offset..self.end)).await? {
+            RelayedOpening::Body(body, source) => Ok((body, source)),
             RelayedOpening::Registry(relay_is_back) => {
                 let body = self.open_upstream(origin).await?;
                 let stream = body.stream.take_until(relay_is_back).boxed();
-                Ok((BlobBody { stream, ..body }, false))
+                Ok((BlobBody { stream, ..body }, RelayedSource::Registry))
             }
         }
     }

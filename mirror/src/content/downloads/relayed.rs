@@ -1,67 +1,71 @@
-//! Reads a blob through the site's relay: whole, or as a patch against an earlier layer of its repository.
+//! Reads a blob through the site's relay, as its [`RelayPlan`] decides.
 //!
-//! Each opening picks the best source at that moment. A body ends early when a better source is ready or its own has failed,
-//! and the [reader](super::read) then opens the rest. So one mechanism serves for a patch that comes late, a wrong patch, a cut
-//! link and a restart.
+//! An opening returns with its first bytes. A body ends early when it fails, and the [reader](super::read) then opens the rest. So one
+//! mechanism serves for a late segment, a wrong one, a cut link and a restart.
+
+mod patch;
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use darner_mirror_store::StoredContent;
-use darner_mirror_swarm::SwarmKey;
-use darner_mirror_upstream::BlobBody;
-use darner_patch::SegmentHeader;
+use bytes::Bytes;
+use darner_mirror_upstream::{BlobBody, UpstreamErrorKind};
 use darner_proto::name::Repository;
-use futures_util::future::{BoxFuture, pending};
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::future::{BoxFuture, pending, ready};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::DownloadScope;
 use super::driver::DownloadContext;
-use crate::content::patches::{StoredBlob, earlier_layers};
-use crate::content::sharing::key_of_stored;
+use super::read::{ReadError, open_blob};
+use crate::content::bases::{BaseLayer, SiteBases};
+use crate::content::pulls::Bottleneck;
 use crate::relay::{
-    MAX_PATCH_WAIT, PatchOffer, RelayBody, RelayClient, RelayError, RelayRequest, RelayRequestKind,
+    RelayClient, RelayError, RelayPlan, RelayRequest, RelayRequestKind, RelayResponse,
+    RelayedSource,
 };
 
-/// How often a body looks whether the link has been measured, or the relay may be asked again.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_secs(3);
+/// A bypassed relay may have returned since its last ping.
+const PING_HEAD_START: Duration = Duration::from_millis(300);
+
+type RelayedBytes = BoxStream<'static, Result<Bytes, RelayError>>;
+
+/// What a node needs to read through a relay.
+#[derive(Debug, Clone)]
+pub struct SiteRelay {
+    pub(crate) client: RelayClient,
+    pub(crate) bases: SiteBases,
+}
 
 /// What one download knows of the relay.
 #[derive(Debug)]
 pub(super) struct RelayedDownload {
-    relay: RelayClient,
-    /// Found at the first read. They stay open, so that no eviction ends a patch.
-    bases: OnceCell<Vec<PatchBase>>,
+    site: SiteRelay,
+    /// Found at the first read.
+    base: OnceCell<Vec<BaseLayer>>,
     state: Mutex<RelayedState>,
 }
 
-#[derive(Debug, Clone)]
-struct PatchBase {
-    blob: StoredContent,
-    /// `None` for a public blob.
-    key: Option<SwarmKey>,
-}
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RelayedState {
-    patch: PatchOffer,
-    /// Only the first opening waits for a patch.
-    has_waited: bool,
-    has_received: bool,
-    /// The relay does not deliver this blob.
-    is_refused: bool,
+    plan: RelayPlan,
+    has_awaited_ping: bool,
+    /// The repository of which the relay has sent bytes.
+    received_from: Option<Repository>,
+    /// The end of the last segment and its offset, if it lay beyond that read. The next read begins with it.
+    surplus: Option<(u64, Bytes)>,
     /// Bytes that were rebuilt and did not cross the link, and that no written piece has accounted for.
     saved: u64,
 }
 
 pub(super) enum RelayedOpening {
     /// Its bytes on the link are reported and throttled already.
-    Body(BlobBody),
+    Body(BlobBody, RelayedSource),
     /// The registry must be read, until this says that the relay is back.
     Registry(BoxFuture<'static, ()>),
 }
@@ -75,24 +79,17 @@ pub(super) struct RelayedRead {
 }
 
 impl RelayedDownload {
-    pub(super) fn new(relay: RelayClient) -> Self {
+    pub(super) fn new(site: SiteRelay) -> Self {
         Self {
-            relay,
-            bases: OnceCell::new(),
-            state: Mutex::new(RelayedState {
-                patch: PatchOffer::Later,
-                has_waited: false,
-                has_received: false,
-                is_refused: false,
-                saved: 0,
-            }),
+            site,
+            base: OnceCell::new(),
+            state: Mutex::default(),
         }
     }
 
     /// Further connections would only fetch parts of a patch twice.
     pub(super) fn may_be_patched(&self) -> bool {
-        let state = self.state.lock();
-        state.patch != PatchOffer::Never && !state.is_refused && self.relay.may_ask()
+        self.source() == RelayedSource::Patch && !self.site.client.is_bypassed()
     }
 
     /// How many of these written bytes count as saved by a patch.
@@ -103,48 +100,144 @@ impl RelayedDownload {
         taken
     }
 
-    /// The blob did not have its digest.
+    /// The blob did not have its digest. The next download of it reads the registry.
     pub(super) fn mismatched(&self) {
-        if self.state.lock().has_received {
-            self.relay.failed(&RelayError::Wrong);
+        if let Some(repository) = &self.state.lock().received_from {
+            self.site
+                .client
+                .not_delivered(repository, &RelayError::Wrong);
         }
+    }
+
+    fn source(&self) -> RelayedSource {
+        self.state.lock().plan.source()
+    }
+
+    fn fall_back_to(&self, source: RelayedSource) {
+        self.state.lock().plan.fall_back_to(source);
     }
 }
 
 impl RelayedRead {
-    pub(super) async fn open(self, range: Range<u64>) -> RelayedOpening {
-        let (relay, state) = (&self.download.relay, &self.download.state);
-        if !state.lock().is_refused && relay.may_ask() {
-            let has_waited = std::mem::replace(&mut state.lock().has_waited, true);
-            let left = if has_waited {
-                0
-            } else {
-                range.end - range.start
-            };
-            let patch_wait = relay.speeds().patch_wait(Instant::now(), left);
-            if !patch_wait.is_zero() {
-                self.ask_for_patch(patch_wait).await;
+    /// Fails if neither the relay nor the registry answers. The reader waits for that as for any outage.
+    pub(super) async fn open(self, range: Range<u64>) -> Result<RelayedOpening, ReadError> {
+        loop {
+            let source = self.download.source();
+            if source == RelayedSource::Registry {
+                return Ok(RelayedOpening::Registry(pending().boxed()));
             }
-            if let Some(body) = self.open_patch(range.clone()).await {
-                return RelayedOpening::Body(body);
+            if self.is_relay_bypassed().await {
+                return Ok(RelayedOpening::Registry(
+                    self.relay().clone().until_back().boxed(),
+                ));
             }
-            if let Some(body) = self.open_whole(range).await {
-                return RelayedOpening::Body(body);
+            match self.attempt(source, range.clone()).await {
+                Ok(Some(body)) => return Ok(RelayedOpening::Body(body, source)),
+                Ok(None) => {}
+                Err(error) => self.failed(&error).await?,
             }
         }
-        RelayedOpening::Registry(self.until_relay_is_back().boxed())
+    }
+
+    fn relay(&self) -> &RelayClient {
+        &self.download.site.client
+    }
+
+    async fn is_relay_bypassed(&self) -> bool {
+        if !std::mem::replace(&mut self.download.state.lock().has_awaited_ping, true) {
+            let _ = timeout(PING_HEAD_START, self.relay().clone().until_back()).await;
+        }
+        self.relay().is_bypassed()
+    }
+
+    /// `None` if there is no segment; the plan knows why.
+    async fn attempt(
+        &self,
+        source: RelayedSource,
+        range: Range<u64>,
+    ) -> Result<Option<BlobBody>, RelayError> {
+        let is_patch = source == RelayedSource::Patch;
+        let _waiting = is_patch.then(|| self.context.meter.block(Bottleneck::PATCH));
+        let mut bytes = if is_patch {
+            Box::pin(self.open_patch(range.clone())).await?
+        } else {
+            self.open_whole(range.clone()).await?
+        };
+        let Some(first) = bytes.try_next().await? else {
+            return Ok(None);
+        };
+        self.relay().delivers(&self.repository);
+        let mut state = self.download.state.lock();
+        state.plan.delivered();
+        state.received_from = Some(self.repository.clone());
+        let rest = bytes.scan(self.relay().clone(), |relay, next| {
+            ready(next.inspect_err(|error| relay.failed(error)).ok())
+        });
+        let stream = stream::iter([first]).chain(rest).map(Ok).boxed();
+        Ok(Some(BlobBody {
+            ranged: true,
+            range,
+            stream,
+        }))
+    }
+
+    async fn failed(&self, error: &RelayError) -> Result<(), ReadError> {
+        if matches!(error, RelayError::Refused(_) | RelayError::Wrong) {
+            self.download.fall_back_to(RelayedSource::Registry);
+        } else {
+            self.relay().failed(error);
+            if matches!(error, RelayError::Key) || Box::pin(self.has_failed_for_long()).await? {
+                self.relay().bypass();
+                self.download.state.lock().plan.gave_up();
+            } else {
+                sleep(RETRY_AFTER).await;
+            }
+        }
+        if self.download.source() == RelayedSource::Registry {
+            self.relay().not_delivered(&self.repository, error);
+        }
+        Ok(())
+    }
+
+    /// Requests one byte from the registry, to tell a failed relay from a cut link.
+    async fn has_failed_for_long(&self) -> Result<bool, ReadError> {
+        let DownloadContext {
+            upstreams,
+            credentials,
+            shared,
+            ..
+        } = &*self.context;
+        let (failed_at, first_byte) = (Instant::now(), (0..1, shared.geometry.size()));
+        let answered = match open_blob(
+            upstreams,
+            credentials.as_ref(),
+            &self.repository,
+            &shared.digest,
+            first_byte,
+        )
+        .await
+        {
+            Err(ReadError::Upstream(error)) if error.kind() == UpstreamErrorKind::Unavailable => {
+                Err(ReadError::Upstream(error))
+            }
+            // A refusal is an answer too.
+            _ => Ok(Instant::now()),
+        };
+        let gives_up = self
+            .download
+            .state
+            .lock()
+            .plan
+            .failed(failed_at, answered.as_ref().ok().copied());
+        answered.map(|_| gives_up)
     }
 
     async fn send(
         &self,
         kind: RelayRequestKind,
-        bases: &[PatchBase],
-    ) -> Result<RelayBody, RelayError> {
-        let relay = &self.download.relay;
-        if !relay.may_ask() {
-            return Err(RelayError::Silent);
-        }
-        let mut keys: Vec<_> = bases.iter().filter_map(|it| it.key.clone()).collect();
+        base: &[BaseLayer],
+    ) -> Result<RelayResponse, RelayError> {
+        let mut keys: Vec<_> = base.iter().filter_map(|it| it.key.clone()).collect();
         if let DownloadScope::Private(key) = &self.context.scope {
             keys.push(key.clone());
         }
@@ -154,230 +247,36 @@ impl RelayedRead {
             proofs: Vec::new(),
             kind,
         };
-        relay.send(&request, &keys).await
+        self.relay().send(&request, &keys).await
     }
 
-    async fn open_whole(&self, range: Range<u64>) -> Option<BlobBody> {
-        let body = self.request_whole(range.clone()).await?;
-        let chunks = stream::unfold(
-            (self.clone(), body, None, range.end - range.start),
-            |(read, mut body, previous, left)| async move {
-                let Some(bytes) = read.receive(&mut body).await else {
-                    // Asking again would cost the same wait.
-                    read.download.state.lock().is_refused |= previous.is_none();
-                    return None;
-                };
-                let (now, left) = (Instant::now(), left.checked_sub(bytes.len() as u64));
-                let Some(left) = left else {
-                    read.download.relay.failed(&RelayError::Wrong);
-                    return None;
-                };
-                if let Some(previous) = previous {
-                    let mut speeds = read.download.relay.speeds();
-                    speeds.received(now, previous, bytes.len() as u64);
+    async fn open_whole(&self, range: Range<u64>) -> Result<RelayedBytes, RelayError> {
+        let length = range.end - range.start;
+        let response = self.send(RelayRequestKind::Blob { range }, &[]).await?;
+        let chunks = stream::try_unfold(
+            (self.clone(), response, length),
+            |(read, mut response, left)| async move {
+                match read.receive(&mut response).await? {
+                    Some(bytes) => {
+                        let left = left
+                            .checked_sub(bytes.len() as u64)
+                            .ok_or(RelayError::Wrong)?;
+                        Ok(Some((bytes, (read, response, left))))
+                    }
+                    None if left == 0 => Ok(None),
+                    None => Err(RelayError::Wrong),
                 }
-                Some((Ok(bytes), (read, body, Some(now), left)))
             },
         );
-        let stream = chunks.take_until(self.clone().until_patch_pays()).boxed();
-        Some(BlobBody {
-            ranged: true,
-            range,
-            stream,
-        })
+        Ok(chunks.boxed())
     }
 
-    async fn request_whole(&self, range: Range<u64>) -> Option<RelayBody> {
-        let sent = self.send(RelayRequestKind::Blob { range }, &[]).await;
-        if let Err(error @ RelayError::Refused(_)) = &sent {
-            let (source, task) = (&self.repository, self.context.shared.digest);
-            tracing::info!(%source, %task, %error, "the relay leaves a blob to the registry");
-            self.download.state.lock().is_refused = true;
+    async fn receive(&self, response: &mut RelayResponse) -> Result<Option<Bytes>, RelayError> {
+        let bytes = response.next().await?;
+        if let Some(bytes) = &bytes {
+            self.context.received(bytes.len() as u64).await;
+            self.context.upstream_limits(bytes.len() as u64).await;
         }
-        sent.ok()
-    }
-
-    async fn receive(&self, body: &mut RelayBody) -> Option<Bytes> {
-        let bytes = body.next().await?;
-        self.download.state.lock().has_received = true;
-        self.context.received(bytes.len() as u64).await;
-        self.context.upstream_limits(bytes.len() as u64).await;
-        Some(bytes)
-    }
-
-    async fn until_relay_is_back(self) {
-        while !self.download.state.lock().is_refused {
-            sleep(LOOK_INTERVAL).await;
-            if self.request_whole(0..0).await.is_some() {
-                return;
-            }
-        }
-        pending().await
-    }
-
-    async fn until_patch_pays(self) {
-        while self.download.state.lock().patch != PatchOffer::Never {
-            self.ask_for_patch(MAX_PATCH_WAIT).await;
-            if self.paying_base().is_some() {
-                return;
-            }
-            sleep(LOOK_INTERVAL).await;
-        }
-        pending().await
-    }
-
-    /// Has the relay make a patch, unless it is known already what becomes of that.
-    async fn ask_for_patch(&self, wait: Duration) {
-        let (relay, state) = (&self.download.relay, &self.download.state);
-        if state.lock().patch != PatchOffer::Later {
-            return;
-        }
-        let is_fast = relay.speeds().patch_pays(Instant::now(), 0.0) == Some(false);
-        let bases = if is_fast {
-            &[][..]
-        } else {
-            self.download.bases.get_or_init(|| self.find_bases()).await
-        };
-        if bases.is_empty() {
-            state.lock().patch = PatchOffer::Never;
-            return;
-        }
-        let kind = RelayRequestKind::Offer {
-            bases: bases.iter().map(|base| base.blob.digest()).collect(),
-            format: darner_patch::FORMAT,
-            wait_ms: wait.as_millis() as u64,
-        };
-        let offer = match self.send(kind, bases).await {
-            Ok(body) => body.offer().await.unwrap_or(PatchOffer::Never),
-            Err(RelayError::Refused(_)) => PatchOffer::Never,
-            Err(_) => return,
-        };
-        state.lock().patch = offer;
-    }
-
-    async fn find_bases(&self) -> Vec<PatchBase> {
-        let (store, shared) = (&self.context.store, &self.context.shared);
-        let target = (&shared.digest, shared.geometry.size());
-        let mut bases = Vec::new();
-        for blob in earlier_layers(store, &self.repository, target) {
-            let key = if self.context.scope.is_public() {
-                None
-            } else {
-                key_of_stored(store, &self.repository, &blob).await
-            };
-            bases.push(PatchBase { blob, key });
-        }
-        bases
-    }
-
-    /// The base of a patch that is ready, and quicker than the blob.
-    fn paying_base(&self) -> Option<PatchBase> {
-        let PatchOffer::Ready { base, size } = self.download.state.lock().patch else {
-            return None;
-        };
-        let share = size as f64 / self.context.shared.geometry.size() as f64;
-        let pays = self
-            .download
-            .relay
-            .speeds()
-            .patch_pays(Instant::now(), share);
-        let mut bases = self.download.bases.get()?.iter();
-        let base = bases.find(|it| it.blob.digest() == base);
-        base.filter(|_| pays == Some(true)).cloned()
-    }
-
-    async fn open_patch(&self, range: Range<u64>) -> Option<BlobBody> {
-        let base = self.paying_base()?;
-        let kind = RelayRequestKind::Patch {
-            base: base.blob.digest(),
-            range: range.clone(),
-        };
-        let sent = self.send(kind, std::slice::from_ref(&base)).await;
-        if let Err(RelayError::Refused(_)) = sent {
-            // A relay that has restarted makes it again.
-            self.download.state.lock().patch = PatchOffer::Later;
-        }
-        let rebuilder = LayerRebuilder {
-            read: self.clone(),
-            body: sent.ok()?,
-            received: BytesMut::new(),
-            base: base.blob,
-            left: range.clone(),
-        };
-        let segments = stream::unfold(rebuilder, |mut rebuilder| async move {
-            Some((Ok(rebuilder.next().await?), rebuilder))
-        });
-        Some(BlobBody {
-            ranged: true,
-            range,
-            stream: segments.boxed(),
-        })
-    }
-}
-
-/// Turns the segments of a patch into the bytes of a range.
-struct LayerRebuilder {
-    read: RelayedRead,
-    body: RelayBody,
-    received: BytesMut,
-    base: StoredContent,
-    left: Range<u64>,
-}
-
-impl LayerRebuilder {
-    async fn next(&mut self) -> Option<Bytes> {
-        if self.left.is_empty() {
-            // A body that is read to its end leaves its connection for the next request.
-            self.body.next().await;
-            return None;
-        }
-        self.read.paying_base()?;
-        let (head, relay) = (SegmentHeader::SIZE, self.read.download.relay.clone());
-        let header = match SegmentHeader::parse(self.take(head).await?.first_chunk()?) {
-            Ok(header) if header.range().contains(&self.left.start) => header,
-            Ok(_) => return self.give_up(&"a segment is for other bytes"),
-            Err(error) => return self.give_up(&error),
-        };
-        let (range, body) = (header.range(), self.take(header.body_length()).await?);
-        let on_link = (head + body.len()) as u64;
-        let (base, _permit) = (
-            StoredBlob::of(self.base.clone()),
-            relay.rebuild_permit().await,
-        );
-        let began = Instant::now();
-        let rebuild = move || darner_patch::rebuild(&base, &header, &body);
-        let bytes = match tokio::task::spawn_blocking(rebuild).await.ok()? {
-            Ok(bytes) => Bytes::from(bytes),
-            Err(error) => return self.give_up(&error),
-        };
-        relay.speeds().rebuilt(bytes.len() as u64, began.elapsed());
-        let wanted = self.left.start..self.left.end.min(range.end);
-        self.left.start = wanted.end;
-        let saved = (wanted.end - wanted.start).saturating_sub(on_link);
-        self.read.download.state.lock().saved += saved;
-        Some(
-            bytes.slice((wanted.start - range.start) as usize..(wanted.end - range.start) as usize),
-        )
-    }
-
-    async fn take(&mut self, length: usize) -> Option<Bytes> {
-        while self.received.len() < length {
-            match self.read.receive(&mut self.body).await {
-                Some(bytes) => self.received.extend_from_slice(&bytes),
-                // The body has ended without a failure of the link.
-                None if self.read.download.relay.may_ask() => {
-                    return self.give_up(&"it ends too early");
-                }
-                None => return None,
-            }
-        }
-        Some(self.received.split_to(length).freeze())
-    }
-
-    fn give_up(&self, error: &dyn std::fmt::Display) -> Option<Bytes> {
-        let (task, base) = (self.read.context.shared.digest, self.base.digest());
-        tracing::warn!(%task, %base, %error, "a patch cannot be used; reading the rest of the layer");
-        self.read.download.state.lock().patch = PatchOffer::Never;
-        None
+        Ok(bytes)
     }
 }

@@ -15,7 +15,7 @@ const FULL_ANSWER: usize = 8;
 const PARTS: u64 = 16;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum NodeGroup {
+pub(crate) enum NodeGroup {
     Members,
     Holders,
 }
@@ -33,7 +33,7 @@ impl NodeGroup {
     }
 
     /// Other nodes of the group, some of them twice: nearly all of up to a hundred.
-    pub(super) async fn find(self, swarm: &SwarmHandle) -> Vec<Host> {
+    pub(crate) async fn find(self, swarm: &SwarmHandle) -> Vec<Host> {
         let mut hosts = swarm.find(&self.key()).await;
         if hosts.len() >= FULL_ANSWER {
             let parts =

@@ -35,11 +35,14 @@ impl Bottleneck {
     pub(crate) const NODE_RATE_LIMIT: Self = Self::Limit("the registry's rate limit for this node");
     pub(crate) const CLIENT_RATE_LIMIT: Self =
         Self::Limit("the registry's rate limit for the client's account");
+    /// As a limit, it keeps other nodes from reading a part of the same patch to compare their speed.
+    pub(crate) const PATCH: Self = Self::Limit("the speed of the relay's patch");
     const READER_RATE_LIMIT: Self =
         Self::Limit("the registry's rate limit for the node that reads it");
     const UPLOAD_LIMIT: Self = Self::Limit("the upload limit in a parent's settings or rules");
-    const READER_LIMIT: Self =
-        Self::Limit("a limit in the settings or rules of the node that reads the registry");
+    const READER_LIMIT: Self = Self::Limit(
+        "a limit in the settings or rules of the node that reads the registry, or its relay",
+    );
     const PRIORITY: Self = Self::Limit("the priority of clients over background work");
 
     /// With the name of the limit, if it is one.

@@ -1,10 +1,11 @@
-//! Finds the nodes that hold a blob.
+//! Finds the nodes that hold a blob, and the images that this one holds.
 
 use darner_proto::digest::Digest;
 use darner_proto::id::Host;
 use tokio::time::{Instant, timeout_at};
 
 use super::{ContentBlocked, ContentService};
+use crate::content::bases::held::{self, SiteImage};
 
 /// The nodes that hold public content.
 #[derive(Debug)]
@@ -15,6 +16,18 @@ pub(crate) struct ContentHolders {
 }
 
 impl ContentService {
+    /// This node's images of the repository that has this key; `None` unless the node is part of a site.
+    pub(crate) async fn held_images(&self, key: Digest) -> Option<Vec<SiteImage>> {
+        let parts = self.0.public.parts();
+        parts.relay.as_ref()?;
+        let private = self
+            .0
+            .private
+            .as_ref()
+            .map(|it| it.checker.access().store());
+        Some(held::for_peer(&parts.store, private, key).await)
+    }
+
     /// The holders that the scheduler names by `deadline`.
     pub(crate) async fn holders(
         &self,

@@ -50,6 +50,19 @@ pub(crate) enum ContentBody {
     Manifest(Bytes),
 }
 
+impl ContentBody {
+    /// Calls `count` with the length of each part of a blob.
+    pub(crate) fn counted(self, count: impl Fn(u64) + Send + 'static) -> Self {
+        match self {
+            Self::Spans(spans) => Self::Spans(spans.inspect_ok(move |it| count(it.len())).boxed()),
+            Self::Chunks(chunks) => {
+                Self::Chunks(chunks.inspect_ok(move |it| count(it.len() as u64)).boxed())
+            }
+            Self::Manifest(_) => self,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OpenError {
     #[error("{}", ContentBlocked)]

@@ -139,7 +139,7 @@ impl Peers {
         Ok(bytes)
     }
 
-    async fn read(&self, host: &Host, request: PeerRequest) -> Result<Bytes, PeerError> {
+    pub(super) async fn read(&self, host: &Host, request: PeerRequest) -> Result<Bytes, PeerError> {
         let body = read_bounded(self.send_with_timeout(host, request).await?);
         let body = timeout(timeouts::PEER_RESPONSE, body).await;
         body.map_err(|_| PeerError::Silent)?
