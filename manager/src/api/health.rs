@@ -213,7 +213,10 @@ fn reported_problems(board: &CounterBoard) -> impl Iterator<Item = ClusterProble
     let mut shortcomings: Vec<_> = board.shortcomings_by_kind().into_iter().collect();
     shortcomings.sort_by_key(|(_, members)| std::cmp::Reverse(members.len()));
     let shortcomings = shortcomings.into_iter().take(MAX_SHORTCOMINGS);
-    shortcomings.map(|(shortcoming, members)| {
+    shortcomings.map(|(shortcoming, mut members)| {
+        // Each role of one process reports the same.
+        members.sort_by(|one, other| one.id.cmp(&other.id));
+        members.dedup_by(|one, other| one.id == other.id);
         let what = format!("{}: {}", format_members(&members), shortcoming.reason);
         let page = match members[..] {
             [one] if one.role != Role::Scheduler => format!("/nodes/{}", one.id),
