@@ -121,6 +121,7 @@ pub(super) fn patchable(layers: impl IntoIterator<Item = SizedLayer>) -> Vec<Siz
 mod tests {
     use darner_mirror_store::{LinkRecord, StoreOptions};
     use darner_proto::id::repository_key;
+    use darner_proto::oci::ImageName;
     use darner_service::metrics::MetricsRegistry;
     use serde_json::json;
 
@@ -140,7 +141,7 @@ mod tests {
                 .to_string();
         let (digest, repository) = (
             Digest::sha256(manifest.as_bytes()),
-            "r.test/app".parse().unwrap(),
+            "r.test/app".parse::<ImageName>().unwrap().repository,
         );
         let link = LinkRecord {
             size: manifest.len() as u64,

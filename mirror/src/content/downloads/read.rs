@@ -114,6 +114,12 @@ pub(super) async fn read(
 pub(super) async fn probe(context: Arc<DownloadContext>, origins: Vec<ContentOrigin>) {
     let content = (&context.shared.digest, context.shared.geometry.size());
     for origin in &origins {
+        // This node's read would wait for the same relay, and then put a second copy on the link.
+        if let (Some(relayed), Some(_)) = (&context.relayed, origin.repository())
+            && Box::pin(relayed.would_wait()).await
+        {
+            continue;
+        }
         if sends_first_byte(
             &context.upstreams,
             context.credentials.as_ref(),

@@ -92,6 +92,14 @@ impl RelayedDownload {
         self.source() == RelayedSource::Patch && !self.site.client.is_bypassed()
     }
 
+    /// Whether a read would now wait for a relay that fails.
+    pub(super) async fn would_wait(&self) -> bool {
+        let relay = &self.site.client;
+        self.source() != RelayedSource::Registry
+            && !relay.is_bypassed()
+            && relay.check().await.is_err()
+    }
+
     /// How many of these written bytes count as saved by a patch.
     pub(super) fn take_saved(&self, bytes: u64) -> u64 {
         let saved = &mut self.state.lock().saved;
