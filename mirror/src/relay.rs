@@ -13,7 +13,8 @@
 //! | [`darner_patch`] | the format of a patch |
 //! | [`darner_service::identity::relay`] | keys and TLS |
 //!
-//! When one download has given the relay up, the node *bypasses* it until it answers a ping. So later pulls do not wait again.
+//! When one download has given the relay up, the node *bypasses* it until it answers a ping, and announces that to its scheduler.
+//! Other nodes then give up at their first failure. So later pulls do not wait again.
 
 mod connections;
 mod plan;
@@ -167,21 +168,29 @@ impl RelayClient {
         self.0.is_legacy.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn bypass(&self) {
-        if !self.0.is_bypassed.send_replace(true) {
+    /// Returns whether the relay was in use until now.
+    pub(crate) fn bypass(&self) -> bool {
+        let was_in_use = !self.0.is_bypassed.send_replace(true);
+        if was_in_use {
             tracing::warn!(
                 relay = self.address(),
                 "reading the registries until the relay answers"
             );
         }
+        was_in_use
     }
 
-    /// Returns when the relay is not bypassed. It is pinged often meanwhile.
+    /// Returns when the relay is not bypassed.
+    pub(crate) async fn until_in_use(&self) {
+        // `self` owns the sender, so waiting cannot fail.
+        let _ = self.0.is_bypassed.subscribe().wait_for(|it| !it).await;
+    }
+
+    /// Like [`Self::until_in_use`], and the relay is pinged often meanwhile.
     pub(crate) async fn until_back(self) {
-        let mut is_bypassed = self.0.is_bypassed.subscribe();
-        while *is_bypassed.borrow_and_update() {
+        while self.is_bypassed() {
             self.0.wants_ping.notify_one();
-            let _ = timeout(PING_BACKOFF.first, is_bypassed.changed()).await;
+            let _ = timeout(PING_BACKOFF.first, self.until_in_use()).await;
         }
     }
 
@@ -267,7 +276,7 @@ impl RelayClient {
 
     fn record_failure(&self, error: &RelayError) -> String {
         let error = with_causes(error);
-        if self.0.failure.lock().replace(error.clone()).as_ref() != Some(&error) {
+        if self.0.failure.lock().replace(error.clone()).is_none() {
             tracing::warn!(relay = self.address(), error, "the relay fails");
         }
         error

@@ -304,9 +304,10 @@ fn a_transfer_goes_on_after_a_cut_and_a_restart() {
             .metrics()
             .await?
             .sum("darner_upstream_bytes_total", "");
+        // The manifests.
         let from_registry = from_registry / size as f64;
         ensure!(
-            from_registry == 0.0 && share < 1.3,
+            from_registry < 0.01 && share < 1.3,
             "{share}, {from_registry}"
         );
         Ok(())
@@ -369,10 +370,10 @@ fn a_site_gets_the_right_layer_whatever_is_wrong_with_its_relay_or_its_base() {
 }
 
 #[test]
-fn the_node_that_reads_gets_the_old_layer_from_another_node() {
+fn the_nodes_of_a_site_share_old_layers_and_the_wait_for_a_failed_relay() {
     for is_private in [false, true] {
         scene::run(&format!("relay_peers_{is_private}"), async |scene| {
-            let rig = RelayScene::start(scene).await?;
+            let mut rig = RelayScene::start(scene).await?;
             if is_private {
                 rig.require_login();
             }
@@ -401,6 +402,24 @@ fn the_node_that_reads_gets_the_old_layer_from_another_node() {
             // Nothing but samples came from the registry, or twice.
             let copies = [&rig.old, &rig.new].map(|it| rig.upstream.request_log().ratio(it));
             ensure!(copies.iter().all(|it| *it < 1.05), "{copies:?}");
+            if is_private {
+                return Ok(());
+            }
+
+            // Only the first node waits for a relay that is down.
+            rig.relay.kill()?;
+            for (site, blob) in nodes.iter().zip(&rig.unrelated.blobs) {
+                let got = TestClient::new(&site.node, NAME)?
+                    .get(&rig.unrelated.blob_path(blob))
+                    .await?;
+                ensure!(got.status == 200, "{}", got.describe());
+            }
+            let failures = nodes[1]
+                .node
+                .metrics()
+                .await?
+                .sum("darner_relay_failures_total", "");
+            ensure!((1.0..3.0).contains(&failures), "{failures}");
             Ok(())
         });
     }

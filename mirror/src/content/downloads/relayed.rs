@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_swarm::sessions::SessionInput;
 use darner_mirror_upstream::{BlobBody, UpstreamErrorKind};
+use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use futures_util::future::{BoxFuture, pending, ready};
 use futures_util::stream::{self, BoxStream};
@@ -32,6 +34,11 @@ use crate::relay::{
 const RETRY_AFTER: Duration = Duration::from_secs(3);
 /// A bypassed relay may have returned since its last ping.
 const PING_HEAD_START: Duration = Duration::from_millis(300);
+
+/// Nodes announce this key while they bypass their relay.
+fn bypass_key() -> Digest {
+    Digest::sha256(b"darner: nodes that bypass their relay")
+}
 
 type RelayedBytes = BoxStream<'static, Result<Bytes, RelayError>>;
 
@@ -195,7 +202,10 @@ impl RelayedRead {
         } else {
             self.relay().failed(error);
             if matches!(error, RelayError::Key) || Box::pin(self.has_failed_for_long()).await? {
-                self.relay().bypass();
+                // A wrong key says nothing about other nodes.
+                if self.relay().bypass() && !matches!(error, RelayError::Key) {
+                    self.announce_bypass();
+                }
                 self.download.state.lock().plan.gave_up();
             } else {
                 sleep(RETRY_AFTER).await;
@@ -205,6 +215,18 @@ impl RelayedRead {
             self.relay().not_delivered(&self.repository, error);
         }
         Ok(())
+    }
+
+    fn announce_bypass(&self) {
+        let (relay, key) = (self.relay().clone(), bypass_key());
+        let (swarm, shutdown) = (self.context.swarm.clone(), self.context.shutdown.clone());
+        self.context.shutdown.spawn(async move {
+            swarm.announce(vec![key]);
+            tokio::select! {
+                () = relay.until_in_use() => swarm.send_input(SessionInput::Withdrawn(vec![key])).await,
+                () = shutdown.draining() => {}
+            }
+        });
     }
 
     /// Requests one byte from the registry, to tell a failed relay from a cut link.
@@ -237,7 +259,8 @@ impl RelayedRead {
             .lock()
             .plan
             .failed(failed_at, answered.as_ref().ok().copied());
-        answered.map(|_| gives_up)
+        answered?;
+        Ok(gives_up || !self.context.swarm.find(&bypass_key()).await.is_empty())
     }
 
     async fn send(
