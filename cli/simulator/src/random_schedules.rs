@@ -16,6 +16,8 @@ use crate::queue::SimRng;
 use crate::tests::{number, run};
 
 const DEFAULT_RUNS: u64 = 12;
+/// Each has found a fault, and is part of every run.
+const TELLING_SEEDS: [u64; 2] = [259, 446];
 /// The pieces that may be read twice. A trial cancels several parallel requests, and each loses a part of a piece.
 const SPARE_PIECES_PER_LAYER: u64 = 4;
 const SPARE_PIECES_PER_FAULT: u64 = 2;
@@ -137,7 +139,7 @@ const BREAKS: [(&str, u64); 9] = [
 fn failures(check: impl Fn(Schedule) -> Result<(), String>) -> String {
     let runs =
         std::env::var("DARNER_RANDOM_RUNS").map_or(DEFAULT_RUNS, |runs| runs.parse().unwrap());
-    let schedules = (1..=runs).flat_map(|seed| {
+    let schedules = (1..=runs).chain(TELLING_SEEDS).flat_map(|seed| {
         [
             Schedule::new(seed),
             Schedule::with_windows(seed),

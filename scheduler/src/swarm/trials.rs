@@ -329,6 +329,9 @@ impl SchedulerState {
         // A reader that has requested the whole content has not found out that upstream ignores ranges.
         if let Some(trial) = trial.filter(|one| one.plan.is_split && task.ranged == Some(false)) {
             trial.plan.is_split = false;
+            let piece = Geometry::of(task.size).piece_length();
+            let limit = piece.max(task.size / DUPLICATED_SHARE);
+            trial.plan.bytes = trial.plan.bytes.min(limit);
             let (reader, pieces) = (trial.reader, trial.plan.pieces.clone());
             return self.change_lease(id, reader, |leased| leased.union(&pieces));
         }
