@@ -28,7 +28,7 @@ use sqlx::error::ErrorKind;
 use sqlx::migrate::Migrator;
 use sqlx::pool::PoolConnection;
 use sqlx::{Any, AnyConnection, AnyPool, Transaction};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 pub(crate) mod authority;
 pub mod backup;
@@ -59,6 +59,8 @@ const CONNECTIONS: u32 = 8;
 /// Timeout of a series of statements. If the database's host disappears, its connections would stay
 /// open for a quarter of an hour; PostgreSQL itself cancels statements long before this.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a write to SQLite waits for the earlier writes of this process.
+const WRITE_QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
 pub enum DatabaseLocation {
@@ -79,6 +81,9 @@ struct DatabaseShared {
     /// Locked while it is reopened, so that only one task does it.
     open: Mutex<OpenDatabase>,
     reopen_count: AtomicU64,
+    /// Admits this process's writes to SQLite in order. SQLite's own lock has no queue, so on a slow disk a write could
+    /// time out while later ones pass it.
+    write_queue: Arc<Mutex<()>>,
     /// Notified when a statement has failed.
     failed: Notify,
     errors: Counter,
@@ -99,6 +104,8 @@ pub struct WriteTransaction {
     /// Its lines of the audit log, which go to the process's log after the commit.
     pub(crate) audited: Vec<PendingAuditLine>,
     generation: u64,
+    /// `None` in PostgreSQL.
+    _write_permit: Option<OwnedMutexGuard<()>>,
 }
 
 #[derive(Debug)]
@@ -162,6 +169,7 @@ impl ManagerDatabase {
                 location,
                 open: Mutex::new(open),
                 reopen_count: AtomicU64::new(0),
+                write_queue: Arc::default(),
                 failed: Notify::new(),
                 errors,
             }),
@@ -190,17 +198,27 @@ impl ManagerDatabase {
     /// The database is unavailable, locked for too long, or cannot be reopened.
     pub fn begin(&self) -> BoxFuture<'_, Result<WriteTransaction, DatabaseError>> {
         Box::pin(async move {
-            let (pool, generation) = self.pool().await?;
-            let statement = match self.shared.location {
-                DatabaseLocation::File(_) => "BEGIN IMMEDIATE",
-                DatabaseLocation::Postgres(_) => "BEGIN",
+            let (statement, write_permit) = match self.shared.location {
+                DatabaseLocation::File(_) => ("BEGIN IMMEDIATE", Some(self.write_permit().await?)),
+                DatabaseLocation::Postgres(_) => ("BEGIN", None),
             };
+            let (pool, generation) = self.pool().await?;
             let started = pool.begin_with(statement).await;
             Ok(WriteTransaction {
                 audited: Vec::new(),
                 transaction: started.map_err(|error| self.failed(error))?,
                 generation,
+                _write_permit: write_permit,
             })
+        })
+    }
+
+    async fn write_permit(&self) -> Result<OwnedMutexGuard<()>, DatabaseError> {
+        let permit = Arc::clone(&self.shared.write_queue).lock_owned();
+        let permit = tokio::time::timeout(WRITE_QUEUE_TIMEOUT, permit).await;
+        permit.map_err(|_| {
+            self.shared.errors.inc();
+            DatabaseError::Busy { name: self.name() }
         })
     }
 

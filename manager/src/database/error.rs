@@ -55,6 +55,14 @@ pub enum DatabaseError {
         /// The database's name for messages.
         name: String,
     },
+    /// Earlier writes of this process have not ended within the timeout.
+    #[error(
+        "{name} is still busy with earlier writes, so nothing was written; try again, and check whether its disk is slow or another program locks it"
+    )]
+    Busy {
+        /// The database's name for messages.
+        name: String,
+    },
     /// A row cannot be parsed, usually because a later version wrote it.
     #[error(
         "{name} holds what this version of darner cannot read ({what}): run the one that wrote it and undo the newer \

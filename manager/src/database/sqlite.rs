@@ -24,7 +24,7 @@ pub(super) static MIGRATIONS: LazyLock<Migrator> = LazyLock::new(super::migratio
 
 /// Timeout for the file's lock, which another program (a backup, an operator's shell) may hold, and
 /// for getting a connection.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for another process that migrates the schema.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(30);
 const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -110,6 +110,30 @@ async fn an_uncommitted_transaction_is_rolled_back() {
 }
 
 #[tokio::test]
+async fn a_write_waits_for_a_slow_earlier_one() {
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
+    let slow = database.begin().await.unwrap();
+    let end_slow = async {
+        tokio::time::sleep(sqlite::LOCK_TIMEOUT + Duration::from_secs(1)).await;
+        slow.commit(&database).await.unwrap();
+    };
+    let wanted = snapshot(7, &[record("node", Role::Mirror, 5)]);
+    tokio::join!(end_slow, write(&database, &wanted));
+    assert_eq!(stored(&database).await, wanted);
+}
+
+#[tokio::test]
+async fn a_write_behind_a_stuck_one_is_refused() {
+    let test_db = TestDatabase::file();
+    let database = test_db.open().await;
+    let _stuck = database.begin().await.unwrap();
+    tokio::time::pause();
+    let refused = database.begin().await.unwrap_err();
+    assert!(matches!(refused, DatabaseError::Busy { .. }), "{refused:?}");
+}
+
+#[tokio::test]
 async fn concurrent_opens_of_a_new_database_all_find_the_full_schema() {
     for test_db in TestDatabase::each() {
         let opened = futures_util::future::join_all((0..8).map(|_| test_db.open())).await;
