@@ -14,6 +14,7 @@ use darner_mirror_limits::bandwidth::SharedPriority;
 use darner_mirror_limits::cache::LazyCache;
 use darner_proto::digest::Digest;
 use darner_proto::name::RepositoryName;
+use http::StatusCode;
 
 use super::endpoint::Endpoint;
 use super::error::{UpstreamErrorKind, UpstreamFault};
@@ -71,7 +72,8 @@ impl RegistryClient {
                 .head_blob(repository, digest, access, policy)
                 .await
             {
-                Ok(offered) if offered == size => public.insert(key, ()).await,
+                Ok(Ok(offered)) if offered == size => public.insert(key, ()).await,
+                Ok(Err(_)) => return Err(UpstreamFault::Status(StatusCode::FORBIDDEN)),
                 Err(refusal) if is_denied(&refusal) => return Err(refusal),
                 _ => return Err(fault),
             }

@@ -115,6 +115,10 @@ impl HostContacts {
         self.registry.state.lock().is_cut_off()
     }
 
+    pub(super) fn responded_at(&self) -> Option<Instant> {
+        self.registry.state.lock().answered_at()
+    }
+
     /// The registry's own host if its last connection has failed, else another such host.
     fn failing(&self) -> Option<Arc<HostContact>> {
         let others = self.others.lock();
@@ -276,8 +280,7 @@ impl Upstream {
 
     /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
     pub fn responded_at(&self) -> Option<std::time::Instant> {
-        let answered_at = self.contacts().registry.state.lock().answered_at();
-        answered_at.map(Instant::into_std)
+        self.contacts().responded_at().map(Instant::into_std)
     }
 
     /// Whether connections to the registry fail after a wait, so that requests are not sent.

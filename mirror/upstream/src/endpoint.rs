@@ -118,9 +118,18 @@ impl Endpoint {
             Err(UpstreamFault::Status(status)) if !status.is_server_error() => {
                 self.record_health(false)
             }
+            // The limit may be an old one, which has kept this request from being sent.
+            Err(UpstreamFault::Limited(_)) if self.has_responded_since_failure() => {
+                self.record_health(false)
+            }
             Err(fault) if fault.is_unreachable() => self.record_health(true),
             Err(_) => {}
         }
+    }
+
+    fn has_responded_since_failure(&self) -> bool {
+        let responded_at = self.requester.transport.contacts.responded_at();
+        responded_at.is_some_and(|at| self.health.lock().has_failed_before(at))
     }
 
     /// Resolves a reference with `HEAD`. Falls back to `GET` if `HEAD` fails or lacks headers. The registry's refusal is final,
@@ -319,14 +328,15 @@ impl Endpoint {
         ask.with_header(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES))
     }
 
-    /// Gets a blob's size with `HEAD`, else with a `GET` of the first byte, else with a `GET` of the whole blob.
+    /// Gets a blob's size with `HEAD`, else with a `GET` of the first byte, else with a `GET` of the whole blob. The
+    /// inner error is the registry's own 403, whose body has the reason.
     pub(super) async fn head_blob(
         &self,
         repository: &RepositoryName,
         digest: &Digest,
         access: Access,
         retry_policy: UpstreamRetryPolicy,
-    ) -> Result<u64, UpstreamFault> {
+    ) -> Result<Result<u64, ForwardedParts>, UpstreamFault> {
         let rest = format!("blobs/{digest}");
         let ask = || {
             self.ask(
@@ -338,20 +348,32 @@ impl Endpoint {
             )
         };
         let first_byte = ask().with_header(RANGE, HeaderValue::from_static("bytes=0-0"));
+        let mut whole = ask();
         for ask in [ask().head(), first_byte] {
             match self.requester.ask(&ask).await {
                 Ok(answer) => {
                     if let Some(size) = total(&answer) {
-                        return Ok(size);
+                        return Ok(Ok(size));
                     }
+                }
+                Err(UpstreamFault::Status(StatusCode::FORBIDDEN)) if !self.is_cache => {
+                    let name = self.requester.transport.origin.repository(repository);
+                    let key = self.requester.tokens.key(&name, access);
+                    whole.identity = RequestCredentials::OwnForClient(key);
                 }
                 Err(fault) if ask.method == Method::HEAD && fault.should_try_get() => {}
                 Err(fault) if fault.should_try_whole_blob(&(0..1)) && !fault.is_missing() => {}
                 Err(fault) => return Err(fault),
             }
         }
-        let answer = self.requester.ask(&ask()).await?;
-        total(&answer).ok_or(UpstreamFault::InvalidResponse("a blob without a size"))
+        let answer = self.requester.ask(&whole).await?;
+        match answer.status {
+            status if status.is_success() => total(&answer)
+                .map(Ok)
+                .ok_or(UpstreamFault::InvalidResponse("a blob without a size")),
+            StatusCode::FORBIDDEN => forward::passed(&self.requester, answer).map(Err),
+            status => Err(UpstreamFault::Status(status)),
+        }
     }
 
     /// Builds a request for `range` of a blob of `size` bytes.

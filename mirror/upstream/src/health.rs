@@ -29,6 +29,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 pub(super) struct EndpointHealth {
     backoff: Backoff,
     answered: Option<Instant>,
+    /// The last failure; `None` after a success.
+    failed_at: Option<Instant>,
 }
 
 impl EndpointHealth {
@@ -44,7 +46,12 @@ impl EndpointHealth {
             };
             return;
         }
+        self.failed_at = Some(now);
         self.backoff.failed(now, BACKOFF_RANGE);
+    }
+
+    pub(super) fn has_failed_before(&self, when: Instant) -> bool {
+        self.failed_at.is_some_and(|failed_at| failed_at < when)
     }
 
     pub(super) fn has_answered_since(&self, when: Instant) -> bool {

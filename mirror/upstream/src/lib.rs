@@ -466,23 +466,30 @@ impl Upstream {
         self.inner.registry.warning(repository).await
     }
 
-    /// A blob's size in bytes.
+    /// A blob's size in bytes, or the registry's 403 with its reason. Other refusals are errors.
     pub async fn head_blob(
         &self,
         repository: &RepositoryName,
         digest: &Digest,
         access: Access,
-    ) -> Result<u64, UpstreamError> {
+    ) -> Result<Result<u64, UpstreamRefusal>, UpstreamError> {
         let mut failover = EndpointFailover::new(&self.inner);
-        loop {
+        let settled = loop {
             let (endpoint, retry_policy) = failover.next();
             let size = endpoint
                 .head_blob(repository, digest, access, retry_policy)
                 .await;
             if let Some(settled) = failover.settle(endpoint, size) {
-                return settled.map_err(|fault| self.inner.to_error(fault));
+                break settled.map_err(|fault| self.inner.to_error(fault))?;
             }
-        }
+        };
+        Ok(match settled {
+            Ok(size) => Ok(size),
+            Err(refused) => {
+                let deadline = Instant::now() + timeouts::MANIFEST;
+                Err(UpstreamRefusal::read(self.forwarded(refused), deadline).await)
+            }
+        })
     }
 
     /// Reads `range` of a public blob of `size` bytes. A whole blob is requested without `Range`, which every registry

@@ -43,6 +43,8 @@ use history::{DrawnHistory, DrawnPull, HistoryEvent, PARTS, RegistryChange, STAB
 use judge::{ComparedPull, ComparedStep, DELIVERY, GRANT_LIFETIME, PullJudge, Violation};
 
 const DEFAULT_RUNS: u64 = 24;
+/// Each has found a fault, and is part of every run.
+const TELLING_SEEDS: [u64; 5] = [206, 226, 246, 317, 547];
 /// Each seed belongs to one of these, by its remainder.
 const SHAPES: [NodesShape; 3] = [
     NodesShape::Lone,
@@ -98,7 +100,8 @@ fn number_setting(name: &str) -> Result<Option<u64>> {
 fn compare(remainder: usize) -> Result<()> {
     let replayed = number_setting("DARNER_RANDOM_SEED")?;
     let runs = number_setting("DARNER_RANDOM_RUNS")?.unwrap_or(DEFAULT_RUNS);
-    let mut seeds: Vec<_> = replayed.map_or_else(|| (0..runs).collect(), |seed| vec![seed]);
+    let drawn = (0..runs).chain(TELLING_SEEDS.into_iter().filter(|seed| *seed >= runs));
+    let mut seeds: Vec<_> = replayed.map_or_else(|| drawn.collect(), |seed| vec![seed]);
     seeds.retain(|seed| *seed as usize % SHAPES.len() == remainder);
     // A long run goes on after a failure, so that it shows all of them.
     let mut failed = Vec::new();

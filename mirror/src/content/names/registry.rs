@@ -264,7 +264,8 @@ impl RunningCheck {
             .head_blob(&repository.name, digest, Access::Anonymous)
             .await
         {
-            Ok(size) => size,
+            Ok(Ok(size)) => size,
+            Ok(Err(refusal)) => return StepOutcome::Refused(Some(refusal)),
             Err(error) => return self.outcome_of(&error),
         };
         // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is the `GET` that decides.

@@ -9,9 +9,10 @@
 use std::time::{Duration, Instant};
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::Upstream;
+use darner_mirror_upstream::{Upstream, UpstreamRefusal};
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
+use http::StatusCode;
 
 use super::ResolveError;
 use crate::content::names::digest_of;
@@ -71,8 +72,9 @@ impl FailedNames {
             ResolveError::Unavailable(failure) => failure.cause != FailureCause::RateLimited,
             ResolveError::NotPublic => true,
             // Some registries hide a private image. Its runtime knows the digest, while a missing tag is only missing.
-            ResolveError::NotFound | ResolveError::Refused(_) => {
-                digest_of(target).is_some() && !is_public()
+            ResolveError::NotFound => digest_of(target).is_some() && !is_public(),
+            ResolveError::Refused(refusal) => {
+                may_be_about_access(refusal) && digest_of(target).is_some() && !is_public()
             }
             _ => false,
         };
@@ -81,6 +83,11 @@ impl FailedNames {
             self.by_repository
                 .insert(repository.clone(), FailedName { target, error, at })
                 .await;
+        } else if let Some(earlier) = self.by_repository.get(repository).await
+            && earlier.target == *target
+        {
+            // The client has followed the challenge, and this is the registry's last word on that name.
+            self.by_repository.invalidate(repository).await;
         }
     }
 
@@ -128,6 +135,11 @@ impl FailedNames {
         };
         (applies && failed.is_for(target)).then_some(failed.error)
     }
+}
+
+/// Other statuses block one image, whose layers the registry may still send. A 403 without its reason would hide that of a layer.
+fn may_be_about_access(refusal: &UpstreamRefusal) -> bool {
+    refusal.is_not_found() || refusal.status == StatusCode::FORBIDDEN && !refusal.body.is_empty()
 }
 
 impl FailedName {

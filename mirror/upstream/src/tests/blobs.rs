@@ -111,7 +111,7 @@ async fn a_refused_range_falls_back_to_the_whole_blob() {
         let size = plain(&registry);
         let (repository, digest) = (repository(), digest());
         let size = size.head_blob(&repository, &digest, Access::Anonymous);
-        assert_eq!(size.await.unwrap(), 10);
+        assert_eq!(size.await.unwrap(), Ok(10));
     }
 }
 
@@ -255,7 +255,7 @@ async fn a_blobs_size() {
     let size = size
         .head_blob(&repository(), &digest(), Access::Anonymous)
         .await;
-    assert_eq!(size.unwrap(), 10);
+    assert_eq!(size.unwrap(), Ok(10));
     assert_eq!(registry.seen()[0].method, Method::HEAD);
 }
 
@@ -271,7 +271,7 @@ async fn a_blobs_size_where_storage_knows_only_get() {
     let size = size
         .head_blob(&repository(), &digest(), Access::Anonymous)
         .await;
-    assert_eq!(size.unwrap(), 10);
+    assert_eq!(size.unwrap(), Ok(10));
     assert_eq!(storage.seen().len(), 2);
 }
 
@@ -325,4 +325,14 @@ async fn clients_do_not_queue_for_long() {
     assert_eq!(registry.seen().len(), 1);
     drop(first);
     assert!(client.upstream.has_room());
+}
+
+#[tokio::test]
+async fn a_forbidden_blob_has_the_registrys_reason() {
+    let registry = MockServer::start(|_| answer(403, &[], "blocked by a policy"));
+    let (upstream, repository, digest) = (plain(&registry), repository(), digest());
+    let size = upstream.head_blob(&repository, &digest, Access::Anonymous);
+    let refusal = size.await.unwrap().unwrap_err();
+    assert_eq!(refusal.body, "blocked by a policy");
+    assert_eq!(registry.seen().len(), 3);
 }

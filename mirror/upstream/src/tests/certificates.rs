@@ -155,7 +155,7 @@ fn showing(
 async fn size(upstream: &Upstream, content: &[u8]) -> Result<u64, UpstreamError> {
     let (repository, digest) = (repository(), Digest::sha256(content));
     let head = upstream.head_blob(&repository, &digest, Access::Anonymous);
-    head.await
+    head.await.map(Result::unwrap)
 }
 
 #[tokio::test]

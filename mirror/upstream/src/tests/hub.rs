@@ -68,7 +68,7 @@ async fn a_commit_is_an_image_and_its_large_files_are_layers() {
     assert_eq!(written["layers"][0]["digest"], weights.to_string());
     let size = WEIGHTS.len() as u64;
     let declared = hub.head_blob(&commit, &weights, Access::Anonymous);
-    assert_eq!(declared.await.unwrap(), size);
+    assert_eq!(declared.await.unwrap(), Ok(size));
     let body = hub.blob(&commit, &weights, 0..size, size);
     let chunks: Vec<_> = futures_util::StreamExt::collect(body.await.unwrap().stream).await;
     let bytes: Vec<u8> = chunks
@@ -144,7 +144,7 @@ async fn the_redirect_of_an_old_name_gives_no_access_to_a_gated_model() {
     let denied = hub.manifest(&old, &latest, Access::Anonymous).await;
     assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);
     let size = hub.head_blob(&old, &weights, Access::Configured).await;
-    let denied = hub.blob(&old, &weights, 0..7, size.unwrap()).await;
+    let denied = hub.blob(&old, &weights, 0..7, size.unwrap().unwrap()).await;
     assert_eq!(denied.unwrap_err().kind(), UpstreamErrorKind::Denied);
 }
 

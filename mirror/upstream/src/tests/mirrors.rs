@@ -134,3 +134,13 @@ async fn the_registrys_credentials_are_not_shown_to_its_mirrors() {
     );
     assert!(!registry.seen()[1].header("authorization").is_empty());
 }
+
+#[tokio::test]
+async fn a_rate_limit_ends_the_backoff_of_an_outage() {
+    let registry = answering(429);
+    let upstream = plain(&registry);
+    upstream.inner.registry.record_health(true);
+    assert!(upstream.is_unreachable());
+    ask(&upstream).await.unwrap_err();
+    assert!(!upstream.is_unreachable());
+}
