@@ -119,7 +119,7 @@ pub(crate) async fn prove(
         if !mirror.serves(name).await? {
             proof.probe_warnings.push(format!(
                 "the mirror is not configured for {name}, so runtimes fall back to the registry itself; unless that is \
-                 intended, add an [[upstream]] with name = \"{name}\" or \"*\" to its settings"
+                 intended, add an [[upstream]] with name = \"{name}\" to its settings"
             ));
         }
     }
