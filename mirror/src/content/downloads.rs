@@ -643,6 +643,7 @@ impl Downloads {
             signer: parts.signer.clone(),
             signers: RwLock::default(),
             trusted_runs: Mutex::default(),
+            unannounced_writes: tokio::sync::RwLock::default(),
             metrics: parts.metrics.clone(),
             meter,
             activity: parts.activity.clone(),

@@ -73,6 +73,8 @@ pub(super) struct DownloadContext {
     pub(super) signer: Arc<PieceSigner>,
     pub(super) signers: RwLock<TrustedSigners>,
     pub(super) trusted_runs: Mutex<HashMap<u32, Arc<PieceRun>>>,
+    /// Each write queue shares this lock from the write of a piece until the driver has been sent its arrival.
+    pub(super) unannounced_writes: tokio::sync::RwLock<()>,
     pub(super) metrics: DownloadMetrics,
     pub(super) meter: MeteredDownload,
     pub(super) activity: ClientActivity,

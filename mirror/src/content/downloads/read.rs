@@ -101,6 +101,8 @@ pub(super) async fn read(
     if reader.write_queue.end().await.is_err() {
         return context.stop(DownloadFailure::Store).await;
     }
+    // This read has skipped the pieces that another transfer has written. If it ended before their arrival, it would count as failed.
+    drop(context.unannounced_writes.write().await);
     context.received(reader.unreported).await;
     if result == Err(ReturnReason::Unavailable) && !may_be_outlasted {
         context.shared.view().found_unavailable = true;

@@ -1,5 +1,6 @@
 //! When downloads start.
 
+use darner_mirror_exchange::download::DownloadEvent;
 use darner_mirror_store::StoreOptions;
 use darner_mirror_swarm::{InventoryCallbacks, Schedulers};
 use darner_mock::host;
@@ -96,4 +97,26 @@ async fn a_lease_of_blocked_content_starts_no_download() {
         downloads.take_lease(scheduler, lease, &blocked).await;
         assert_eq!(downloads.running(&digest(name)).is_some(), starts, "{name}");
     }
+}
+
+#[tokio::test]
+async fn a_read_ends_after_the_arrival_of_pieces_that_another_transfer_has_written() {
+    let directory = tempfile::tempdir().unwrap();
+    let downloads = downloads(directory.path());
+    let (digest, scope) = (Digest::sha256(b"x"), DownloadScope::Public);
+    let partial = downloads.parts().store.begin(&digest, 1).await.unwrap();
+    let (_running, context, mut inbox) =
+        downloads.prepare(&digest, &scope, None, partial, TraceParent::default());
+    tokio::time::pause();
+    let other_transfer = context.unannounced_writes.read().await;
+    let announce = async {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        context.send(DownloadEvent::ReadPiece { index: 0 }).await;
+        drop(other_transfer);
+    };
+    let read = read::read(context.clone(), 1, 0..1, Vec::new(), false);
+    tokio::join!(announce, read);
+    let mut events = std::iter::from_fn(|| inbox.events.try_recv().ok());
+    assert!(events.any(|event| matches!(event, DownloadEvent::ReadPiece { .. })));
+    assert!(events.any(|event| matches!(event, DownloadEvent::ReadEnded { .. })));
 }

@@ -131,6 +131,7 @@ impl FileWriteQueue {
         let writer = shutdown.spawn(async move {
             let mut pieces = Vec::with_capacity(capacity);
             while receiver.recv_many(&mut pieces, capacity).await > 0 {
+                let _unannounced = context.unannounced_writes.read().await;
                 file.note_source(pieces.iter().map(|(index, _)| *index), from.into());
                 let signed_hash = signed_hash.clone();
                 let signed_hash = move |index, piece: &[u8]| signed_hash(index, piece);
