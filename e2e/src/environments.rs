@@ -142,6 +142,11 @@ impl Environment {
         on_the_way.or((!is_trusted).then_some(Obstacle::Certificate))
     }
 
+    /// Whether seeds distrust a registry that mirrors may trust by their node's files, which seeds do not read.
+    pub fn has_seeds_without_authority(&self) -> bool {
+        self.has_seeds && !self.authority.include(Sides::Darner)
+    }
+
     /// The sides that meet no obstacle.
     pub fn reach(&self) -> Sides {
         match [Sides::Runtime, Sides::Darner].map(|side| self.obstacle(side)) {

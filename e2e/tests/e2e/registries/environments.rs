@@ -31,6 +31,8 @@ const ONE_COPY: f64 = 1.25;
 const ONE_WAIT: Duration = Duration::from_secs(10);
 /// Less than a mirror waits for a connection.
 const NO_WAIT: Duration = Duration::from_secs(3);
+/// The scheduler backs off for 1.5 s while both seeds fail the manifest, and again for the first layers. Then it prefers mirrors.
+const FAILING_SEEDS: Duration = Duration::from_secs(3);
 
 const ONLY_RUNTIME_HAS_PROXY: Environment = Environment {
     proxy: Sides::Runtime,
@@ -111,7 +113,12 @@ async fn compare_pulls(site: &CompanySite<'_>, release: Release) -> Result<()> {
         check_time(time, 2 * direct_time + NO_WAIT + wait).context(what)?;
         // Only a mirror that meets an obstacle needs its one wait. A pull from the company's cache may bypass the mirror.
         if of_darner.is_none() && !wait.is_zero() && environment.files != NodeFiles::Cache {
-            waits.check(Duration::ZERO).context(what)?;
+            let needed = if environment.has_seeds_without_authority() {
+                FAILING_SEEDS
+            } else {
+                Duration::ZERO
+            };
+            waits.check(needed).context(what)?;
         }
     }
     if obstacles.is_empty() {
