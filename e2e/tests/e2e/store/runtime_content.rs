@@ -202,8 +202,12 @@ fn containerds_content_is_shared_and_stored_once() {
 
         containerd.fall_back(NAME, &warm.url("registry")?, &rig.upstream.url())?;
         containerd.pull(&after.reference(NAME)).await?;
-        let own = metric(&warm, "darner_store_bytes").await;
-        ensure!(own >= Some(size(after)), "it came through the mirror");
+        // The store's own copy is no evidence: it may be gone before containerd has unpacked the image.
+        let served = metric(&warm, "darner_served_bytes_total").await;
+        ensure!(
+            served >= Some(size(after)),
+            "the mirror served {served:?} bytes"
+        );
         let both = size(before) + size(after);
         until_held(&warm, "there is one copy", |own, shared| {
             own < 1e5 && shared >= both
