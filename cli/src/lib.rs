@@ -164,8 +164,9 @@ pub fn main() -> ExitCode {
         }
     };
     let status = runtime.block_on(run(command));
-    // Graceful shutdown is done. Do not wait for threads that hang in a system call.
-    runtime.shutdown_background();
+    // Graceful shutdown is done, and the threads end with the process. Joining them would wait for one that hangs in a system
+    // call. Detaching one while it ends can crash: glibc's `pthread_detach` then reads a stack that is unmapped (its bug 19951).
+    std::mem::forget(runtime);
     status
 }
 

@@ -234,7 +234,8 @@ impl Darner {
         let output = command.arg("--config").arg(file).output()?;
         ensure!(
             output.status.success(),
-            "darner manager {arguments:?}: {}",
+            "darner manager {arguments:?}: {}\n{}",
+            output.status,
             String::from_utf8_lossy(&output.stderr)
         );
         Ok(String::from_utf8(output.stdout)?)

@@ -179,7 +179,8 @@ impl ModelHub {
     /// Stops the hub and closes all connections.
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+            // On another thread, because asynchronous code must not drop a runtime.
+            let _ = std::thread::spawn(move || drop(runtime)).join();
         }
     }
 

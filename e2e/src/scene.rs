@@ -15,6 +15,8 @@ use crate::machine;
 
 /// Only tests that hang take this long, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(1200);
+/// How long a finished test waits for blocking work that it has left behind.
+const SHUTDOWN_LIMIT: Duration = Duration::from_secs(2);
 /// If a test fails, this many of the last lines of each log are printed, and as many earlier
 /// warnings and errors.
 const PRINTED_LINES: usize = 30;
@@ -59,7 +61,7 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
             let limited = tokio::time::timeout(limit, test(&scene)).await;
             limited.unwrap_or_else(|_| Err(anyhow!("not done after {limit:?}")))
         });
-        runtime.shutdown_background();
+        runtime.shutdown_timeout(SHUTDOWN_LIMIT);
         let seconds = started.elapsed().as_secs();
         machine::append_line("times.log", &format!("{seconds:4} s  {name}"))?;
         match test_result {
