@@ -26,7 +26,7 @@ use crate::run::{self, say};
     disk@4s..14s        the disk of a reader stalls; disk=20%@... for 20 % of the nodes\n  \
     freeze@4s..7s       the process of a reader stands still; also with a share\n  \
     restart@4s          a reader restarts with its store; also with a share\n\n\
-    The cluster of Kraken's published figures:\n  \
+    The cluster of Kraken's published figures, which takes about ten minutes:\n  \
     darner simulate --peers 2600 --size 3GB --layers 2 --link 300MB/s --seeds 5 --upstream 1.5GB/s\n\n\
     Exit status: 0 every node that could get its image has it, 1 some have not, 2 wrong usage.")]
 pub(crate) struct SimulateArgs {
