@@ -51,7 +51,7 @@ const TARGETS: [(&str, f64, bool); 4] = [
     ),
     ("selections per second of processor time", 5_000.0, true),
     ("p99 of a decision, ms", 2.0, false),
-    // Up to 72 KB have been measured. While nodes connect at once, each also has several lists of owners in its queue.
+    // Up to 72 KB have been measured.
     ("resident bytes per connected host", 80_000.0, false),
 ];
 
