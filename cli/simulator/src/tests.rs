@@ -207,9 +207,9 @@ fn an_upstream_without_ranges_is_read_once_too() {
 /// Between them they have everything by then: the rest needs no upstream.
 #[test]
 fn all_nodes_complete_if_upstream_fails_after_the_last_read() {
-    let report = run("--peers 30 --size 100MB --up-link 50MB/s --fault upstream@1s");
+    let report = run("--peers 30 --size 100MB --up-link 50MB/s --fault upstream@1800ms");
     assert!(
-        number(&report, "/completion_s/p50") > 1.0,
+        number(&report, "/completion_s/p50") > 1.8,
         "it was over before"
     );
     assert!(report.is_complete());

@@ -6,7 +6,7 @@
 //!           +--(returned, expired, revoked; the reader does not reconnect in time)
 //! ```
 //!
-//! In order: granting a lease, finding the next reader, splitting a read among seeds, nodes that join with a lease, and
+//! In order: granting a lease, finding the next reader, inviting seeds, nodes that join with a lease, and
 //! ending a lease.
 //!
 //! A node does not read upstream merely because it has found no peer. The scheduler decides which node reads, so the
@@ -14,6 +14,8 @@
 //!
 //! - Seeds get the leases, in proportion to their `weight`. Without seeds a mirror does. A seed is skipped for content
 //!   above the size that it accepts.
+//! - One node reads all of a blob, on as many connections as it needs. A second reader's part would wait on disk until the
+//!   digest and the clients reach it.
 //! - A lease ends when its holder stops reporting. The pieces that no node holds are then leased again.
 //! - If upstream refuses a seed, one other seed and then a mirror try. After that each node tries for itself.
 //! - Leases are numbered, and a message about an old number changes nothing.
@@ -22,7 +24,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use darner_proto::geometry::Geometry;
 use darner_proto::id::{HostId, TaskId};
 use darner_proto::name::Repository;
 use darner_proto::piece_set::PieceSet;
@@ -34,8 +35,6 @@ use super::hosts::ConnectedNode;
 use super::trials::ReaderPace;
 use super::{SchedulerMetricEvent, SchedulerState, SessionId};
 
-/// Bytes that a reader may have in flight. Splitting a lease leaves them with the reader, or they would be read twice.
-const READ_AHEAD: u64 = 64 << 20;
 /// Past readers of a task whose keys are kept.
 const MAX_PAST_READERS: usize = 16;
 
@@ -247,15 +246,8 @@ impl SchedulerState {
         if has_progress || progress.queued {
             lease.extend_deadline(now);
         }
-        let range_support_changed =
-            progress.upstream_ranges.is_some() && task.ranged != progress.upstream_ranges;
-        if range_support_changed {
-            task.ranged = progress.upstream_ranges;
-        }
+        task.ranged = progress.upstream_ranges.or(task.ranged);
         self.lease_done(id, session);
-        if range_support_changed {
-            self.split_among_seeds(id);
-        }
     }
 
     /// Whether the session holds a lease for the task.
@@ -447,22 +439,12 @@ impl SchedulerState {
         let Some(task) = self.tasks.get(id) else {
             return;
         };
-        let reading = !task.leases.is_empty();
-        let ranged = task.ranged == Some(true);
-        let size = task.size;
-        let readers = self.candidates(id);
-        if task.sourcing.is_out_of_tries() || readers.is_empty() {
-            let reason = task.sourcing.last_reason();
+        let reader = self.candidates(id).into_iter().next();
+        match reader.filter(|_| !task.sourcing.is_out_of_tries()) {
+            Some(reader) => self.grant(id, reader, needed),
+            None if task.leases.is_empty() => self.exhaust(id, task.sourcing.last_reason()),
             // A node that still reads another part may take this one over afterwards.
-            if !reading {
-                self.exhaust(id, reason);
-            }
-            return;
-        }
-        let readers = &readers[..self.concurrent_readers(&readers, needed.len(), size, ranged)];
-        let shares = divide(&needed, &self.weights(readers));
-        for (reader, share) in readers.iter().zip(shares) {
-            self.grant(id, *reader, share);
+            None => {}
         }
     }
 
@@ -572,93 +554,15 @@ impl SchedulerState {
     }
 }
 
-// Several seeds for one content: splitting a large read, and replicating popular content.
+// Replicates popular content on several seeds.
 
-/// A smaller share is not worth its own reader: nodes read this much with one request.
-const MIN_SHARE: u64 = 16 << 20;
-/// Concurrent readers of one task. Each adds at least one upstream connection.
-const MAX_READERS: usize = 8;
 /// Participants per seed. A seed serves dozens of children, which serve their own. With more participants another seed
 /// stores the content too, for nodes that pull after the first wave has left.
 const CHILDREN_PER_SEED: usize = 64;
 /// Seeds invited to replicate one task.
 const MAX_INVITED: usize = 64;
 
-/// The number of pieces in `bytes` for content of this size; at least 16, a node's smallest read.
-fn pieces_in(bytes: u64, size: u64) -> u32 {
-    Geometry::of(size).pieces_in(bytes).max(16)
-}
-
 impl SchedulerState {
-    /// How many of `readers`, from the front, may start at once on `needed` pieces.
-    fn concurrent_readers(
-        &self,
-        readers: &[SessionId],
-        needed: u32,
-        size: u64,
-        ranged: bool,
-    ) -> usize {
-        let wanted = if ranged {
-            (needed / pieces_in(READ_AHEAD, size)).max(1) as usize
-        } else {
-            1
-        };
-        let seeds = readers.iter().take_while(|reader| self.is_seed(**reader));
-        wanted.min(seeds.count().max(1)).min(MAX_READERS)
-    }
-
-    fn weights(&self, readers: &[SessionId]) -> Vec<u32> {
-        let readers = readers.iter();
-        readers
-            .map(|reader| self.hosts.get(*reader).map_or(1, |node| node.host.weight()))
-            .collect()
-    }
-
-    /// Splits the only lease of a large content among seeds, once upstream is known to support ranges.
-    fn split_among_seeds(&mut self, id: &TaskId) {
-        let Some(task) = self.tasks.get(id) else {
-            return;
-        };
-        let [lease] = task.leases.as_slice() else {
-            return;
-        };
-        let (read_ahead, min_share) = (
-            pieces_in(READ_AHEAD, task.size),
-            pieces_in(MIN_SHARE, task.size),
-        );
-        let rest = lease.missing.len().saturating_sub(read_ahead);
-        if task.ranged != Some(true)
-            || rest < min_share
-            || !self.is_seed(lease.holder)
-            || lease.is_orphaned()
-        {
-            return;
-        }
-        let others: Vec<_> = self
-            .candidates(id)
-            .into_iter()
-            .take_while(|session| self.is_seed(*session))
-            .take((MAX_READERS - 1).min((rest / min_share) as usize))
-            .collect();
-        if others.is_empty() {
-            return;
-        }
-        let weights = self.weights(&others);
-        let mine = self.weights(&[lease.holder]).iter().sum::<u32>();
-        let all = mine + weights.iter().sum::<u32>();
-        let share = u64::from(lease.missing.len()) * u64::from(mine) / u64::from(all);
-        let kept = u32::try_from(share).unwrap_or(u32::MAX).max(read_ahead);
-        let mut given = PieceSet::empty(task.pieces());
-        for index in lease.missing.iter().skip(kept as usize) {
-            given.insert(index);
-        }
-        let holder = lease.holder;
-        self.change_lease(id, holder, |pieces| pieces.subtract(&given));
-        for (other, share) in others.iter().zip(divide(&given, &weights)) {
-            self.grant(id, *other, share);
-        }
-    }
-
     /// Invites more seeds to replicate popular content, in weighted rendezvous order.
     pub(super) fn invite_seeds(&mut self, id: &TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|_| !id.is_private_task()) else {
@@ -700,29 +604,6 @@ impl SchedulerState {
         });
         self.send(seed, invitation);
     }
-}
-
-/// Cuts `pieces` into runs, in order, of lengths in proportion to `weights`. A part that would be
-/// empty is left out, and the last takes what is left over.
-fn divide(pieces: &PieceSet, weights: &[u32]) -> Vec<PieceSet> {
-    let all: u64 = weights.iter().copied().map(u64::from).sum();
-    let total = u64::from(pieces.len());
-    let mut indexes = pieces.iter();
-    let (mut weighed, mut taken) = (0, 0);
-    let parts = weights.iter().map(|weight| {
-        weighed += u64::from(*weight);
-        let end = (total * weighed).div_ceil(all.max(1));
-        let mut part = PieceSet::empty(pieces.pieces());
-        for index in indexes
-            .by_ref()
-            .take(usize::try_from(end - taken).unwrap_or(0))
-        {
-            part.insert(index);
-        }
-        taken = end;
-        part
-    });
-    parts.filter(|part| !part.is_empty()).collect()
 }
 
 // Nodes that join with a lease, granted by another scheduler or before their session broke.
@@ -959,22 +840,5 @@ impl SchedulerState {
                 task.sourcing.failed(&host, 1, ReturnReason::Unavailable);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shares_follow_the_weights_and_lose_nothing() {
-        let pieces = PieceSet::full(100);
-        let lengths = |weights: &[u32]| -> Vec<_> {
-            divide(&pieces, weights).iter().map(PieceSet::len).collect()
-        };
-        assert_eq!(lengths(&[1, 1]), [50, 50]);
-        assert_eq!(lengths(&[100, 300]), [25, 75]);
-        assert_eq!(lengths(&[1, 1, 1]), [34, 33, 33]);
-        assert_eq!(lengths(&[10_000, 1]), [100]);
     }
 }

@@ -283,36 +283,16 @@ fn another_source_is_tried_after_a_refusal() {
 }
 
 #[test]
-fn a_large_content_is_divided_once_upstream_is_known_to_take_ranges() {
-    let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &["m-1"]);
-    cluster.join("m-1", join(512, &[]));
-    let (first, lease) = cluster.leases().remove(0);
-    cluster.join(&first, claim(512, &[], lease.lease, 0..512));
-    assert_eq!(cluster.leases(), []);
-    cluster.send(&first, read(1, Some(true)));
-    let leases: BTreeMap<_, _> = cluster.leases().into_iter().collect();
-    assert_eq!(leases.len(), 3, "{leases:?}");
-    assert_eq!(leases[&first].lease, lease.lease);
-    assert_eq!(leases[&first].ranges, [0..256]);
-    let mut all = PieceSet::empty(512);
-    for lease in leases.values() {
-        for range in &lease.ranges {
-            for index in range.clone() {
-                assert!(all.insert(index), "piece {index} is leased twice");
-            }
-        }
+fn one_seed_reads_all_of_a_large_content() {
+    for ranged in [true, false] {
+        let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &["m-1"]);
+        cluster.join("m-1", join(512, &[]));
+        let (first, lease) = cluster.leases().remove(0);
+        assert_eq!(lease.ranges, [0..512]);
+        cluster.join(&first, claim(512, &[], lease.lease, 0..512));
+        cluster.send(&first, read(1, Some(ranged)));
+        assert_eq!(cluster.leases(), []);
     }
-    assert!(all.is_full());
-}
-
-#[test]
-fn an_upstream_without_ranges_has_one_reader() {
-    let mut cluster = Cluster::of(&["s-1", "s-2", "s-3"], &["m-1"]);
-    cluster.join("m-1", join(300, &[]));
-    let (first, lease) = cluster.leases().remove(0);
-    cluster.join(&first, claim(300, &[], lease.lease, 0..300));
-    cluster.send(&first, read(1, Some(false)));
-    assert_eq!(cluster.leases(), []);
 }
 
 #[test]
