@@ -1,5 +1,7 @@
 //! The beginning of a piece that is still arriving from upstream, for readers that wait for their
-//! first byte. It cannot be checked yet. Pieces from upstream are checked only by the digest of the
+//! first byte, or because the piece is too long to wait in memory.
+//!
+//! It cannot be checked yet. Pieces from upstream are checked only by the digest of the
 //! complete content in any case, and no reader has everything before that check.
 //!
 //! Bytes that were sent to readers never change: if the complete piece differs from them, the
@@ -11,8 +13,8 @@ use std::os::unix::fs::FileExt as _;
 use bytes::Bytes;
 use darner_proto::geometry::Geometry;
 
-use super::super::blocking;
 use super::super::error::StoreError;
+use super::super::{blocking, disk};
 use super::{PartialContent, PartialShared, PartialState};
 
 impl PartialShared {
@@ -47,17 +49,22 @@ impl PartialShared {
         Ok(exposed)
     }
 
-    /// Whether a piece starts with the bytes that readers may have received. The caller has claimed
-    /// it.
-    pub(super) fn matches_exposed_bytes(&self, index: u32, piece: &[u8]) -> bool {
-        let exposed = self.state().early.get(&index).copied();
-        let Some(exposed) = exposed.and_then(|exposed| usize::try_from(exposed).ok()) else {
-            return true;
-        };
-        let mut before = vec![0; exposed];
+    /// How many bytes of a piece are in the file already; `None` if they differ from `piece`. The
+    /// caller has claimed it.
+    pub(super) fn matching_exposed_bytes(&self, index: u32, piece: &[u8]) -> Option<usize> {
+        let exposed = self.state().early.get(&index).copied().unwrap_or(0);
         let start = self.geometry.bytes_of(index).start;
-        let read = self.file.read_exact_at(&mut before, start);
-        read.is_ok() && piece.starts_with(&before)
+        let mut rest = Some(piece);
+        let compare = |bytes: &[u8]| rest = rest.and_then(|rest| rest.strip_prefix(bytes));
+        disk::feed(
+            &self.file,
+            start..start + exposed,
+            &mut Vec::new(),
+            compare,
+            || false,
+        )
+        .ok()?;
+        Some(piece.len() - rest?.len())
     }
 }
 
@@ -72,6 +79,28 @@ impl PartialState {
 }
 
 impl PartialContent {
+    /// Fills `buffer` with the first `length` bytes of a piece, which were written in parts.
+    pub async fn read_parts<B>(
+        &self,
+        index: u32,
+        length: usize,
+        mut buffer: B,
+    ) -> Result<B, StoreError>
+    where
+        B: AsMut<Vec<u8>> + Send + 'static,
+    {
+        let shared = self.shared.clone();
+        blocking(move || {
+            let start = shared.geometry.bytes_of(index).start;
+            shared.check(&(start..start + length as u64))?;
+            buffer.as_mut().resize(length, 0);
+            let read = shared.file.read_exact_at(buffer.as_mut(), start);
+            read.map_err(|error| shared.failed("read from", error))?;
+            Ok(buffer)
+        })
+        .await?
+    }
+
     /// Writes a part of a piece that is still arriving, which starts at byte `from` of it. Returns
     /// how many bytes of the piece can be read now. Fails like [`PartialContent::write`].
     pub async fn write_part(&self, index: u32, from: u64, part: Bytes) -> Result<u64, StoreError> {

@@ -51,15 +51,17 @@ impl PartialShared {
         if !self.claim(index)? {
             return Ok(());
         }
-        if !self.matches_exposed_bytes(index, &piece) {
+        let Some(exposed) = self.matching_exposed_bytes(index, &piece) else {
             self.state().writing.remove(&index);
             self.settled.notify_all();
             // A later download must not continue with these bytes.
             self.discard();
             self.store.record_wrong_bytes(&self.digest);
             return Err(self.store.counted(StoreError::Changed(self.digest)));
-        }
-        let written = self.file.write_all_at(&piece, bytes.start);
+        };
+        let written = self
+            .file
+            .write_all_at(&piece[exposed..], bytes.start + exposed as u64);
         if written.is_ok()
             && let Some(journal) = &self.journal
             && let Err(error) = journal.lock().note(index, run)
