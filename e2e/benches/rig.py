@@ -71,7 +71,7 @@ def start_registry(port: int, **more: dict) -> None:
     wait_until(lambda: answers(f"http://127.0.0.1:{port}/"), "the registry")
 
 
-def start_member(number: int, registry: str, more: str = "") -> subprocess.Popen:
+def start_member(number: int, registry: str, more: str = "", of_registry: str = "") -> subprocess.Popen:
     """A node of a cluster without servers, whose key is in `cluster.key`."""
     address = f"127.0.0.{number}"
     settings = f"""data_dir = "{WORK}/node-{number}"
@@ -82,7 +82,7 @@ def start_member(number: int, registry: str, more: str = "") -> subprocess.Popen
         admin.listen = "{address}:7430"
         identity.cluster_key_file = "{WORK}/cluster.key"
         gossip = {{ enabled = true, join = ["127.0.0.1:7421"] }}
-        upstream = [{{ name = "registry.test", url = "{registry}" }}]
+        upstream = [{{ name = "registry.test", url = "{registry}"{of_registry} }}]
         store.keep_free = 5
         {more}"""
     process = start(f"node-{number}", PROGRAM, "mirror", "--config", write(f"node-{number}.toml", settings))
