@@ -28,7 +28,7 @@ platformAssignsUsers: false
 # - name: registry.example.com
 #   url: https://registry.example.com    # write http:// for a registry without TLS
 #   tag_ttl: 60s                         # caches tags; by default every pull sees the latest push
-#   max_connections: 16
+#   max_connections: 64
 #   ca: { configMap: registry-ca, key: ca.pem }
 #   username: robot                      # nodes download with this account; clients still need their own
 #   password: { secret: registry-login, key: password }

@@ -209,6 +209,7 @@ impl MirrorServer {
             swarm: swarm.clone(),
             peers: peers.clone(),
             buffers: Buffers::new(metrics),
+            intake: Default::default(),
             bandwidth,
             activity: Default::default(),
             signer: signer.clone(),

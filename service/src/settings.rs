@@ -192,7 +192,8 @@ pub struct UpstreamSettings {
     /// check of a tag stands for all clients. If the registry refuses all anonymous requests, it counts as
     /// unreachable, and public images do not become private. Default: `false`; for `docker.io` `true`.
     pub public_registry: bool,
-    /// Connections to this registry at once. Default: `16`; for a seed `64`.
+    /// The most connections to this registry and its storage at once. Large layers get five eighths of them, and use
+    /// several only if that is faster. Default: `64`; for a seed `128`.
     pub max_connections: usize,
     /// The registry is unreachable if none of its addresses accepts a TCP connection within this time. The name
     /// look-up and TLS have time of their own. Default: `"3s"`.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use darner_mirror_exchange::download::NodeUpstreamTotals;
+use darner_mirror_exchange::parallelism::ReadParallelism;
 use darner_mirror_swarm::sessions::{SessionInput, Sessions};
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
@@ -85,7 +85,7 @@ impl World {
                 offers: BTreeMap::new(),
                 stored: Vec::new(),
                 uploader: Uploader::new(self.plan.slots),
-                upstream: NodeUpstreamTotals::default(),
+                upstream: ReadParallelism::default(),
                 busy_until: 0,
                 wanted: wanted.collect(),
                 started: None,

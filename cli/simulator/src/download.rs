@@ -86,9 +86,6 @@ impl World {
         let sources = vec![source.into()];
         let mut task = DownloadState::new(Duration::ZERO, id, me, held.clone(), geometry, sources);
         task.set_location(&node.host);
-        if self.plan.is_private {
-            task.keep_requests_open();
-        }
         task.set_restoring(restoring.clone());
         if !restoring.is_empty() {
             self.queue
@@ -210,8 +207,16 @@ impl World {
                 let delay = self.latency(host, parent);
                 self.queue.after(delay, SimEvent::RequestArrived(id));
             }
-            DownloadAction::Read { read, pieces, .. } => {
-                let id = self.open_exchange(self.exchange(host, content, read, pieces));
+            DownloadAction::Read {
+                read,
+                pieces,
+                is_parallel,
+                ..
+            } => {
+                let id = self.open_exchange(Exchange {
+                    parallel: is_parallel.then_some(self.contents[usize::from(content)].task),
+                    ..self.exchange(host, content, read, pieces)
+                });
                 self.ask_upstream(host, SimEvent::ReadAnswered(id));
             }
             DownloadAction::CancelFetch(number) | DownloadAction::CancelRead(number) => {
@@ -243,6 +248,7 @@ impl World {
             content,
             number,
             parent: None,
+            parallel: None,
             from_seed: false,
             crosses_zones: false,
             want: Vec::new(),

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use darner_proto::id::TaskId;
 use darner_proto::piece_map::PieceRun;
 
 use crate::network::TransferId;
@@ -39,6 +40,8 @@ pub(crate) struct Exchange {
     pub(crate) number: u64,
     /// `None` is upstream.
     pub(crate) parent: Option<u32>,
+    /// The task of a read upstream, if it can use several connections.
+    pub(crate) parallel: Option<TaskId>,
     /// The parent is a seed.
     pub(crate) from_seed: bool,
     /// The parent is in another zone.

@@ -6,7 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_exchange::download::{DownloadState, NodeUpstreamTotals};
+use darner_mirror_exchange::download::DownloadState;
+use darner_mirror_exchange::parallelism::ReadParallelism;
 use darner_mirror_swarm::sessions::Sessions;
 use darner_proto::geometry::Geometry;
 use darner_proto::id::{Host, HostId, TaskId};
@@ -150,7 +151,7 @@ pub(crate) struct SimNode {
     pub(crate) stored: Vec<ContentId>,
     pub(crate) uploader: Uploader,
     /// What has come from upstream, for all its downloads.
-    pub(crate) upstream: NodeUpstreamTotals,
+    pub(crate) upstream: ReadParallelism,
     /// When its processor finishes verifying and writing the queued pieces.
     pub(crate) busy_until: Time,
     /// What its clients pull, and has not come yet.

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use darner_mirror_exchange::download::{DownloadEvent as TaskEvent, RequestEnd};
 use darner_mirror_exchange::uploads::UploadEvent as Upload;
@@ -25,7 +26,9 @@ impl World {
     pub(crate) fn open_exchange(&mut self, exchange: Exchange) -> ExchangeId {
         let (child, content, number) = (exchange.child, exchange.content, exchange.number);
         if exchange.parent.is_none() {
-            self.nodes[child as usize].upstream.reads += 1;
+            self.nodes[child as usize]
+                .upstream
+                .began(Duration::from_nanos(self.queue.now), exchange.parallel);
         }
         let id = self.exchanges.add(exchange);
         if let Some(download) = self.nodes[child as usize].downloads.get_mut(&content) {
@@ -159,9 +162,9 @@ impl World {
         if parent.is_none() {
             let bytes = u64::from(bytes);
             let node = &mut self.nodes[child as usize].upstream;
-            node.bytes += bytes;
-            let node = *node;
-            self.task_event(child, content, TaskEvent::ReadBytes { bytes, node });
+            node.received(Duration::from_nanos(now), bytes);
+            let width = node.width();
+            self.task_event(child, content, TaskEvent::ReadBytes { bytes, width });
         }
         for (piece, length) in whole {
             self.process(id, child, piece, length);
@@ -268,7 +271,8 @@ impl World {
         let exchange = self.exchanges.remove(id)?;
         let node = &mut self.nodes[exchange.child as usize];
         if exchange.parent.is_none() {
-            node.upstream.reads -= 1;
+            node.upstream
+                .ended(Duration::from_nanos(self.queue.now), exchange.parallel);
         }
         if let Some(download) = node.downloads.get_mut(&exchange.content) {
             download.forget_exchange(exchange.number);

@@ -97,6 +97,7 @@ impl World {
         let transfer = self.network.send(&mut self.queue, ends, bytes, 0);
         self.exchanges.carry(id, transfer);
         self.counts.upstream_requests += 1;
+        self.nodes[child as usize].upstream.answered();
         self.task_event(child, content, TaskEvent::ReadAnswered { read, ranged });
     }
 

@@ -43,13 +43,13 @@ use darner_proto::timeouts;
 use crate::SMALL_CONTENT;
 use demand::DownloadDemand;
 pub use events::{
-    DownloadAction, DownloadActivity, DownloadEvent, Leeway, NodeUpstreamTotals, RequestEnd,
-    SourceFailure,
+    DownloadAction, DownloadActivity, DownloadEvent, Leeway, RequestEnd, SourceFailure,
 };
 use exchange::PeerExchange;
 pub use exchange::crosses_zones;
 use no_scheduler::{FallbackStep, NoSchedulerFallback};
 use report::{ProgressReporter, ReportedStatus};
+pub use upstream::LaterRequests;
 use upstream::{OwnRead, UpstreamReader};
 use window::DownloadWindow;
 pub use window::{WindowLength, WindowPlan};
@@ -263,10 +263,9 @@ impl DownloadState {
         }
     }
 
-    /// Reads upstream with requests that last to the end of the content. A client's credentials cannot be renewed, and
-    /// may be refused for a later request.
-    pub fn keep_requests_open(&mut self) {
-        self.upstream.keeps_requests_open = true;
+    /// Without this call, later requests count as accepted.
+    pub fn set_later_requests(&mut self, later: LaterRequests) {
+        self.upstream.later_requests = later;
     }
 
     /// Starts the download. With `clean` it reads from upstream only: the retry after a digest mismatch.
@@ -366,10 +365,10 @@ impl DownloadState {
                 self.upstream.read_answered(core, read, ranged);
             }
             DownloadEvent::NoRoom { read } => self.upstream.no_slot(now, read),
-            DownloadEvent::ReadBytes { bytes, node } => {
+            DownloadEvent::ReadBytes { bytes, width } => {
                 self.reporter.read(bytes);
                 self.wait.received(now);
-                if self.upstream.bytes_read(core, bytes, node) {
+                if self.upstream.bytes_read(core, bytes, width) {
                     self.reporter.finished_trial();
                 }
             }
@@ -572,6 +571,7 @@ impl DownloadState {
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
         self.exchange.watch_zone(&self.core);
+        self.upstream.cancel_lagging_reads(&mut self.core);
         self.upstream.return_lease_without_source(&mut self.core);
         if self.expects_no_trusted_hashes() || self.are_trusted_hashes_late() {
             self.accept_untrusted_hashes();

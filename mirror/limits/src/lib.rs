@@ -46,6 +46,10 @@ pub mod records {
 
 /// Responses of registries and their token services.
 pub mod upstream {
+    /// A blob up to this size is read with one request, and has connection slots and memory that larger ones cannot take.
+    pub const SMALL_BLOB: u64 = 16 << 20;
+    /// Ranges of large blobs that a node reads from one host at once. At 75 MB/s each, they fill 25 Gbit/s.
+    pub const MAX_PARALLEL_READS: usize = 40;
     /// As many as Go's clients follow.
     pub const MAX_REDIRECTS: usize = 10;
     /// Go's clients take ten times as much: registries behind other programs send policies of some kilobytes.

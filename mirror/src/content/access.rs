@@ -17,6 +17,7 @@ pub mod grants;
 pub mod links;
 pub mod logins;
 mod manifests;
+pub mod renewal;
 
 use std::time::Duration;
 

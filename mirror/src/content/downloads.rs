@@ -11,6 +11,7 @@ mod child_hints;
 mod driver;
 mod fetch;
 pub mod follower;
+mod intake;
 pub(crate) mod integrity;
 pub mod metrics;
 mod parent;
@@ -23,7 +24,6 @@ mod restore;
 mod scope;
 pub mod shared;
 mod throttle;
-mod upstream_totals;
 mod window;
 mod write_queue;
 
@@ -61,6 +61,7 @@ use buffers::Buffers;
 use child_hints::ChildHints;
 use driver::{DownloadContext, DownloadInbox, DownloadStart};
 pub use follower::DownloadFollower;
+pub use intake::UpstreamIntake;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
 use place::PiecePlace;
@@ -70,7 +71,6 @@ pub use relayed::SiteRelay;
 pub use scope::DownloadScope;
 pub use shared::DownloadFailure;
 use shared::{DownloadProgress, SharedDownload, SharedDownloadPhase};
-use upstream_totals::UpstreamIntake;
 use window::WindowMemory;
 
 /// How many contents with a digest mismatch are remembered.
@@ -205,6 +205,7 @@ pub struct DownloadDependencies {
     pub peers: Peers,
     /// The pool of buffers for incoming pieces.
     pub buffers: Buffers,
+    pub intake: UpstreamIntake,
     /// The node's bandwidth limits.
     pub bandwidth: Bandwidth,
     /// When clients wait for any download of the node.
@@ -222,7 +223,6 @@ struct DownloadsInner {
     live: Mutex<HashMap<Digest, Arc<OnceCell<RunningDownload>>>>,
     next_reader: AtomicU64,
     tracker: TaskTracker,
-    intake: UpstreamIntake,
     windows: WindowMemory,
     integrity: IntegrityState,
     /// The contents whose downloads have lately ended in a digest mismatch, the newest first.
@@ -246,7 +246,6 @@ impl Downloads {
                 live: Mutex::default(),
                 next_reader: AtomicU64::new(1),
                 tracker: TaskTracker::new(),
-                intake: UpstreamIntake::default(),
                 windows: WindowMemory::default(),
                 integrity: IntegrityState::default(),
                 mismatched: Mutex::default(),
@@ -629,7 +628,7 @@ impl Downloads {
             events,
             stops,
             // The upstream reader applies the limits itself, so that the meter shows when it is throttled.
-            upstreams: parts.upstreams.clone().limited(unlimited),
+            upstreams: parts.upstreams.clone().limited(unlimited).for_download(),
             relayed: relay.map(RelayedDownload::new).map(Arc::new),
             store: parts.store.clone(),
             swarm: parts.swarm.clone(),
@@ -647,7 +646,7 @@ impl Downloads {
             metrics: parts.metrics.clone(),
             meter,
             activity: parts.activity.clone(),
-            intake: self.inner.intake.clone(),
+            intake: parts.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };
         let inbox = DownloadInbox {

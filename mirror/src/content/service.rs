@@ -60,6 +60,7 @@ use tokio::sync::Semaphore;
 use crate::content::access::challenges::Challenges;
 use crate::content::access::checker::AccessRequest;
 use crate::content::access::logins::ClientLogins;
+use crate::content::access::renewal::WaitingLogin;
 use crate::content::blocked::Blocklist;
 pub(crate) use crate::content::blocked::ContentBlocked;
 use crate::content::downloads::pass_through::{PassThrough, PassThroughReason, PassThroughRequest};
@@ -119,6 +120,8 @@ pub(crate) struct Descriptor {
     is_private: bool,
     /// The check of a private blob that upstream has not answered yet. No byte is sent before it succeeds.
     unchecked: Option<Box<AccessRequest>>,
+    /// Lets the download of a private blob renew its token, as long as the caller holds this descriptor.
+    _login: Option<Arc<WaitingLogin>>,
 }
 
 #[derive(Debug, Clone)]
@@ -173,6 +176,7 @@ impl Descriptor {
             origin,
             is_private: false,
             unchecked: None,
+            _login: None,
         }
     }
 

@@ -10,7 +10,6 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use darner_mirror_limits::bandwidth::SharedPriority;
 use darner_mirror_limits::cache::LazyCache;
 use darner_proto::digest::Digest;
 use darner_proto::name::RepositoryName;
@@ -18,7 +17,7 @@ use http::StatusCode;
 
 use super::endpoint::Endpoint;
 use super::error::{UpstreamErrorKind, UpstreamFault};
-use super::requester::UpstreamResponse;
+use super::requester::{BlobDownload, UpstreamResponse};
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Access, RegistryClient};
 
@@ -42,11 +41,11 @@ impl RegistryClient {
         endpoint: &Endpoint,
         blob @ (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
-        priority: &SharedPriority,
+        download: &BlobDownload,
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<(bool, Range<u64>, UpstreamResponse), UpstreamFault> {
         let anonymous =
-            endpoint.ask_blob(blob, range, (Access::Anonymous, priority), retry_policy)?;
+            endpoint.ask_blob(blob, range, (Access::Anonymous, download), retry_policy)?;
         let opened = endpoint.blob(anonymous, range, size).await;
         if !endpoint.requester.has_credentials() {
             return opened;
@@ -79,7 +78,7 @@ impl RegistryClient {
             }
         }
         let on_account =
-            endpoint.ask_blob(blob, range, (Access::Configured, priority), retry_policy)?;
+            endpoint.ask_blob(blob, range, (Access::Configured, download), retry_policy)?;
         endpoint.blob(on_account, range, size).await
     }
 }

@@ -16,6 +16,7 @@ use url::Url;
 use super::connect::{Dialer, DialingClient};
 use super::dial::DialGuard;
 use super::error::UpstreamFault;
+use super::http_versions::HttpVersions;
 use super::setup::{Authorities, UpstreamSetup};
 use super::trust::{self, ExtraTrustRoots, RuntimeAuthorities};
 
@@ -57,7 +58,7 @@ struct ConnectionPoolState {
     guard: DialGuard,
     dialer: Arc<Dialer>,
     /// By the runtime's authorities that they trust. The most recently used comes last.
-    clients: Mutex<VecDeque<(Option<String>, Clients)>>,
+    clients: Mutex<VecDeque<(Option<String>, HttpVersions, Clients)>>,
 }
 
 impl GuardedConnectionPool {
@@ -111,36 +112,50 @@ impl GuardedConnectionPool {
     /// Builds the clients on first use: each has its own copy of the system's certificates (over 1 MiB), and most known
     /// registries are never contacted.
     pub(super) fn clients(&self) -> Result<Clients, UpstreamFault> {
+        self.clients_with(HttpVersions::Any)
+    }
+
+    pub(super) fn clients_with(&self, versions: HttpVersions) -> Result<Clients, UpstreamFault> {
         let trust = self.runtime_trust.get();
         let of_runtime =
             trust.and_then(|trust| trust.authorities.of(&trust.registry, &trust.endpoint));
         let mut cached = self.state.clients.lock();
         let at = cached
             .iter()
-            .position(|(trusted, _)| *trusted == of_runtime);
+            .position(|(trusted, offered, _)| *trusted == of_runtime && *offered == versions);
         let clients = match at.and_then(|at| cached.remove(at)) {
-            Some((_, clients)) => clients,
-            None => Clients::new(&self.state, of_runtime.as_deref())?,
+            Some((.., clients)) => clients,
+            None => Clients::new(&self.state, of_runtime.as_deref(), versions)?,
         };
         if cached.len() == MAX_TRUST_SETS {
             cached.pop_front();
         }
-        cached.push_back((of_runtime, clients.clone()));
+        cached.push_back((of_runtime, versions, clients.clone()));
         Ok(clients)
     }
 }
 
 impl Clients {
     /// As in containerd, the authorities `of_runtime` add to the system's, also for token services and storage.
-    fn new(state: &ConnectionPoolState, of_runtime: Option<&str>) -> Result<Self, UpstreamFault> {
+    fn new(
+        state: &ConnectionPoolState,
+        of_runtime: Option<&str>,
+        versions: HttpVersions,
+    ) -> Result<Self, UpstreamFault> {
         let identity = identity(&state.setup.settings)?;
         let configured = state.setup.authorities().pem()?;
         let listed = configured.as_deref().or(of_runtime);
-        let other_hosts = client(state, listed, ExtraTrustRoots::System, None)?;
+        let other_hosts = client(state, versions, listed, ExtraTrustRoots::System, None)?;
         let home = match (&configured, identity.as_deref()) {
             (None, None) => other_hosts.clone(),
-            (None, identity) => client(state, listed, ExtraTrustRoots::System, identity)?,
-            (Some(_), identity) => client(state, listed, ExtraTrustRoots::ListedOnly, identity)?,
+            (None, identity) => client(state, versions, listed, ExtraTrustRoots::System, identity)?,
+            (Some(_), identity) => client(
+                state,
+                versions,
+                listed,
+                ExtraTrustRoots::ListedOnly,
+                identity,
+            )?,
         };
         Ok(Self { home, other_hosts })
     }
@@ -153,6 +168,7 @@ impl Clients {
 
 fn client(
     state: &ConnectionPoolState,
+    versions: HttpVersions,
     listed: Option<&str>,
     extra_roots: ExtraTrustRoots,
     identity: Option<&str>,
@@ -166,11 +182,11 @@ fn client(
             .referer(false)
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(settings.max_connections);
-        tolerant(builder)
+        tolerant(versions.restrict(builder))
     };
     if let Some(listed) = listed {
         let trust = trust::config(listed, extra_roots, identity)?;
-        let client = dialer.client(builder().tls_backend_preconfigured(trust));
+        let client = dialer.client(builder().tls_backend_preconfigured(versions.offer(trust)));
         return client.map_err(UpstreamFault::Client);
     }
     let identity = identity

@@ -26,6 +26,7 @@ use url::{Host, Url};
 
 use super::dial::DialGuard;
 use super::error::caused_by;
+use super::http_versions::may_need_http2;
 use super::timeouts::HANDSHAKE;
 
 /// A connection is late after this time.
@@ -58,6 +59,8 @@ pub(super) struct Dialer {
 #[derive(Debug, Clone)]
 pub(super) struct DialingClient {
     client: Client,
+    /// Set if `client` speaks only HTTP/1.1.
+    http2_fallback: Option<Client>,
     dialer: Arc<Dialer>,
 }
 
@@ -102,6 +105,7 @@ impl Dialer {
             .connector_layer(MapFutureLayer::new(supervised));
         Ok(DialingClient {
             client: builder.build()?,
+            http2_fallback: None,
             dialer: self.clone(),
         })
     }
@@ -145,23 +149,47 @@ impl Dialer {
 }
 
 impl DialingClient {
+    pub(super) fn with_http2_fallback(self, other: Self) -> Self {
+        Self {
+            http2_fallback: Some(other.client),
+            ..self
+        }
+    }
+
     pub(super) async fn execute(&self, request: Request) -> reqwest::Result<Response> {
+        let fallback = self
+            .http2_fallback
+            .as_ref()
+            .and_then(|client| Some((client, request.try_clone()?)));
+        let answer = self.execute_with(&self.client, request).await;
+        match fallback.filter(|_| may_need_http2(&answer)) {
+            Some((client, again)) => Box::pin(self.execute_with(client, again)).await,
+            None => answer,
+        }
+    }
+
+    async fn execute_with(&self, client: &Client, request: Request) -> reqwest::Result<Response> {
         let again = request.try_clone();
-        match (self.attempt(request, again.is_some()).await, again) {
+        match (self.attempt(client, request, again.is_some()).await, again) {
             (Err(error), Some(again)) if caused_by::<OtherAddress>(&error).is_some() => {
-                self.attempt(again, false).await
+                self.attempt(client, again, false).await
             }
             (answer, _) => answer,
         }
     }
 
-    async fn attempt(&self, request: Request, may_restart: bool) -> reqwest::Result<Response> {
+    async fn attempt(
+        &self,
+        client: &Client,
+        request: Request,
+        may_restart: bool,
+    ) -> reqwest::Result<Response> {
         let attempt = ConnectAttempt {
             dialer: self.dialer.clone(),
             url: request.url().clone(),
             may_restart,
         };
-        ATTEMPT.scope(attempt, self.client.execute(request)).await
+        ATTEMPT.scope(attempt, client.execute(request)).await
     }
 
     /// For building a request; [`DialingClient::execute`] sends it.

@@ -128,6 +128,7 @@ impl Upstreams {
             .then_some(&registry.requester.transport.pool);
         let counts = factory.metrics.of(&setup.settings.name);
         Ok(Upstream {
+            storage: Default::default(),
             inner: Arc::new(factory.inner(name, setup.clone(), pool, counts)?),
             ..serving.clone()
         })

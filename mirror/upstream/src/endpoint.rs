@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use darner_mirror_limits::bandwidth::SharedPriority;
 use darner_mirror_limits::cache::LazyCache;
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, RepositoryName};
@@ -19,7 +18,7 @@ use super::forward::{self, ForwardedParts};
 use super::health::EndpointHealth;
 use super::metrics::UpstreamRequestKind;
 use super::requester::{
-    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
+    BlobDownload, OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
 };
 use super::timeouts::UpstreamRetryPolicy;
 use super::validate::{self, blob_range, content_length, content_range};
@@ -381,12 +380,12 @@ impl Endpoint {
         &self,
         (repository, digest, size): (&RepositoryName, &Digest, u64),
         range: &Range<u64>,
-        (access, priority): (Access, &SharedPriority),
+        (access, download): (Access, &BlobDownload),
         retry_policy: UpstreamRetryPolicy,
     ) -> Result<OutgoingRegistryRequest, UpstreamFault> {
         let rest = format!("blobs/{digest}");
         let outgoing = OutgoingRegistryRequest {
-            download: Some(priority.clone()),
+            download: Some(download.clone()),
             ..self.ask(
                 UpstreamRequestKind::Blob,
                 repository,

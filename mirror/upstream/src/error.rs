@@ -471,8 +471,14 @@ impl UpstreamError {
 
     /// The rest of a rate limit that ends soon enough for a client to wait.
     pub fn short_limit(&self) -> Option<Duration> {
+        self.retry_after()
+            .filter(|wait| *wait <= MAX_SHORT_RETRY_AFTER)
+    }
+
+    /// The rest of a rate limit.
+    pub fn retry_after(&self) -> Option<Duration> {
         match self.fault {
-            UpstreamFault::Limited(wait) if wait <= MAX_SHORT_RETRY_AFTER => Some(wait),
+            UpstreamFault::Limited(wait) => Some(wait),
             _ => None,
         }
     }

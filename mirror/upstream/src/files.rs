@@ -34,11 +34,13 @@ use url::Url;
 use super::body::{ByteStream, UpstreamBody};
 use super::dial::{Zone, zone};
 use super::error::{UpstreamError, UpstreamFault, was_hung_up};
-use super::limit::UpstreamSlots;
+use super::http_versions::HttpVersions;
+use super::limit::{SlotKind, UpstreamSlots};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::origin::redirected;
 use super::routes::FileRoutes;
 use super::setup::Authorities;
+use super::storage_url::{RedirectTarget, StorageUrl};
 use super::validate::blob_range;
 use super::{BlobBody, timeouts, version};
 use client::RouteClient;
@@ -57,6 +59,7 @@ pub struct Files {
     /// Replaced when the routes change.
     current: Arc<RwLock<Arc<RoutedFileClients>>>,
     bandwidth: Bandwidth,
+    storage: StorageUrl,
 }
 
 #[derive(Debug)]
@@ -119,6 +122,7 @@ impl Files {
         Ok(Self {
             current: Arc::new(RwLock::new(Arc::new(inner))),
             bandwidth: Bandwidth::default(),
+            storage: StorageUrl::default(),
         })
     }
 
@@ -144,6 +148,10 @@ impl Files {
         Self { bandwidth, ..self }
     }
 
+    pub(super) fn with_storage(self, storage: StorageUrl) -> Self {
+        Self { storage, ..self }
+    }
+
     /// Where the routes send a URL; `None` if no route matches.
     pub fn route(&self, url: &Url) -> Option<RouteTo> {
         self.inner().routes.match_url(url).to()
@@ -160,8 +168,8 @@ impl Files {
     }
 
     /// Whether a read could begin at once.
-    pub(super) fn has_room(&self) -> bool {
-        self.inner().slots.has_room()
+    pub(super) fn has_room(&self, kind: SlotKind) -> bool {
+        self.inner().slots.has_room(kind)
     }
 
     /// The URL without the parts that do not identify the file, such as signatures.
@@ -213,7 +221,10 @@ impl Files {
         let url =
             url.map_err(|_| UpstreamError::of_host("?", UpstreamFault::NotAllowed("its URL")))?;
         let validator = located.validator.as_ref();
-        let opened = self.inner().read(&url, validator, &part, credential).await;
+        let opened = self
+            .inner()
+            .read(&url, validator, &part, credential, &self.storage)
+            .await;
         let (ranged, range, body) = opened.map_err(|fault| self.count_error(&url, fault))?;
         let body = body.with_length(range.end - range.start);
         Ok(BlobBody {
@@ -289,7 +300,7 @@ impl RoutedFileClients {
             .collect();
         for (client, (route, authorities)) in clients.iter().zip(route_entries) {
             if *authorities != Authorities::System {
-                let built = client.get();
+                let built = client.get(HttpVersions::Any);
                 built.map_err(|fault| UpstreamError::of_host(&route.host.name, fault))?;
             }
         }
@@ -345,16 +356,17 @@ impl RoutedFileClients {
     /// Sends `HEAD`. Falls back to a `GET` of one byte if the host refuses it (as storage services do for signed URLs),
     /// closes the connection, or sends no size.
     async fn head(&self, url: &Url, follows: bool) -> Result<FileHead, UpstreamFault> {
-        let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
+        let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(None)).await;
         let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
         let none = HeaderMap::new();
-        let answer = with_headers_timeout(self.reach(&Method::HEAD, url, &none, follows)).await;
+        let answer =
+            with_headers_timeout(self.reach(&Method::HEAD, url, &none, follows, false)).await;
         let mut answer = match answer {
             Ok(answer) if !should_try_get(&answer) => answer,
             Err(fault) if !fault.should_try_get() => return Err(fault),
             _ => {
                 let one = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
-                with_headers_timeout(self.reach(&Method::GET, url, &one, follows)).await?
+                with_headers_timeout(self.reach(&Method::GET, url, &one, follows, false)).await?
             }
         };
         Ok(described(&mut answer))
@@ -366,6 +378,7 @@ impl RoutedFileClients {
         validator: Option<&Validator>,
         (range, size): &(Range<u64>, u64),
         credential: Option<&HeaderMap>,
+        storage: &StorageUrl,
     ) -> Result<(bool, Range<u64>, UpstreamBody), UpstreamFault> {
         let mut headers = credential.cloned().unwrap_or_default();
         let value = |text: &str| HeaderValue::from_str(text).map_err(|_| UpstreamFault::Changed);
@@ -380,11 +393,12 @@ impl RoutedFileClients {
             let range = format!("bytes={}-{}", range.start, range.end - 1);
             headers.insert(RANGE, value(&range)?);
         }
-        let permit = timeout(timeouts::DOWNLOAD_SLOT_WAIT, self.slots.take(true)).await;
+        let kind = SlotKind::of_size(*size);
+        let permit = timeout(timeouts::DOWNLOAD_SLOT_WAIT, self.slots.take(Some(kind))).await;
         let permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
         let follows = credential.is_none();
-        let mut answer =
-            with_headers_timeout(self.reach(&Method::GET, url, &headers, follows)).await?;
+        let reached = self.reach_storage(url, &headers, follows, kind == SlotKind::Large, storage);
+        let mut answer = with_headers_timeout(reached).await?;
         let (status, headers) = (answer.status(), std::mem::take(answer.headers_mut()));
         // An unsatisfiable range means that the file has changed.
         let changed_statuses = [
@@ -424,7 +438,7 @@ impl RoutedFileClients {
         *request.headers_mut() = headers;
         let has_body = body.is_some();
         *request.body_mut() = body;
-        let sent = self.exchange(request);
+        let sent = self.exchange(request, false);
         // No timeout if there is a request body: a client's upload can take any time.
         if has_body {
             self.stop
@@ -436,17 +450,45 @@ impl RoutedFileClients {
         }
     }
 
-    /// Sends a request, and follows redirects if `follows`.
+    /// Sends a `GET` to where the download's last one was redirected, or else to `url`.
+    async fn reach_storage(
+        &self,
+        url: &Url,
+        headers: &HeaderMap,
+        follows: bool,
+        is_large: bool,
+        storage: &StorageUrl,
+    ) -> Result<Response, UpstreamFault> {
+        if let Some(target) = storage.target(url, headers).filter(|_| follows)
+            && let Ok(answer) =
+                Box::pin(self.reach(&Method::GET, &target.url, headers, follows, is_large)).await
+            && storage.accepts(&target, headers, &answer)
+        {
+            return Ok(answer);
+        }
+        let answer = self
+            .reach(&Method::GET, url, headers, follows, is_large)
+            .await?;
+        let target = RedirectTarget {
+            url: answer.url().clone(),
+            home: false,
+        };
+        storage.record(url, target, answer.status());
+        Ok(answer)
+    }
+
+    /// Sends a request, and follows redirects if `follows`. `is_large` is set for the body of a large file.
     async fn reach(
         &self,
         method: &Method,
         url: &Url,
         headers: &HeaderMap,
         follows: bool,
+        is_large: bool,
     ) -> Result<Response, UpstreamFault> {
         let mut url = url.clone();
         for redirects in 0..=MAX_REDIRECTS {
-            let response = match self.ask(method, &url, headers).await {
+            let response = match self.ask(method, &url, headers, is_large).await {
                 Err(UpstreamFault::PrivateHost) if redirects > 0 => {
                     return Err(UpstreamFault::Redirect(
                         "to a host that has no allowed address",
@@ -476,19 +518,22 @@ impl RoutedFileClients {
         method: &Method,
         url: &Url,
         headers: &HeaderMap,
+        is_large: bool,
     ) -> Result<Response, UpstreamFault> {
         let mut request = Request::new(method.clone(), url.clone());
         *request.headers_mut() = headers.clone();
         // Versions are told apart by the bytes themselves, not by some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
-        self.exchange(request).await
+        self.exchange(request, is_large).await
     }
 
-    async fn exchange(&self, request: Request) -> Result<Response, UpstreamFault> {
+    async fn exchange(&self, request: Request, is_large: bool) -> Result<Response, UpstreamFault> {
         self.check(request.url())?;
         let method = request.method().clone();
-        let client = self.client(request.url()).get()?;
+        let route = self.client(request.url());
+        let client = HttpVersions::for_request(request.url(), is_large)
+            .client(|versions| route.get(versions).cloned())?;
         // A server may close an idle connection just as a request arrives. Safe methods can be retried.
         let again = request.try_clone().filter(|_| method.is_safe());
         let mut answer = client.execute(request).await;

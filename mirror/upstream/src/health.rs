@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::endpoint::Endpoint;
 use super::error::{UpstreamErrorKind, UpstreamFault};
 use super::timeouts::UpstreamRetryPolicy;
-use super::{RegistryClient, Upstream};
+use super::{RegistryClient, SlotKind, Upstream};
 
 const BACKOFF_RANGE: Pauses = Pauses::new(Duration::from_secs(5), Duration::from_secs(60));
 /// An abandoned request counts as a failure if the registry was silent for this long.
@@ -178,12 +178,14 @@ impl Upstream {
     }
 
     /// Whether the first endpoint has a free slot for a download.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_room(&self, kind: SlotKind) -> bool {
         EndpointFailover::new(&self.inner)
             .next()
             .0
             .requester
-            .has_room()
+            .transport
+            .slots
+            .has_room(kind)
     }
 
     /// Records that the request sent at `then` was abandoned.

@@ -40,6 +40,7 @@ pub mod files;
 mod forward;
 pub mod gzip;
 mod health;
+mod http_versions;
 pub mod hub;
 mod known_challenges;
 mod limit;
@@ -59,6 +60,7 @@ mod requester;
 mod routes;
 mod setup;
 mod sign_in;
+mod storage_url;
 mod table;
 mod timeouts;
 mod token;
@@ -105,6 +107,7 @@ use files::Files;
 pub use forward::{ForwardedRequest, ForwardedResponse};
 use health::EndpointFailover;
 pub use hub::listing::present_name;
+pub use limit::SlotKind;
 pub use lists::ForwardedList;
 use metrics::UpstreamMetrics;
 pub use of_user::UpstreamOfUser;
@@ -114,8 +117,10 @@ pub use referrers::{
     NO_REFERRERS, fallback_tag, lacks_referrers, referrers_subject, referrers_tag,
 };
 pub use refusal::UpstreamRefusal;
+use requester::BlobDownload;
 pub use setup::UpstreamSetup;
 pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
+use storage_url::StorageUrl;
 use table::{RegistryClientFactory, UpstreamTable};
 use timeouts::UpstreamRetryPolicy;
 pub use trust::RuntimeAuthorities;
@@ -131,6 +136,7 @@ use wildcard::Wildcard;
 pub struct Upstreams {
     table: Arc<RwLock<Arc<UpstreamTable>>>,
     bandwidth: Bandwidth,
+    storage: StorageUrl,
     files: Files,
     factory: RegistryClientFactory,
     reported: ReportedHosts,
@@ -141,13 +147,14 @@ pub struct Upstreams {
 pub struct Upstream {
     inner: Arc<RegistryClient>,
     bandwidth: Bandwidth,
+    storage: StorageUrl,
 }
 
 /// One registry, accessed with a client's credentials.
 #[derive(Debug)]
 pub struct UpstreamAsClient {
     upstream: Upstream,
-    credential: HeaderValue,
+    credential: Option<HeaderValue>,
 }
 
 struct RegistryClient {
@@ -246,6 +253,7 @@ impl Upstreams {
         Ok(Self {
             table: Arc::new(RwLock::new(Arc::new(table))),
             bandwidth: Bandwidth::default(),
+            storage: StorageUrl::default(),
             files: Files::new(&[], factory.metrics.of_files(), shutdown)?,
             factory,
             reported: ReportedHosts::default(),
@@ -326,13 +334,28 @@ impl Upstreams {
         }
     }
 
+    /// The clients for one download, which remember where its requests are redirected to.
+    pub fn for_download(self) -> Self {
+        let storage = StorageUrl::of_download();
+        Self {
+            files: self.files.with_storage(storage.clone()),
+            storage,
+            ..self
+        }
+    }
+
+    /// Whether the download has a storage URL, which needs no credential.
+    pub fn knows_storage(&self) -> bool {
+        self.storage.is_known()
+    }
+
     /// Whether a download from `supply` could start without queueing on this node.
-    pub fn has_room(&self, supply: &ContentOrigin) -> bool {
+    pub fn has_room(&self, supply: &ContentOrigin, kind: SlotKind) -> bool {
         match supply {
-            ContentOrigin::File(_) => self.files.has_room(),
+            ContentOrigin::File(_) => self.files.has_room(kind),
             ContentOrigin::Repository(repository) => {
                 let upstream = self.get(&repository.registry);
-                upstream.is_none_or(|upstream| upstream.has_room())
+                upstream.is_none_or(|upstream| upstream.has_room(kind))
             }
         }
     }
@@ -345,8 +368,11 @@ impl Upstreams {
     /// The registry that clients call `name`, if it is configured.
     pub fn get(&self, name: &RegistryName) -> Option<Upstream> {
         let inner = self.table().registry(name, &self.factory)?;
-        let bandwidth = self.bandwidth.clone();
-        Some(Upstream { inner, bandwidth })
+        Some(Upstream {
+            inner,
+            bandwidth: self.bandwidth.clone(),
+            storage: self.storage.clone(),
+        })
     }
 }
 
@@ -501,13 +527,13 @@ impl Upstream {
         range: Range<u64>,
         size: u64,
     ) -> Result<BlobBody, UpstreamError> {
-        let (blob, priority) = ((repository, digest, size), self.bandwidth.priority());
+        let (blob, download) = ((repository, digest, size), self.download(size));
         let mut failover = EndpointFailover::new(&self.inner);
         let opened = loop {
             let (endpoint, retry_policy) = failover.next();
             let opened = self
                 .inner
-                .public_blob(endpoint, blob, &range, priority, retry_policy);
+                .public_blob(endpoint, blob, &range, &download, retry_policy);
             let opened = Box::pin(opened).await;
             if let Some(settled) = failover.settle(endpoint, opened) {
                 break settled.map(|opened| (opened, self.inner.mirror_index(endpoint)));
@@ -515,6 +541,14 @@ impl Upstream {
         };
         let (opened, mirror) = opened.map_err(|fault| self.inner.to_error(fault))?;
         Ok(self.body(opened, mirror))
+    }
+
+    fn download(&self, size: u64) -> BlobDownload {
+        BlobDownload {
+            priority: self.bandwidth.priority().clone(),
+            size,
+            storage: self.storage.clone(),
+        }
     }
 
     /// Backs off from the registry's mirrors after receiving corrupt content.
@@ -525,8 +559,8 @@ impl Upstream {
             .for_each(|mirror| mirror.record_health(true));
     }
 
-    /// The registry, accessed with a client's `Authorization` header.
-    pub fn as_caller(&self, credential: HeaderValue) -> UpstreamAsClient {
+    /// The registry, accessed with a client's `Authorization` header, if any, and never with the node's own.
+    pub fn as_caller(&self, credential: Option<HeaderValue>) -> UpstreamAsClient {
         let upstream = self.clone();
         UpstreamAsClient {
             upstream,
@@ -593,10 +627,12 @@ impl UpstreamAsClient {
     ) -> Result<BlobBody, UpstreamError> {
         let RegistryClient { registry, .. } = &*self.upstream.inner;
         let mut credential = self.credential.clone();
-        credential.set_sensitive(true);
+        if let Some(credential) = &mut credential {
+            credential.set_sensitive(true);
+        }
         let (blob, policy) = ((repository, digest, size), UpstreamRetryPolicy::LAST);
-        let priority = self.upstream.bandwidth.priority();
-        let opened = match registry.ask_blob(blob, &range, (Access::Anonymous, priority), policy) {
+        let download = self.upstream.download(size);
+        let opened = match registry.ask_blob(blob, &range, (Access::Anonymous, &download), policy) {
             Ok(ask) => {
                 registry
                     .blob(ask.with_client_auth(credential), &range, size)

@@ -20,6 +20,7 @@ use super::error::UpstreamFault;
 use super::metrics::{InUse, PerRegistryMetrics, UpstreamRequestKind};
 use super::{Access, Upstream};
 pub(super) use downloads::DownloadRequest;
+pub use downloads::SlotKind;
 use downloads::{DownloadSlot, DownloadSlots};
 
 /// One in 4 slots is kept free of blob downloads, so that manifests do not queue behind them.
@@ -81,13 +82,19 @@ impl UpstreamSlots {
     }
 
     /// Whether a blob download could start without queueing.
-    pub(super) fn has_room(&self) -> bool {
-        self.bulk.has_room() && self.all.available_permits() > 0
+    pub(super) fn has_room(&self, kind: SlotKind) -> bool {
+        // However low the limit is, a further range leaves a connection for other pulls.
+        let kept = usize::from(kind == SlotKind::FurtherRange);
+        self.bulk.has_room(kind) && self.all.available_permits() > kept
     }
 
-    /// Waits for a slot; `bulk` for the body of a blob that a client waits for.
-    pub(super) async fn take(&self, bulk: bool) -> Result<UpstreamSlotPermit, UpstreamFault> {
-        let download = bulk.then(|| DownloadRequest {
+    /// Waits for a slot; `kind` is set for the body of a blob that a client waits for.
+    pub(super) async fn take(
+        &self,
+        kind: Option<SlotKind>,
+    ) -> Result<UpstreamSlotPermit, UpstreamFault> {
+        let download = kind.map(|kind| DownloadRequest {
+            kind,
             priority: Default::default(),
             account: None,
         });
@@ -237,20 +244,20 @@ mod tests {
         let slots = slots(4);
         let mut held = Vec::new();
         for _ in 0..3 {
-            held.push(slots.take(true).await.unwrap());
+            held.push(slots.take(Some(SlotKind::Small)).await.unwrap());
         }
-        assert!(slots.take(true).now_or_never().is_none());
-        let manifest = slots.take(false).await.unwrap();
-        assert!(slots.take(false).now_or_never().is_none());
+        assert!(slots.take(Some(SlotKind::Small)).now_or_never().is_none());
+        let manifest = slots.take(None).await.unwrap();
+        assert!(slots.take(None).now_or_never().is_none());
         drop((held, manifest));
-        assert!(slots.take(true).await.is_ok());
+        assert!(slots.take(Some(SlotKind::Small)).await.is_ok());
     }
 
     #[tokio::test]
     async fn one_connection_serves_both_kinds() {
         let slots = slots(1);
-        drop(slots.take(true).await.unwrap());
-        assert!(slots.take(false).await.is_ok());
+        drop(slots.take(Some(SlotKind::Small)).await.unwrap());
+        assert!(slots.take(None).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,6 +37,7 @@ impl UpstreamOfUser {
         };
         let counts = factory.metrics.of(&settings.name);
         Ok(Self(Upstream {
+            storage: Default::default(),
             inner: Arc::new(factory.inner(name, setup, None, counts)?),
             bandwidth: Bandwidth::default(),
         }))

@@ -21,6 +21,11 @@ impl Upstream {
         self.is_hub()
     }
 
+    /// Whether it is known, without a request, to redirect large blobs to a storage.
+    pub fn always_redirects(&self) -> bool {
+        self.is_hub()
+    }
+
     /// Whether clients fall back to the upstream itself when the mirror fails. The hub's clients know only one host.
     pub fn clients_fall_back(&self) -> bool {
         !self.is_hub()

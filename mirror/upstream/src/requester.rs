@@ -20,9 +20,10 @@ use super::clients::GuardedConnectionPool;
 use super::credentials::Keyring;
 use super::error::{UpstreamErrorKind, UpstreamFault};
 use super::known_challenges::KnownChallenges;
-use super::limit::{DownloadRequest, UpstreamSlotPermit};
+use super::limit::{DownloadRequest, SlotKind, UpstreamSlotPermit};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::setup::UpstreamSetup;
+use super::storage_url::StorageUrl;
 use super::timeouts::{self, UpstreamRetryPolicy};
 use super::token::{TokenCacheKey, Tokens, repository_at};
 use super::transport::{FinalResponse, HostAuthHeaders, RegistryTransport};
@@ -30,6 +31,8 @@ use super::validate;
 
 /// How often a download queues again that the registry has refused as one too many.
 const MAX_REQUEUES: u32 = 4;
+/// A range up to this length is a probe or a sample of a blob, which must not queue behind downloads.
+const SHORT_RANGE: u64 = 32 << 10;
 
 #[derive(Debug)]
 pub(super) struct RegistryRequester {
@@ -47,8 +50,17 @@ pub(super) struct OutgoingRegistryRequest {
     pub(super) kind: UpstreamRequestKind,
     pub(super) identity: RequestCredentials,
     /// Set for downloads into the store. They may queue for long, since their readers are told that they wait.
-    pub(super) download: Option<SharedPriority>,
+    pub(super) download: Option<BlobDownload>,
     pub(super) retry_policy: UpstreamRetryPolicy,
+}
+
+/// The download that a request belongs to.
+#[derive(Debug, Clone)]
+pub(super) struct BlobDownload {
+    pub(super) priority: SharedPriority,
+    /// The size of the whole blob.
+    pub(super) size: u64,
+    pub(super) storage: StorageUrl,
 }
 
 /// Whose credentials a request is sent with.
@@ -75,16 +87,22 @@ pub(super) struct UpstreamResponse {
 
 impl OutgoingRegistryRequest {
     pub(super) fn is_background(&self) -> bool {
-        self.download.as_ref().is_some_and(|one| !one.is_awaited())
+        self.download
+            .as_ref()
+            .is_some_and(|one| !one.priority.is_awaited())
     }
 
     /// `None` unless the response has the body of a blob.
     fn as_download(&self) -> Option<DownloadRequest> {
+        let length = validate::requested_range(&self.headers).map(|range| range.end - range.start);
+        let download = self.download.as_ref();
+        let size = download.map(|one| one.size).or(length);
         let is_bulk = self.kind == UpstreamRequestKind::Blob
             && self.method == Method::GET
-            && !has_short_range(&self.headers);
+            && length.is_none_or(|length| length > SHORT_RANGE);
         is_bulk.then(|| DownloadRequest {
-            priority: self.download.clone().unwrap_or_default(),
+            priority: download.map(|one| one.priority.clone()).unwrap_or_default(),
+            kind: size.map_or(SlotKind::Large, SlotKind::of_size),
             account: match &self.identity {
                 RequestCredentials::Own(key)
                 | RequestCredentials::AnonymousClient(key)
@@ -92,6 +110,14 @@ impl OutgoingRegistryRequest {
                 RequestCredentials::Client(header) => header.is_none().then_some(Access::Anonymous),
             },
         })
+    }
+
+    /// Whether the response has much of a large blob, and so needs a TCP connection to itself.
+    pub(super) fn is_large_download(&self) -> bool {
+        self.download.is_some()
+            && self
+                .as_download()
+                .is_some_and(|one| one.kind == SlotKind::Large)
     }
 
     /// Turns this into a `HEAD` request. It is not retried, because the caller falls back to `GET`.
@@ -102,8 +128,8 @@ impl OutgoingRegistryRequest {
     }
 
     /// Sends the request with a client's `Authorization` header.
-    pub(super) fn with_client_auth(mut self, credential: HeaderValue) -> Self {
-        self.identity = RequestCredentials::Client(Some(credential));
+    pub(super) fn with_client_auth(mut self, credential: Option<HeaderValue>) -> Self {
+        self.identity = RequestCredentials::Client(credential);
         self
     }
 
@@ -114,11 +140,6 @@ impl OutgoingRegistryRequest {
 }
 
 impl RegistryRequester {
-    /// Whether a blob download could start without queueing.
-    pub(super) fn has_room(&self) -> bool {
-        self.transport.slots.has_room()
-    }
-
     pub(super) fn new(
         setup: &UpstreamSetup,
         pool: Option<GuardedConnectionPool>,
@@ -540,17 +561,6 @@ fn passable(hop: FinalResponse) -> Result<FinalResponse, UpstreamFault> {
     } else {
         Ok(hop)
     }
-}
-
-/// Whether a request is for a probe or a sample of a blob, which must not queue behind downloads.
-fn has_short_range(headers: &HeaderMap) -> bool {
-    const SHORT: u64 = 32 << 10;
-    let length = || {
-        let range = headers.get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?;
-        let (first, last) = range.split_once('-')?;
-        last.parse::<u64>().ok()?.checked_sub(first.parse().ok()?)
-    };
-    length().is_some_and(|length| length < SHORT)
 }
 
 fn is_denied(hop: &FinalResponse) -> bool {

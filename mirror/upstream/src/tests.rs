@@ -7,6 +7,7 @@ mod faults;
 mod files;
 mod forwarding;
 mod hub;
+mod large_blobs;
 mod logins;
 mod manifests;
 mod mirrors;

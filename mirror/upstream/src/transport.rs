@@ -20,15 +20,17 @@ use super::clients::GuardedConnectionPool;
 use super::contact::HostContacts;
 use super::dial::DialGuard;
 use super::error::{UpstreamFault, was_hung_up};
+use super::http_versions::HttpVersions;
 use super::hub::Hub;
 use super::limit::{RateLimitClass, UpstreamRateLimits, UpstreamSlots, wait};
 use super::metrics::{PerRegistryMetrics, UpstreamRequestKind};
 use super::origin::RegistryOrigin;
 use super::peer_limits::PeerReportedLimit;
 use super::quota::RateLimitQuota;
-use super::requester::OutgoingRegistryRequest;
+use super::requester::{OutgoingRegistryRequest, RequestCredentials};
 use super::routes::straight;
 use super::setup::{Authorities, UpstreamSetup};
+use super::storage_url::RedirectTarget;
 use super::token::repository_at;
 
 #[derive(Debug)]
@@ -208,8 +210,53 @@ impl RegistryTransport {
         pass: &HostAuthHeaders,
         account: Option<Access>,
     ) -> Result<FinalResponse, UpstreamFault> {
-        let mut url = outgoing.url.clone();
-        let mut home = true;
+        let storage = outgoing
+            .download
+            .as_ref()
+            .map(|one| one.storage.clone())
+            .unwrap_or_default();
+        let mut failure = None;
+        if let Some(target) = storage.target(&outgoing.url, &outgoing.headers) {
+            match Box::pin(self.follow_from(target.clone(), outgoing, pass, account)).await {
+                Ok(hop) if storage.accepts(&target, &outgoing.headers, &hop.response) => {
+                    return Ok(hop);
+                }
+                Ok(hop) => {
+                    failure = Some(hop.response.status())
+                        .filter(StatusCode::is_server_error)
+                        .map(UpstreamFault::Storage)
+                }
+                Err(fault) if fault.is_limit() => return Err(fault),
+                Err(fault) => failure = Some(fault),
+            }
+        }
+        let registry = RedirectTarget {
+            url: outgoing.url.clone(),
+            home: true,
+        };
+        let hop = self.follow_from(registry, outgoing, pass, account).await?;
+        // A client's token has expired, and the storage is worth a retry.
+        if let Some(fault) = failure
+            && matches!(outgoing.identity, RequestCredentials::Client(_))
+            && hop.response.status().is_client_error()
+        {
+            return Err(fault);
+        }
+        let target = RedirectTarget {
+            url: hop.url.clone(),
+            home: hop.home,
+        };
+        storage.record(&outgoing.url, target, hop.response.status());
+        Ok(hop)
+    }
+
+    async fn follow_from(
+        &self,
+        RedirectTarget { mut url, mut home }: RedirectTarget,
+        outgoing: &OutgoingRegistryRequest,
+        pass: &HostAuthHeaders,
+        account: Option<Access>,
+    ) -> Result<FinalResponse, UpstreamFault> {
         let repository = repository_at(&outgoing.url).unwrap_or_default();
         for _ in 0..=MAX_REDIRECTS {
             let mut request = Request::new(outgoing.method.clone(), url.clone());
@@ -301,7 +348,9 @@ impl RegistryTransport {
         // Content is addressed by the digest of its own bytes, not of some encoding of them.
         let identity = HeaderValue::from_static("identity");
         request.headers_mut().insert(ACCEPT_ENCODING, identity);
-        let client = &self.pool.clients()?.at(home);
+        let is_large = outgoing.is_some_and(OutgoingRegistryRequest::is_large_download);
+        let versions = HttpVersions::for_request(request.url(), is_large);
+        let client = &versions.client(|versions| Ok(self.pool.clients_with(versions)?.at(home)))?;
         let (contact, sent_at) = (self.contacts.of(request.url(), kind), Instant::now());
         contact.admit(outgoing.is_some_and(|outgoing| outgoing.download.is_some()))?;
         let answer = match &self.hub {

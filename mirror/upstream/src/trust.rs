@@ -60,7 +60,7 @@ pub(super) fn config(
         .map_err(unusable)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ListedCertVerifier { chains, listed }));
-    let mut config = match identity {
+    let config = match identity {
         None => config.with_no_client_auth(),
         Some(pem) => {
             let key = pem::private_key(pem);
@@ -71,7 +71,6 @@ pub(super) fn config(
             credential.map_err(unusable)?
         }
     };
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
 

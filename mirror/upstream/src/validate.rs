@@ -184,6 +184,14 @@ pub(super) fn blob_range(
     }
 }
 
+/// The range of a request that names a single one, with both ends.
+pub(super) fn requested_range(headers: &HeaderMap) -> Option<Range<u64>> {
+    let range = headers.get(http::header::RANGE)?.to_str().ok()?;
+    let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
+    let range = first.parse().ok()?..last.parse::<u64>().ok()?.checked_add(1)?;
+    (!range.is_empty()).then_some(range)
+}
+
 /// Whether a success is only a page, such as a gateway's login form. It proves no access: a probe has no bytes that
 /// could be checked against the digest.
 pub fn is_web_page(status: StatusCode, headers: &HeaderMap) -> bool {

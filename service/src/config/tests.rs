@@ -116,7 +116,7 @@ fn up_needs_no_settings() {
     assert_eq!(names.len(), 10);
     assert_eq!(names[0], "docker.io");
     assert_eq!(settings.upstreams[0].url, "https://registry-1.docker.io");
-    assert_eq!(settings.upstreams[0].max_connections, 64);
+    assert_eq!(settings.upstreams[0].max_connections, 128);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn roles_have_their_own_defaults() {
     assert_eq!(mirror.data_dir, Path::new("/var/lib/darner"));
     assert_eq!(mirror.mirror.role, Role::Mirror);
     assert_eq!(mirror.pieces.listen.to_string(), "[::]:7421");
-    assert_eq!(mirror.upstreams[0].max_connections, 16);
+    assert_eq!(mirror.upstreams[0].max_connections, 64);
     assert_eq!(
         given.load(ProcessCommand::Scheduler).admin.listen.port(),
         7431

@@ -42,9 +42,10 @@ const ONLY_FOR_PATTERNS: &str =
     "is for names with *: a registry that is named in full may be in a private network anyway";
 const NAME_IN_FULL: &str =
     "needs the registry's name in full: clients choose among the registries of a name with *";
-const MIRROR_CONNECTIONS: u32 = 16;
+/// Enough for the parallel ranges of large blobs, beside the shares for manifests and small blobs.
+const MIRROR_CONNECTIONS: u32 = 64;
 /// A seed reads for all nodes.
-const SEED_CONNECTIONS: u32 = 64;
+const SEED_CONNECTIONS: u32 = 128;
 
 /// The configured registries, then the other built-in ones.
 pub(super) fn read(

@@ -11,14 +11,7 @@ use darner_proto::peer::{AwaitedPieces, Priority, ReaderReport};
 use darner_proto::piece_map::PieceRun;
 use darner_proto::scheduler::{FailureKind, ReturnReason};
 
-/// Upstream traffic of the whole node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct NodeUpstreamTotals {
-    /// Bytes so far.
-    pub bytes: u64,
-    /// Reads under way.
-    pub reads: u32,
-}
+use crate::parallelism::ReadWidth;
 
 /// What a download may do for pieces that no client waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,8 +82,7 @@ pub enum DownloadEvent {
     },
     ReadBytes {
         bytes: u64,
-        /// The node's totals, these bytes included.
-        node: NodeUpstreamTotals,
+        width: ReadWidth,
     },
     ReadEnded {
         read: u64,
@@ -170,8 +162,11 @@ pub enum DownloadAction {
         pieces: Range<u32>,
         /// The sources to read from, best first.
         origins: Vec<ContentOrigin>,
-        /// Other reads of this content are running, so this one must not wait for a connection slot.
+        /// Other reads of this content are running, so this one waits neither for a connection slot nor for the end of an
+        /// outage.
         is_additional: bool,
+        /// Whether the download can use several connections.
+        is_parallel: bool,
     },
     /// Request one byte from upstream, to find out whether it answers this node. It is cancelled like a read.
     Probe {

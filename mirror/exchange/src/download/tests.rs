@@ -2,6 +2,7 @@ mod broken_cluster;
 mod files;
 mod giving_way;
 mod no_scheduler;
+mod parallel;
 mod reading;
 mod restoring;
 mod seeds;
@@ -11,6 +12,7 @@ mod window;
 mod zones;
 
 use super::*;
+use crate::parallelism::ReadWidth;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::MIN_PIECE_LENGTH as PIECE;
 use darner_proto::id::{Host, Role};

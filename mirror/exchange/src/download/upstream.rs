@@ -1,10 +1,11 @@
-//! The right to read upstream, and how the leased pieces are cut into range requests.
+//! The right to read upstream, and the requests for the leased pieces. [`ranges`] decides their number and length.
 //!
 //! The positions of clients are read first, and then the rest in order. A node with a lease for all its missing pieces
 //! opens no availability stream, which would only announce its own pieces back.
 
+mod ceiling;
 mod giving_way;
-mod parallelism;
+mod ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,29 +16,17 @@ use darner_proto::piece_set::PieceSet;
 use darner_proto::scheduler::{Lease, LeaseClaim, MAX_SOURCES, ReturnReason};
 use darner_proto::timeouts;
 
-use super::{DownloadAction, DownloadCore, NodeUpstreamTotals, SessionInput};
-use parallelism::ReadParallelism;
+use super::{DownloadAction, DownloadCore, SessionInput};
+use crate::parallelism::ReadWidth;
+use ceiling::ReadCeiling;
+pub use ranges::LaterRequests;
+use ranges::ReadPace;
 
-/// The minimum and maximum size of a full range request, which also has at least `READ_PIECES` pieces: few requests per
-/// blob, and a broken one costs little. The size grows with the registry's latency.
-const MIN_READ_BYTES: u64 = 16 << 20;
-const MAX_READ_BYTES: u64 = 64 << 20;
-const READ_PIECES: u32 = 16;
-/// The minimum pieces per request, unless the bandwidth-delay product is more. Parallel requests shrink to this near
-/// the end, so that a sequential client is left waiting for a few pieces and not for whole requests.
-const MIN_READ_PIECES: u32 = 2;
-/// A read is nearly over when it has this many bytes or pieces left, or less than the bandwidth-delay product. The next
-/// request is sent then, to hide its latency.
-const NEARLY_DONE_BYTES: u64 = 4 << 20;
-const NEARLY_DONE_PIECES: u32 = 4;
-
+/// The pieces at the front of a fallback's read that no parent is asked for.
+const RESERVED_PIECES: u32 = 16;
 /// The most pieces that only this node may have while children wait. It bounds what must be read again if this node
 /// dies, and is enough to keep its uplink busy.
 const MAX_LEAD: u32 = 64;
-/// The backoff for additional reads after the registry had no free connection slot.
-const NO_SLOT_BACKOFF: Duration = Duration::from_millis(500);
-/// The backoff after the registry refused an additional read, as those that limit connections do.
-const REFUSED_BACKOFF: Duration = Duration::from_secs(30);
 /// How often in a row a range is requested again that upstream has ignored, after it has honoured another. Hosts behind
 /// one name may differ, and a request costs less than reading everything again.
 const MAX_IGNORED_RANGES: u32 = 8;
@@ -77,10 +66,12 @@ impl UnreplicatedPieces {
         self.has_children = has_children;
     }
 
-    /// Whether reading pauses until children catch up.
-    fn is_long(&self, now: Duration) -> bool {
+    /// Whether reading pauses until children catch up. Pieces from `gap` on do not count: a child that reads in order cannot
+    /// take them yet.
+    fn is_long(&self, now: Duration, gap: Option<u32>) -> bool {
         self.has_children
             && self.unsent.len() >= MAX_LEAD
+            && gap.is_none_or(|gap| self.unsent.range(0..gap).count() >= MAX_LEAD as usize)
             && now.saturating_sub(self.copied_at) < LEAD_TIMEOUT
     }
 }
@@ -100,11 +91,14 @@ pub(super) struct UpstreamReader {
     ranged: Option<bool>,
     /// Ranges that upstream has ignored since it last honoured one.
     ignored_ranges: u32,
-    parallelism: ReadParallelism,
+    width: ReadWidth,
+    ceiling: ReadCeiling,
+    /// The bytes that one connection would have read so far.
+    read_per_connection: u64,
+    pace: Option<ReadPace>,
     /// The bandwidth-delay product: bytes that upstream sends within its response latency.
     bandwidth_delay_bytes: u64,
-    no_extra_read_until: Duration,
-    pub(super) keeps_requests_open: bool,
+    pub(super) later_requests: LaterRequests,
     pub(super) lead: UnreplicatedPieces,
 }
 
@@ -136,6 +130,8 @@ struct RunningRangeRead {
     /// The piece after the last one that it has delivered. It does not report those that the node holds already.
     position: u32,
     stage: RangeReadStage,
+    /// See [`DownloadAction::Read`].
+    is_additional: bool,
     /// Since when it delays a client.
     in_the_way_since: Option<Duration>,
 }
@@ -144,6 +140,15 @@ struct RunningRangeRead {
 enum RangeReadStage {
     Requested { at: Duration },
     Answered { at: Duration, latency: Duration },
+}
+
+impl RangeReadStage {
+    fn requested_at(self) -> Duration {
+        match self {
+            Self::Requested { at } => at,
+            Self::Answered { at, latency } => at.saturating_sub(latency),
+        }
+    }
 }
 
 // Sources and leases.
@@ -158,10 +163,12 @@ impl UpstreamReader {
             reads: BTreeMap::new(),
             ranged: None,
             ignored_ranges: 0,
-            parallelism: ReadParallelism::new(),
+            width: ReadWidth::FIRST,
+            ceiling: ReadCeiling::default(),
+            read_per_connection: 0,
+            pace: None,
             bandwidth_delay_bytes: 0,
-            no_extra_read_until: Duration::ZERO,
-            keeps_requests_open: false,
+            later_requests: LaterRequests::Accepted,
             lead: UnreplicatedPieces::new(core.geometry.pieces()),
         }
     }
@@ -244,7 +251,7 @@ impl UpstreamReader {
             Some(OwnRead::Fallback { .. }) => {
                 let next = |read: &RunningRangeRead| {
                     let first = core.held.end_of_run(read.pieces.start);
-                    first..read.pieces.end.min(first + READ_PIECES)
+                    first..read.pieces.end.min(first + RESERVED_PIECES)
                 };
                 let next = self.reads.values().map(next);
                 next.filter(|pieces| !pieces.is_empty()).collect()
@@ -393,12 +400,14 @@ impl UpstreamReader {
         if let Some(allowed) = core.demand.allowed().filter(|_| !self.is_on_trial()) {
             open.intersect(allowed);
         }
-        let mut left = open.len();
+        being_read.subtract(&core.held);
+        let length = self.read_length(core, open.len() + being_read.len());
         for (awaited, run) in Self::in_order(core, &open) {
             let mut start = run.start;
-            while start < run.end && self.may_read_more(core, awaited && start == run.start) {
-                let end = self.end_of_read(core, start, run.end, left);
-                left -= end - start;
+            while start < run.end
+                && self.may_read(core, start, length, awaited && start == run.start)
+            {
+                let end = run.end.min(start.saturating_add(length));
                 self.start_read(core, start..end);
                 start = end;
             }
@@ -407,7 +416,8 @@ impl UpstreamReader {
 
     /// Whether reading pauses until children catch up. A slow child must not slow this node's own client.
     pub(super) fn waits_for_children(&self, core: &DownloadCore) -> bool {
-        !core.demand.has_readers() && self.lead.is_long(core.now)
+        let gap = self.reads.values().map(|read| read.position).min();
+        !core.demand.has_readers() && self.lead.is_long(core.now, gap)
     }
 
     fn is_on_trial(&self) -> bool {
@@ -444,10 +454,12 @@ impl UpstreamReader {
     fn start_read(&mut self, core: &mut DownloadCore, pieces: Range<u32>) {
         let read = core.number();
         let is_additional = !self.reads.is_empty();
+        let is_parallel = self.is_parallel(core);
         let running = RunningRangeRead {
             pieces: pieces.clone(),
             position: pieces.start,
             stage: RangeReadStage::Requested { at: core.now },
+            is_additional,
             in_the_way_since: None,
         };
         self.reads.insert(read, running);
@@ -456,6 +468,7 @@ impl UpstreamReader {
             pieces,
             origins: self.origins.clone(),
             is_additional,
+            is_parallel,
         });
     }
 
@@ -476,35 +489,10 @@ impl UpstreamReader {
         order
     }
 
-    /// Whether another read may start. A read at a client's position gets one extra connection, so that it does not
-    /// wait behind the others.
-    fn may_read_more(&self, core: &DownloadCore, awaited: bool) -> bool {
-        if self.ranged != Some(true)
-            || core.window.is_some()
-            || core.demand.is_low_priority(core.now)
-            || core.now < self.no_extra_read_until
-        {
-            return self.reads.is_empty();
-        }
-        let allowed = self.parallelism.allowed() + usize::from(awaited);
-        self.full_reads(core) < allowed && self.reads.len() < parallelism::MAX_PARALLEL_READS
-    }
-
-    /// Reads that are not nearly over.
-    fn full_reads(&self, core: &DownloadCore) -> usize {
-        let reads = self.reads.values();
-        let few = core
-            .geometry
-            .pieces_in(NEARLY_DONE_BYTES.max(self.bandwidth_delay_bytes));
-        let few = few.max(NEARLY_DONE_PIECES);
-        reads
-            .filter(|read| missing_in(core, read.pieces.clone()) > few)
-            .count()
-    }
-
     /// Updates the estimate of the bandwidth-delay product after a piece has arrived.
     pub(super) fn piece_read(&mut self, core: &DownloadCore, index: u32) {
         self.lead.read(index);
+        self.read_per_connection += core.geometry.piece_length() / self.reads.len().max(1) as u64;
         if let Some(OwnRead::Fallback {
             request_pieces: Some(pieces),
         }) = &mut self.own_read
@@ -516,6 +504,7 @@ impl UpstreamReader {
             return;
         };
         read.position = read.position.max(index + 1);
+        self.pace = self.pace.or_else(|| ReadPace::of(core, read));
         let RangeReadStage::Answered { at, latency } = read.stage else {
             return;
         };
@@ -524,11 +513,10 @@ impl UpstreamReader {
         self.bandwidth_delay_bytes = (received as f64 * latency.as_secs_f64() / took) as u64;
     }
 
-    /// The registry's connection limit is reached. Back off: an additional read would only queue with the first reads
-    /// of other downloads.
+    /// The registry's connection limit is reached.
     pub(super) fn no_slot(&mut self, now: Duration, read: u64) {
         self.reads.remove(&read);
-        self.no_extra_read_until = now + NO_SLOT_BACKOFF;
+        self.ceiling.found_no_slot(now, self.reads.len());
     }
 
     /// Returns whether these bytes have finished a trial.
@@ -536,10 +524,9 @@ impl UpstreamReader {
         &mut self,
         core: &mut DownloadCore,
         bytes: u64,
-        node: NodeUpstreamTotals,
+        width: ReadWidth,
     ) -> bool {
-        let all = self.reads.len() >= self.parallelism.allowed();
-        self.parallelism.received(core.now, node, all);
+        self.width = width;
         let Some(left) = self
             .lease
             .as_mut()
@@ -555,38 +542,6 @@ impl UpstreamReader {
             self.stop(core);
         }
         has_finished
-    }
-
-    /// `left` is the number of pieces that no read covers yet.
-    fn end_of_read(&self, core: &DownloadCore, start: u32, run_end: u32, left: u32) -> u32 {
-        if self.ranged == Some(false) {
-            return run_end;
-        }
-        if core.demand.is_cautious(core.now) {
-            return run_end.min(start.saturating_add(self.short_read(core)));
-        }
-        if self.keeps_requests_open {
-            return run_end;
-        }
-        let run_end = match self.own_read {
-            Some(OwnRead::Fallback {
-                request_pieces: Some(pieces),
-            }) => run_end.min(start + pieces),
-            _ => run_end,
-        };
-        let shares = match self.parallelism.allowed() {
-            1 => 1,
-            several => 2 * several,
-        };
-        let share = left as usize / shares;
-        let max_size = (2 * self.bandwidth_delay_bytes).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
-        let max_size = core.geometry.pieces_in(max_size).max(READ_PIECES);
-        let min_size = core
-            .geometry
-            .pieces_in(self.bandwidth_delay_bytes)
-            .clamp(MIN_READ_PIECES, max_size);
-        let share = share.clamp(min_size as usize, max_size as usize);
-        run_end.min(start + share as u32)
     }
 
     /// Upstream has sent headers. That is not progress: the body may never come.
@@ -629,13 +584,15 @@ impl UpstreamReader {
         };
         let is_only_source = matches!(self.own_read, Some(OwnRead::Clean | OwnRead::Unscheduled));
         match result {
-            // The other reads continue and pick up this one's remaining pieces.
-            Err(_) if self.is_reading() => self.no_extra_read_until = core.now + REFUSED_BACKOFF,
+            // The other reads continue and pick up this one's remaining pieces. If there are none, the next one waits out an outage.
+            Err(_) if self.is_reading() || read.is_additional => {
+                self.ceiling.failed(core.now, self.reads.len())
+            }
             Err(reason) if is_only_source => return Err(reason),
             Err(reason) => self.return_lease(core, reason),
             // A read that succeeded without its pieces would be restarted forever.
             Ok(()) if !is_held(core, &read.pieces) => self.return_lease(core, ReturnReason::Reader),
-            Ok(()) => {}
+            Ok(()) => self.pace = ReadPace::of(core, &read).or(self.pace),
         }
         Ok(())
     }

@@ -125,7 +125,6 @@ impl DownloadState {
         });
         self.exchange.allow_more_hedges(plan.length.pieces());
         self.new_parents = Some(plan.parents);
-        self.keep_requests_open();
         self.advance()
     }
 

@@ -283,6 +283,7 @@ async fn read_checked(
             offset: range.start,
             bytes,
             is_ranged,
+            is_from_storage: response.is_from_storage,
         },
     ))
 }

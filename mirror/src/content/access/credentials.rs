@@ -17,6 +17,8 @@ use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::renewal::WaitingLogins;
+
 /// How long the credentials for a repository or file are kept after they were last accepted or used: a
 /// download may take longer than the grant under which it started, and upstream checks the
 /// credentials of every request.
@@ -37,6 +39,8 @@ pub struct CheckedBytes {
     pub bytes: Bytes,
     /// Whether the registry has sent a range, and not the start of the whole blob.
     pub is_ranged: bool,
+    /// Whether the registry has redirected the request to another host.
+    pub is_from_storage: bool,
 }
 
 impl CheckedBytes {
@@ -51,6 +55,7 @@ pub struct CredentialCache {
     repositories: ExpiringMap<Repository, Vec<(HeaderValue, Instant)>>,
     files: ExpiringMap<Digest, HeaderMap>,
     checked: Arc<LazyCache<(Repository, Digest), CheckedBytes>>,
+    logins: WaitingLogins,
 }
 
 impl Default for CredentialCache {
@@ -60,6 +65,7 @@ impl Default for CredentialCache {
         Self {
             repositories: ExpiringMap::default(),
             files: ExpiringMap::default(),
+            logins: WaitingLogins::default(),
             checked: Arc::new(LazyCache::recently_used(
                 MAX_CHECKED_BYTES,
                 size,
@@ -76,6 +82,10 @@ impl std::fmt::Debug for CredentialCache {
 }
 
 impl CredentialCache {
+    pub fn logins(&self) -> &WaitingLogins {
+        &self.logins
+    }
+
     /// Stores credentials for `repository` that are valid for `life`.
     pub fn put(&self, repository: &Repository, credential: &HeaderValue, life: Duration) {
         let mut credential = credential.clone();

@@ -1,7 +1,7 @@
 //! Exchanges the logins that clients give the mirror for the registries' own credentials.
 //!
 //! The mirror signs in when the client itself would have: once for each token that the client fetches. So a changed password or
-//! permission counts as soon as it would without a mirror. The logins themselves are not kept.
+//! permission counts as soon as it would without a mirror. A login is kept only for [renewal](super::renewal).
 //!
 //! The registry's token is kept for its life, by login and repository, or until the registry answers 401. Its grants
 //! can be used for an hour in an outage.

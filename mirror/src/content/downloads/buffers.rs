@@ -1,31 +1,34 @@
-//! A pool of buffers for incoming pieces. It is bounded, so that a node receives no faster than it can hash and write.
+//! The node's memory for incoming pieces. It is bounded, so that a node receives no faster than it can hash and write.
 //! Buffers are reused, because the page faults of fresh memory cost more than filling it.
 
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use darner_mirror_limits::upstream::{MAX_PARALLEL_READS, SMALL_BLOB};
 use darner_proto::geometry::{MAX_PIECE_LENGTH, MIN_PIECE_LENGTH};
 use darner_service::metrics::MetricsRegistry;
 use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Total memory, idle buffers included: enough for 16 connections, each receiving one piece while another is hashed and
-/// written.
-const MAX_MEMORY: u64 = 32 << 20;
+/// Total memory, idle buffers included.
+const MAX_MEMORY: u64 = 64 << 20;
+/// The part that large blobs may take, so that small ones never wait for them.
+const MAX_OF_LARGE_BLOBS: u64 = 56 << 20;
+/// The part of that for long pieces. Otherwise one huge, slow file could block every other large download.
+const MAX_OF_LONG_PIECES: u64 = 3 * MAX_PIECE_LENGTH;
 /// Memory that an idle pool keeps.
 const MAX_FREE: u64 = 8 << 20;
 /// The accounting unit: every buffer's capacity is a multiple of it.
 const UNIT: u64 = MIN_PIECE_LENGTH;
-/// Larger buffers are not reused and have a separate budget. Otherwise one huge, slow file could take
-/// the whole pool and block every other download.
+/// Larger pieces count as long. Their buffers are not reused.
 const MAX_POOLED_BUFFER: u64 = 1 << 20;
-/// That budget: the longest pieces, too, come from several parents at once.
-const MAX_LARGE_MEMORY: u64 = 6 * MAX_PIECE_LENGTH;
+/// What parallel ranges may fill at once.
+pub(super) const MAX_OF_RANGES: u64 = MAX_PARALLEL_READS as u64 * MAX_POOLED_BUFFER;
 
-// A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for at
-// least one piece of the largest size.
-const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_MEMORY);
+// A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for those.
+const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_OF_LONG_PIECES);
+const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_OF_RANGES <= MAX_OF_LARGE_BLOBS);
 
 /// The process's buffers. Clones share them.
 #[derive(Debug, Clone)]
@@ -34,7 +37,8 @@ pub struct Buffers(Arc<PieceBufferPool>);
 #[derive(Debug)]
 struct PieceBufferPool {
     units: Arc<Semaphore>,
-    large_units: Arc<Semaphore>,
+    of_large_blobs: Arc<Semaphore>,
+    of_long_pieces: Arc<Semaphore>,
     free: Mutex<Vec<Vec<u8>>>,
     in_use: Gauge,
 }
@@ -52,32 +56,39 @@ impl Buffers {
         });
         Self(Arc::new(PieceBufferPool {
             units: Arc::new(Semaphore::new((MAX_MEMORY / UNIT) as usize)),
-            large_units: Arc::new(Semaphore::new((MAX_LARGE_MEMORY / UNIT) as usize)),
+            of_large_blobs: Arc::new(Semaphore::new((MAX_OF_LARGE_BLOBS / UNIT) as usize)),
+            of_long_pieces: Arc::new(Semaphore::new((MAX_OF_LONG_PIECES / UNIT) as usize)),
             free: Mutex::default(),
             in_use,
         }))
     }
 
-    /// An empty buffer for `length` bytes; waits until memory is available. To avoid deadlock, the caller must not hold
-    /// another buffer that it has yet to fill.
-    pub(crate) async fn take(&self, length: usize) -> Buffer {
+    /// An empty buffer for `length` bytes of a blob of `size` bytes; waits until memory is available. To avoid deadlock, the
+    /// caller must not hold another buffer that it has yet to fill.
+    pub(crate) async fn take(&self, length: usize, size: u64) -> Buffer {
         let count = u32::try_from(units_of(length)).unwrap_or(u32::MAX);
-        let counted = if length as u64 > MAX_POOLED_BUFFER {
-            &self.0.large_units
-        } else {
-            &self.0.units
-        };
-        let permit = counted.clone().acquire_many_owned(count).await;
-        // The semaphore is never closed.
-        self.buffer(length, permit.ok())
+        // The narrowest limit first, so that a buffer that waits for it holds nothing of the others.
+        let limits = [
+            (length as u64 > MAX_POOLED_BUFFER).then_some(&self.0.of_long_pieces),
+            (size > SMALL_BLOB).then_some(&self.0.of_large_blobs),
+            Some(&self.0.units),
+        ];
+        let mut permits = Vec::new();
+        for limit in limits {
+            if let Some(limit) = limit.cloned() {
+                // The semaphore is never closed.
+                permits.extend(limit.acquire_many_owned(count).await);
+            }
+        }
+        self.buffer(length, permits)
     }
 
     /// An empty buffer for a [window](super::window), which has reserved its memory itself.
     pub(super) fn take_reserved(&self, length: usize) -> Buffer {
-        self.buffer(length, None)
+        self.buffer(length, Vec::new())
     }
 
-    fn buffer(&self, length: usize, permit: Option<OwnedSemaphorePermit>) -> Buffer {
+    fn buffer(&self, length: usize, permits: Vec<OwnedSemaphorePermit>) -> Buffer {
         let units = units_of(length);
         let held = i64::try_from(units * UNIT).unwrap_or(i64::MAX);
         self.0.in_use.inc_by(held);
@@ -86,7 +97,7 @@ impl Buffers {
             bytes,
             held,
             pool: self.0.clone(),
-            _permit: permit,
+            _permits: permits,
         }
     }
 }
@@ -137,7 +148,7 @@ pub(crate) struct Buffer {
     bytes: Vec<u8>,
     held: i64,
     pool: Arc<PieceBufferPool>,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl Buffer {
@@ -167,6 +178,12 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
+impl AsMut<Vec<u8>> for Buffer {
+    fn as_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+}
+
 impl Drop for Buffer {
     fn drop(&mut self) {
         let mut bytes = std::mem::take(&mut self.bytes);
@@ -192,7 +209,7 @@ mod tests {
     use super::*;
 
     fn units(buffers: &Buffers) -> usize {
-        buffers.0.units.available_permits() + buffers.0.large_units.available_permits()
+        buffers.0.units.available_permits()
     }
 
     #[tokio::test]
@@ -200,10 +217,10 @@ mod tests {
         let buffers = Buffers::new(&MetricsRegistry::default());
         let mut taken = Vec::new();
         for _ in 0..MAX_MEMORY / UNIT {
-            taken.push(buffers.take(100).await.freeze());
+            taken.push(buffers.take(100, SMALL_BLOB).await.freeze());
         }
         let waiting = buffers.clone();
-        let mut another = Box::pin(async move { waiting.take(1).await.len() });
+        let mut another = Box::pin(async move { waiting.take(1, SMALL_BLOB).await.len() });
         assert!(futures_util::FutureExt::now_or_never(&mut another).is_none());
         let shared = taken.pop().unwrap();
         let part = shared.slice(..0);
@@ -213,6 +230,20 @@ mod tests {
         drop(taken);
         assert_eq!(buffers.0.in_use.get(), 0);
         assert_eq!(buffers.0.free().len() as u64, MAX_FREE / UNIT);
+    }
+
+    #[tokio::test]
+    async fn large_blobs_leave_memory_for_small_ones() {
+        let buffers = Buffers::new(&MetricsRegistry::default());
+        let take = |length, size| {
+            futures_util::FutureExt::now_or_never(tokio::task::unconstrained(
+                buffers.take(length, size),
+            ))
+        };
+        let held = [(16 << 20, 1 << 40), (1 << 20, 1 << 30), (1, SMALL_BLOB)]
+            .map(|(length, size)| std::iter::from_fn(|| take(length, size)).collect::<Vec<_>>());
+        assert_eq!(held.each_ref().map(Vec::len), [3, 8, 32]);
+        assert_eq!(buffers.0.in_use.get(), 64 << 20);
     }
 
     fn run_of(first: u32, piece: &[u8]) -> PieceRun {
@@ -237,8 +268,10 @@ mod tests {
             let (digest, size) = (Digest::sha256(&[content]), 48 * UNIT);
             let partial = store.begin(&digest, size).await.unwrap();
             for index in 1..48 {
-                let taken =
-                    tokio::time::timeout(Duration::from_secs(10), buffers.take(UNIT as usize));
+                let taken = tokio::time::timeout(
+                    Duration::from_secs(10),
+                    buffers.take(UNIT as usize, SMALL_BLOB),
+                );
                 let mut buffer = taken.await.expect("there is room");
                 buffer.extend(&[content; UNIT as usize]);
                 let sign =
@@ -255,8 +288,11 @@ mod tests {
     #[tokio::test]
     async fn large_pieces_that_come_slowly_leave_buffers_for_all_others() {
         let buffers = Buffers::new(&MetricsRegistry::default());
-        let _slow = (buffers.take(16 << 20).await, buffers.take(16 << 20).await);
-        let other = tokio::time::timeout(Duration::from_secs(10), buffers.take(1 << 20));
+        let _slow = (
+            buffers.take(16 << 20, 1 << 40).await,
+            buffers.take(16 << 20, 1 << 40).await,
+        );
+        let other = tokio::time::timeout(Duration::from_secs(10), buffers.take(1 << 20, 1 << 40));
         other.await.expect("there is room");
     }
 
@@ -264,7 +300,7 @@ mod tests {
     async fn a_used_buffer_is_empty_and_a_large_one_is_not_kept() {
         let buffers = Buffers::new(&MetricsRegistry::default());
         let before = units(&buffers);
-        let mut large = buffers.take(3 << 20).await;
+        let mut large = buffers.take(3 << 20, 1 << 40).await;
         large.extend(b"abc");
         let taken = (3 << 20) / UNIT as usize;
         assert_eq!(
@@ -273,10 +309,10 @@ mod tests {
         );
         drop(large);
         assert!(buffers.0.free().is_empty());
-        let mut small = buffers.take(10).await;
+        let mut small = buffers.take(10, SMALL_BLOB).await;
         small.extend(b"abc");
         drop(small);
-        assert_eq!(buffers.take(10).await.len(), 0);
+        assert_eq!(buffers.take(10, SMALL_BLOB).await.len(), 0);
         assert_eq!(units(&buffers), before);
     }
 }

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use darner_mirror_exchange::download::DownloadActivity;
 use darner_mirror_exchange::download::{
-    DownloadAction, DownloadEvent, DownloadState, Leeway, WindowPlan,
+    DownloadAction, DownloadEvent, DownloadState, LaterRequests, Leeway, WindowPlan,
 };
+use darner_mirror_exchange::parallelism::ReadWidth;
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_store::{ContentStore, StoreError};
 use darner_mirror_swarm::sessions::{SessionInput, TaskEvent};
@@ -29,12 +30,12 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::{Buffer, Buffers};
+use super::intake::UpstreamIntake;
 use super::metrics::DownloadMetrics;
 use super::place::PiecePlace;
 use super::priority::ClientActivity;
 use super::relayed::RelayedDownload;
 use super::shared::{DownloadFailure, DownloadProgress, SharedDownload, SharedDownloadPhase};
-use super::upstream_totals::UpstreamIntake;
 use super::window::PieceWindow;
 use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
@@ -101,14 +102,13 @@ impl DownloadContext {
     }
 
     /// Reports bytes received from upstream.
-    pub(super) async fn received(&self, bytes: u64) {
+    pub(super) async fn received(&self, bytes: u64, width: ReadWidth) {
         // Zero bytes must not count as progress.
         if bytes == 0 {
             return;
         }
         self.count_received(bytes);
-        let node = self.intake.received(bytes);
-        self.send(DownloadEvent::ReadBytes { bytes, node }).await;
+        self.send(DownloadEvent::ReadBytes { bytes, width }).await;
     }
 
     /// Reports bytes of an incomplete piece received from a parent.
@@ -129,7 +129,10 @@ impl DownloadContext {
         match &self.place {
             PiecePlace::File(_) => {
                 self.meter
-                    .during(Bottleneck::Disk, self.buffers.take(length))
+                    .during(
+                        Bottleneck::Disk,
+                        self.buffers.take(length, self.shared.geometry.size()),
+                    )
                     .await
             }
             PiecePlace::Window(window) => {
@@ -245,6 +248,8 @@ struct DownloadDriver {
     running_downloads: u32,
     /// The leeway last reported to the download.
     leeway: Leeway,
+    /// The best that was found so far: a client that reads in parts has no request open between them.
+    later_requests: LaterRequests,
 }
 
 /// Runs a download into a window, until it has all pieces, fails, or its client leaves.
@@ -376,6 +381,7 @@ async fn download(
     };
     let mut driver = DownloadDriver::new(context.clone(), held, start_params.origins);
     driver.restore(shared, restoring);
+    driver.update_later_requests().await;
     let (scheduler_events, reads_alone) = match context.scope {
         DownloadScope::Node => (mpsc::channel(1).1, true),
         _ => (context.swarm.join(join).await, start_params.clean),
@@ -443,6 +449,9 @@ async fn drive(
             () = &mut cancelled => break Err(DownloadFailure::Stopping),
         };
         driver.forget_ended(&event);
+        if matches!(event, DownloadEvent::Supplied(_)) {
+            driver.update_later_requests().await;
+        }
         if matches!(event, DownloadEvent::ReadBytes { .. }) && driver.state.reads_for_all() {
             context.shared.view().last_byte_at = Some(Instant::now());
         }
@@ -458,12 +467,10 @@ impl DownloadDriver {
         let (task, geometry) = (context.task, context.shared.geometry);
         let mut state = DownloadState::new(Duration::ZERO, task, me, held, geometry, origins);
         state.set_location(context.swarm.me());
-        if !context.scope.is_public() {
-            state.keep_requests_open();
-        }
         Self {
             state,
             leeway: Leeway::Full,
+            later_requests: LaterRequests::Doubtful,
             context,
             links: HashMap::new(),
             fetches: HashMap::new(),
@@ -486,6 +493,13 @@ impl DownloadDriver {
             return Vec::new();
         }
         self.state.apply(now, DownloadEvent::Leeway(leeway))
+    }
+
+    /// Called when a client has joined, which may have a login.
+    async fn update_later_requests(&mut self) {
+        let found = read::later_requests(&self.context, self.state.origins().first()).await;
+        self.later_requests = self.later_requests.max(found);
+        self.state.set_later_requests(self.later_requests);
     }
 
     /// Starts to check the pieces that an earlier process wrote.
@@ -635,11 +649,12 @@ impl DownloadDriver {
                 pieces,
                 origins,
                 is_additional,
+                is_parallel,
             } => {
                 let stop = self.new_cancel_token(|driver| &mut driver.reads, read);
                 self.spawn(
                     stop,
-                    read::read(context, read, pieces, origins, is_additional),
+                    read::read(context, read, pieces, origins, is_additional, is_parallel),
                 );
             }
             DownloadAction::Probe { read, origins } => {

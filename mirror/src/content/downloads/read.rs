@@ -1,6 +1,9 @@
 //! The reader's side: reads a range of the content from an upstream registry, cuts it into pieces, and hashes,
 //! signs and writes each. A broken connection is resumed at the exact byte.
 
+mod open;
+mod piece;
+
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,11 +12,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use darner_mirror_exchange::download::DownloadEvent;
 use darner_mirror_upstream::Upstreams;
-use darner_mirror_upstream::{BlobBody, ByteStream, UpstreamError, UpstreamErrorKind, parts};
+use darner_mirror_upstream::{BlobBody, ByteStream, SlotKind, UpstreamError, UpstreamErrorKind};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
-use darner_proto::name::Repository;
 use darner_proto::peer::FailureCause;
 use darner_proto::piece_map::{self, PieceRun};
 use darner_proto::pulls::ByteSource;
@@ -22,17 +24,21 @@ use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
+use futures_util::poll;
 use futures_util::stream::{Peekable, StreamExt as _};
-use futures_util::{FutureExt as _, poll};
 
 use super::DownloadFailure;
-use super::buffers::Buffer;
 use super::driver::DownloadContext;
+use super::intake::MeasuredRead;
 use super::relayed::{RelayedOpening, RelayedRead};
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::Bottleneck;
 use crate::relay::RelayedSource;
+pub(super) use open::later_requests;
+pub(crate) use open::open_blob;
+use open::open_origin;
+use piece::ArrivingPiece;
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;
@@ -54,24 +60,27 @@ const MAX_EMPTY_RESUMES: u32 = 5;
 /// How often a read that has no response yet looks what it waits for.
 const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reads `pieces`, trying each origin in turn. An additional read (`is_additional`) does not wait for a connection slot.
+/// Reads `pieces`, trying each origin in turn. The arguments are those of the download's action.
 pub(super) async fn read(
     context: Arc<DownloadContext>,
     read: u64,
     pieces: Range<u32>,
     origins: Vec<ContentOrigin>,
     is_additional: bool,
+    is_parallel: bool,
 ) {
     let mut rooms = origins
         .iter()
-        .map(|origin| context.upstreams.has_room(origin));
+        .map(|origin| context.upstreams.has_room(origin, SlotKind::FurtherRange));
     let of_repository = origins.iter().any(|origin| origin.repository().is_some());
     let relayed = context.relayed.as_ref().filter(|_| of_repository);
     if is_additional && (!rooms.any(|room| room) || relayed.is_some_and(|it| it.may_be_patched())) {
         return context.send(DownloadEvent::NoRoom { read }).await;
     }
-    let _reading = context.intake.begin();
-    let mut reader = UpstreamRangeReader::new(context, read, pieces);
+    let measured = context
+        .intake
+        .begin(origins.first(), is_parallel.then_some(context.task));
+    let mut reader = UpstreamRangeReader::new(context, read, pieces, measured);
     let (mut result, mut may_be_outlasted) = (Err(ReturnReason::Unavailable), false);
     for origin in &origins {
         // Retry only the last source: the next one may answer at once.
@@ -87,6 +96,7 @@ pub(super) async fn read(
                 Err(reason_of(&error))
             }
             Err(ReadError::NoCredential | ReadError::NoRanges) => Err(ReturnReason::Refused),
+            Err(ReadError::NoToken) => Err(ReturnReason::Unavailable),
             Err(ReadError::NoProgress) => {
                 tracing::warn!(task = %reader.context.shared.digest, source = %origin, "upstream keeps closing the connection without sending data");
                 Err(ReturnReason::Unavailable)
@@ -103,8 +113,10 @@ pub(super) async fn read(
     }
     // This read has skipped the pieces that another transfer has written. If it ended before their arrival, it would count as failed.
     drop(context.unannounced_writes.write().await);
-    context.received(reader.unreported).await;
-    if result == Err(ReturnReason::Unavailable) && !may_be_outlasted {
+    context
+        .received(reader.unreported, reader.measured.width())
+        .await;
+    if result == Err(ReturnReason::Unavailable) && !may_be_outlasted && !is_additional {
         context.shared.view().found_unavailable = true;
     }
     context
@@ -147,99 +159,6 @@ async fn sends_first_byte(
     }
 }
 
-/// Like [`open_blob`], for a blob or a file.
-async fn open_origin(
-    upstreams: &Upstreams,
-    credentials: Option<&CredentialCache>,
-    origin: &ContentOrigin,
-    digest: &Digest,
-    (range, size): (Range<u64>, u64),
-) -> Result<BlobBody, ReadError> {
-    let located = match origin {
-        ContentOrigin::File(located) => located.clone(),
-        ContentOrigin::Repository(repository) => {
-            return open_blob(upstreams, credentials, repository, digest, (range, size)).await;
-        }
-    };
-    let credential = credentials.map(|all| all.file(digest).ok_or(ReadError::NoCredential));
-    let file = (upstreams.files().clone(), located, credential.transpose()?);
-    let opened = parts::open(range, size, move |part| {
-        let (files, located, credential) = file.clone();
-        async move {
-            match &credential {
-                None => files.read(&located, part, size).await,
-                Some(credential) => files.read_as(&located, (part, size), credential).await,
-            }
-        }
-        .boxed()
-    });
-    opened.await.map_err(ReadError::Upstream)
-}
-
-/// Requests the bytes `range` of a blob of `size` bytes. With `credentials` it is private, and read with a client's
-/// credential that upstream recently accepted.
-pub(crate) async fn open_blob(
-    upstreams: &Upstreams,
-    credentials: Option<&CredentialCache>,
-    repository: &Repository,
-    digest: &Digest,
-    (range, size): (Range<u64>, u64),
-) -> Result<BlobBody, ReadError> {
-    let upstream = upstreams.get(&repository.registry);
-    let upstream = upstream
-        .ok_or_else(|| ReadError::Upstream(UpstreamError::unknown(&repository.registry)))?;
-    let open = |credential: Option<http::HeaderValue>| {
-        let blob = (
-            upstream.clone(),
-            repository.name.clone(),
-            *digest,
-            credential,
-        );
-        parts::open(range.clone(), size, move |part| {
-            let (upstream, name, digest, credential) = blob.clone();
-            async move {
-                match credential.map(|credential| upstream.as_caller(credential)) {
-                    None => upstream.blob(&name, &digest, part, size).await,
-                    Some(caller) => caller.blob(&name, &digest, part, size).await,
-                }
-            }
-            .boxed()
-        })
-    };
-    let Some(credentials) = credentials else {
-        return open(None).await.map_err(ReadError::Upstream);
-    };
-    if let Some(checked) = credentials.checked(repository, digest).await
-        && checked.range() == range
-    {
-        let stream = futures_util::stream::iter([Ok(checked.bytes)]).boxed();
-        return Ok(BlobBody {
-            ranged: range != (0..size),
-            range,
-            stream,
-        });
-    }
-    let mut opened = Err(ReadError::NoCredential);
-    // Clients of one repository may each be shown other content.
-    for credential in credentials.get(repository) {
-        match open(Some(credential.clone())).await {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
-                ) =>
-            {
-                if error.is_about_credentials() {
-                    credentials.drop_refused(repository, &credential);
-                }
-                opened = Err(ReadError::Upstream(error));
-            }
-            opened => return opened.map_err(ReadError::Upstream),
-        }
-    }
-    opened
-}
-
 /// The span for reading `origin` from `offset` on. It has no file's URL, which may be signed.
 fn read_span(origin: &ContentOrigin, offset: u64) -> TraceSpan {
     let span = TraceSpan::start("read upstream");
@@ -256,6 +175,8 @@ pub(crate) enum ReadError {
     Upstream(UpstreamError),
     #[error("no client has recently presented a valid credential")]
     NoCredential,
+    #[error("the token has expired, and the token service does not answer")]
+    NoToken,
     #[error("the connection keeps breaking without delivering a byte")]
     NoProgress,
     #[error("upstream ignores ranges")]
@@ -273,6 +194,11 @@ struct ReadOutage {
 }
 
 impl ReadOutage {
+    fn next_pause(&mut self) -> Duration {
+        self.pauses = (self.pauses + 1).min(MAX_BACKOFF_STEPS);
+        Duration::from_secs(self.pauses.into())
+    }
+
     /// Whether a failed connection shows that a way which worked is cut, and not that this node has none. If the registry has
     /// responded during the attempt, its storage or token service is out of reach, unless the way has only just come back.
     fn is_way_cut(&mut self, attempted_at: Instant, responded_at: Option<Instant>) -> bool {
@@ -298,10 +224,9 @@ struct UpstreamRangeReader {
     /// The next byte needed.
     offset: u64,
     end: u64,
-    /// Bytes of the piece that `offset` lies in, from that piece's start.
-    piece: Option<Buffer>,
-    /// Bytes of that piece already exposed to readers.
-    exposed: u64,
+    /// The piece that `offset` lies in.
+    piece: Option<ArrivingPiece>,
+    measured: Arc<MeasuredRead>,
     /// Hashes, signs and writes earlier pieces while this one arrives.
     write_queue: PieceWriteQueue,
     start_reported: bool,
@@ -313,7 +238,12 @@ struct UpstreamRangeReader {
 }
 
 impl UpstreamRangeReader {
-    fn new(context: Arc<DownloadContext>, read: u64, pieces: Range<u32>) -> Self {
+    fn new(
+        context: Arc<DownloadContext>,
+        read: u64,
+        pieces: Range<u32>,
+        measured: MeasuredRead,
+    ) -> Self {
         let bytes = context
             .shared
             .geometry
@@ -327,7 +257,7 @@ impl UpstreamRangeReader {
             offset: bytes.start,
             end: bytes.end,
             piece: None,
-            exposed: 0,
+            measured: Arc::new(measured),
             start_reported: false,
             unreported: 0,
             reported_at: None,
@@ -351,13 +281,21 @@ impl UpstreamRangeReader {
                     if retry_outages
                         && self.may_wait_out(origin, &error, attempted_at, &mut outage) =>
                 {
-                    outage.pauses = (outage.pauses + 1).min(MAX_BACKOFF_STEPS);
                     let _limited = error
-                        .short_limit()
+                        .retry_after()
                         .map(|_| self.context.meter.block(self.rate_limit()));
+                    let quota = error
+                        .retry_after()
+                        .filter(|_| error.short_limit().is_none());
                     // An attempt that has timed out was pause enough. Other nodes take over from a reader that resumes late.
-                    let pause = Duration::from_secs(outage.pauses.into());
-                    tokio::time::sleep(pause.saturating_sub(attempted_at.elapsed())).await;
+                    let pause = outage.next_pause().saturating_sub(attempted_at.elapsed());
+                    tokio::time::sleep(pause.max(quota.unwrap_or_default())).await;
+                    continue;
+                }
+                Err(ReadError::NoToken)
+                    if retry_outages && outage.since.elapsed() < timeouts::SILENT_REGISTRY =>
+                {
+                    tokio::time::sleep(outage.next_pause()).await;
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -433,6 +371,7 @@ impl UpstreamRangeReader {
         origin: &ContentOrigin,
     ) -> Result<Option<UpstreamError>, ReadError> {
         let (body, source) = self.open(origin).await?;
+        self.measured.answered();
         let (is_patch, meter) = (source == RelayedSource::Patch, self.context.meter.meter());
         let _patching = is_patch.then(|| meter.block(Bottleneck::PATCH));
         if !body.ranged && self.context.place.needs_ranges() {
@@ -459,10 +398,11 @@ impl UpstreamRangeReader {
         let mut stream = body.stream.peekable();
         let mut skip = self.offset.saturating_sub(body.range.start);
         loop {
-            if let Some(index) = self.piece_to_expose()
-                && (self.piece_bytes() >= EXPOSE_THRESHOLD || !has_data_ready(&mut stream).await)
+            if let Some(piece) = self.piece.as_mut().filter(|it| it.is_due(&self.context))
+                && (piece.received() as u64 >= EXPOSE_THRESHOLD
+                    || !has_data_ready(&mut stream).await)
             {
-                self.expose(index).await?;
+                piece.expose(&self.context).await?;
             }
             let Some(chunk) = stream.next().await else {
                 break;
@@ -490,7 +430,7 @@ impl UpstreamRangeReader {
         let current = shared.geometry.piece_at(self.offset);
         if let Some(missing) = (0..current).find(|index| place.lacks(*index)) {
             self.offset = place.wanted_of(shared.geometry.bytes_of(missing)).start;
-            (self.piece, self.exposed) = (None, 0);
+            self.piece = None;
         }
         self.end = place.wanted_of(0..shared.geometry.size()).end;
     }
@@ -505,6 +445,7 @@ impl UpstreamRangeReader {
             context: self.context.clone(),
             download: download.clone(),
             repository: repository.clone(),
+            measured: self.measured.clone(),
         };
         match Box::pin(read.open(self.offset..self.end)).await? {
             RelayedOpening::Body(body, source) => Ok((body, source)),
@@ -524,7 +465,10 @@ impl UpstreamRangeReader {
         let (mut opening, mut is_queued) = (std::pin::pin!(self.opened(origin)), true);
         loop {
             // A read that has got its slot waits for the registry.
-            is_queued &= !upstreams.has_room(origin);
+            is_queued &= !upstreams.has_room(
+                origin,
+                SlotKind::of_size(self.context.shared.geometry.size()),
+            );
             let limit = if upstream.as_ref().is_some_and(|it| it.limits_downloads()) {
                 Some(self.rate_limit())
             } else {
@@ -567,6 +511,7 @@ impl UpstreamRangeReader {
     /// Reports received bytes in batches, and the last ones before their piece.
     async fn received(&mut self, bytes: u64) {
         self.span.count("darner.bytes", bytes);
+        self.measured.received(bytes);
         self.unreported += bytes;
         let due = self
             .reported_at
@@ -574,7 +519,9 @@ impl UpstreamRangeReader {
         if due || self.unreported >= REPORT_BYTES || self.offset + bytes >= self.end {
             self.reported_at = Some(Instant::now());
             let unreported = std::mem::take(&mut self.unreported);
-            self.context.received(unreported).await;
+            self.context
+                .received(unreported, self.measured.width())
+                .await;
         }
     }
 
@@ -582,54 +529,24 @@ impl UpstreamRangeReader {
         let geometry = self.context.shared.geometry;
         while !bytes.is_empty() && self.offset < self.end {
             let index = geometry.piece_at(self.offset);
-            let left = geometry.bytes_of(index).end.min(self.end) - self.offset;
-            let now = bytes.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             let mut piece = match self.piece.take() {
                 Some(piece) => piece,
                 None => {
-                    let length = usize::try_from(left).unwrap_or(now);
-                    self.context.buffer(index, length).await
+                    let length = geometry.bytes_of(index).end.min(self.end) - self.offset;
+                    let reads = self.measured.width().of_node;
+                    ArrivingPiece::begin(&self.context, index, length as usize, reads).await
                 }
             };
-            piece.extend(&bytes.split_to(now));
-            self.offset += now as u64;
-            if now as u64 == left {
-                self.exposed = 0;
-                let is_new = self.context.place.lacks(index);
-                if is_new && !self.write_queue.take(index, piece.freeze()).await {
+            self.offset += piece.take_from(&self.context, &mut bytes).await? as u64;
+            if !piece.is_complete() {
+                self.piece = Some(piece);
+            } else if self.context.place.lacks(index) {
+                let piece = piece.finish(&self.context).await?;
+                if !self.write_queue.take(index, piece).await {
                     return Err(ReadError::Store);
                 }
-            } else {
-                self.piece = Some(piece);
             }
         }
-        Ok(())
-    }
-
-    /// Bytes received of the current piece.
-    fn piece_bytes(&self) -> u64 {
-        self.piece.as_ref().map_or(0, |piece| piece.len() as u64)
-    }
-
-    /// The current piece, if readers need it for their first byte and it has doubled since it was last exposed.
-    fn piece_to_expose(&self) -> Option<u32> {
-        let piece_bytes = self.piece_bytes();
-        let index = self.context.shared.geometry.piece_at(self.offset);
-        let due = piece_bytes > 0 && piece_bytes >= 2 * self.exposed;
-        (due && self.context.shared.view().awaited.contains(&index)).then_some(index)
-    }
-
-    /// Exposes the received part of a piece to readers.
-    async fn expose(&mut self, index: u32) -> Result<(), ReadError> {
-        let Some(piece) = &self.piece else {
-            return Ok(());
-        };
-        // It is less than the piece's length.
-        let old = usize::try_from(self.exposed).unwrap_or(usize::MAX);
-        let new = Bytes::copy_from_slice(&piece.as_ref()[old..]);
-        let written = self.context.place.expose(index, self.exposed, new).await;
-        written.map_err(|_| ReadError::Store)?;
-        self.exposed = piece.len() as u64;
         Ok(())
     }
 }

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::DownloadScope;
 use super::driver::DownloadContext;
+use super::intake::MeasuredRead;
 use super::read::{ReadError, open_blob};
 use crate::content::bases::{BaseLayer, SiteBases};
 use crate::content::pulls::Bottleneck;
@@ -83,6 +84,7 @@ pub(super) struct RelayedRead {
     pub(super) context: Arc<DownloadContext>,
     pub(super) download: Arc<RelayedDownload>,
     pub(super) repository: Repository,
+    pub(super) measured: Arc<MeasuredRead>,
 }
 
 impl RelayedDownload {
@@ -305,7 +307,10 @@ impl RelayedRead {
     async fn receive(&self, response: &mut RelayResponse) -> Result<Option<Bytes>, RelayError> {
         let bytes = response.next().await?;
         if let Some(bytes) = &bytes {
-            self.context.received(bytes.len() as u64).await;
+            self.measured.received(bytes.len() as u64);
+            self.context
+                .received(bytes.len() as u64, self.measured.width())
+                .await;
             self.context.upstream_limits(bytes.len() as u64).await;
         }
         Ok(bytes)

@@ -34,6 +34,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         swarm,
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
         buffers: Buffers::new(&metrics),
+        intake: Default::default(),
         bandwidth: Bandwidth::default(),
         activity: ClientActivity::default(),
         kind: StoreKind::Public,
@@ -114,7 +115,7 @@ async fn a_read_ends_after_the_arrival_of_pieces_that_another_transfer_has_writt
         context.send(DownloadEvent::ReadPiece { index: 0 }).await;
         drop(other_transfer);
     };
-    let read = read::read(context.clone(), 1, 0..1, Vec::new(), false);
+    let read = read::read(context.clone(), 1, 0..1, Vec::new(), false, false);
     tokio::join!(announce, read);
     let mut events = std::iter::from_fn(|| inbox.events.try_recv().ok());
     assert!(events.any(|event| matches!(event, DownloadEvent::ReadPiece { .. })));

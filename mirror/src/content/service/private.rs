@@ -10,7 +10,7 @@ use darner_proto::peer::ResolveTarget;
 
 use super::{Caller, ContentService, Descriptor};
 use crate::content::access::checker::AccessChecker;
-use crate::content::downloads::{DownloadScope, Downloads};
+use crate::content::downloads::{DownloadScope, Downloads, OpenedContent};
 use crate::content::sharing::PrivateSharing;
 
 /// Clones share the state.
@@ -37,7 +37,16 @@ impl ContentService {
         let blob = blob.await.ok()?;
         match self.scope_of(&blob).await {
             DownloadScope::Private(key) if is_wanted(&key) => {
-                self.find_or_download(&blob, None).await.ok().map(drop)
+                if let OpenedContent::Arriving(download) =
+                    self.find_or_download(&blob, None).await.ok()?
+                {
+                    // The descriptor lets the download renew its token.
+                    self.0.public.parts().shutdown.spawn(async move {
+                        let _ = download.stored().await;
+                        drop(blob);
+                    });
+                }
+                Some(())
             }
             _ => None,
         }

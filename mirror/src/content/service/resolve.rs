@@ -228,6 +228,7 @@ impl ContentService {
                     .into_private();
                 return Ok(Descriptor {
                     unchecked: Some(request),
+                    _login: call.waiting_login(digest),
                     ..blob
                 });
             }
@@ -376,7 +377,10 @@ impl ContentService {
         let blob = Descriptor::public(digest, granted.known.link.size, Some(repository.into()))
             .into_private();
         if let ResolveTarget::Blob(_) = call.target {
-            return Ok(blob);
+            return Ok(Descriptor {
+                _login: call.waiting_login(digest),
+                ..blob
+            });
         }
         if call.caller.is_head && call.has_followed_challenge() {
             self.0

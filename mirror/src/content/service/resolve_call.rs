@@ -1,8 +1,10 @@
 //! Gets the answers that a [`Resolution`] needs, until it has decided.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_upstream::{LoginFailure, MANIFEST_TYPES, Upstream};
+use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
@@ -20,6 +22,7 @@ use super::{Caller, CallerKind, ContentService, ResolveError};
 use crate::content::access::checker::{AccessChecker, AccessRequest, GrantedContent};
 use crate::content::access::is_basic;
 use crate::content::access::logins::{ClientLogin, LoginOutcome};
+use crate::content::access::renewal::{RenewingAccount, WaitingLogin};
 use crate::content::names::{Asker, LookupAnswer, RefusalKind, digest_of};
 
 /// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
@@ -171,6 +174,17 @@ impl<'a> ResolveCall<'a> {
             .login
             .as_ref()
             .filter(|_| !self.uses_operators_account())
+    }
+
+    /// Offers the caller's login to the download of a private blob.
+    pub(super) fn waiting_login(&self, digest: Digest) -> Option<Arc<WaitingLogin>> {
+        let account = if self.uses_operators_account() {
+            RenewingAccount::Operator
+        } else {
+            RenewingAccount::Client(self.login()?.account().cloned())
+        };
+        let logins = self.checker()?.access().credentials().logins();
+        Some(logins.add(self.repository, digest, account))
     }
 
     fn resolves_name(&self) -> bool {

@@ -142,7 +142,7 @@ mod tests {
             "https://new.example/prefix"
         );
         let new = one("new.example");
-        assert_eq!(new.settings.max_connections, 16);
+        assert_eq!(new.settings.max_connections, 64);
         assert_eq!((new.settings.token_service, new.ca), (None, None));
         assert_eq!(one("ghcr.io").settings.url, "https://ghcr.io");
         assert!(found(&setups, "nowhere.example").is_empty());

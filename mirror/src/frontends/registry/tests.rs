@@ -21,6 +21,7 @@ mod connections;
 mod content;
 mod crowd;
 mod cut_off;
+mod expiry;
 mod lists;
 mod logins;
 mod opened;

@@ -41,9 +41,10 @@ impl Files {
 
 impl RoutedFileClients {
     async fn head_as(&self, url: &Url, credential: &HeaderMap) -> Result<FileHead, UpstreamFault> {
-        let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(false)).await;
+        let permit = timeout(FILE_HEADERS_TIMEOUT, self.slots.take(None)).await;
         let _permit = permit.unwrap_or(Err(UpstreamFault::Full))?;
-        let mut answer = with_headers_timeout(self.ask(&Method::HEAD, url, credential)).await?;
+        let mut answer =
+            with_headers_timeout(self.ask(&Method::HEAD, url, credential, false)).await?;
         Ok(described(&mut answer))
     }
 }

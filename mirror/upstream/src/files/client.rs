@@ -9,6 +9,7 @@ use super::UpstreamFault;
 use crate::clients::tolerant;
 use crate::connect::{Dialer, DialingClient};
 use crate::dial::{DialGuard, Zone};
+use crate::http_versions::HttpVersions;
 use crate::routes::reach;
 use crate::setup::Authorities;
 use crate::trust::{self, ExtraTrustRoots};
@@ -25,7 +26,8 @@ pub(super) struct RouteClient {
     pub(super) route: Option<RouteSettings>,
     pub(super) authorities: Authorities,
     pub(super) guard: DialGuard,
-    http_client: OnceLock<DialingClient>,
+    any_version: OnceLock<DialingClient>,
+    http1: OnceLock<DialingClient>,
 }
 
 impl RouteClient {
@@ -35,19 +37,24 @@ impl RouteClient {
             authorities,
             route: route.cloned(),
             guard: DialGuard::within(reach(route)),
-            http_client: OnceLock::new(),
+            any_version: OnceLock::new(),
+            http1: OnceLock::new(),
         }
     }
 
-    pub(super) fn get(&self) -> Result<&DialingClient, UpstreamFault> {
-        if let Some(client) = self.http_client.get() {
+    pub(super) fn get(&self, versions: HttpVersions) -> Result<&DialingClient, UpstreamFault> {
+        let built = match versions {
+            HttpVersions::Any => &self.any_version,
+            HttpVersions::Http1 => &self.http1,
+        };
+        if let Some(client) = built.get() {
             return Ok(client);
         }
-        let new = self.build_client()?;
-        Ok(self.http_client.get_or_init(|| new))
+        let new = self.build_client(versions)?;
+        Ok(built.get_or_init(|| new))
     }
 
-    fn build_client(&self) -> Result<DialingClient, UpstreamFault> {
+    fn build_client(&self, versions: HttpVersions) -> Result<DialingClient, UpstreamFault> {
         // Bypass the proxy for private addresses.
         let uses_proxy = reach(self.route.as_ref()) == Zone::Public;
         let dialer = Dialer::new(self.guard.clone(), uses_proxy, CONNECT_TIMEOUT);
@@ -57,11 +64,11 @@ impl RouteClient {
                 .redirect(reqwest::redirect::Policy::none())
                 .referer(false)
                 .pool_idle_timeout(IDLE_TIMEOUT);
-            tolerant(builder)
+            tolerant(versions.restrict(builder))
         };
         if let Some(listed) = self.authorities.pem()? {
             let trust = trust::config(&listed, ExtraTrustRoots::ListedOnly, None)?;
-            let client = dialer.client(builder().tls_backend_preconfigured(trust));
+            let client = dialer.client(builder().tls_backend_preconfigured(versions.offer(trust)));
             return client.map_err(UpstreamFault::Client);
         }
         // A machine without certificates still reads what is at http://.

@@ -1,4 +1,5 @@
-//! The slots for bodies of blobs at one registry. Downloads that clients wait for get them first.
+//! The slots for bodies of blobs at one registry. Downloads that clients wait for get them first. Large blobs cannot take
+//! all of them, so a small pull never waits for a large one to end.
 //!
 //! Some registries allow a client only a few downloads at a time, and answer 429 to more. A backoff would then stop the
 //! downloads that the registry does accept. So a 429 among other downloads lowers the number of slots instead, and the
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_limits::bandwidth::SharedPriority;
+use darner_mirror_limits::upstream::SMALL_BLOB;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -23,6 +25,28 @@ use super::{DEFAULT_WAIT, MAX_WAIT};
 const FIRST_WINDOW: usize = 2;
 /// How long background downloads keep away from a limit that the registry has shown.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
+
+/// One in this many slots is kept for small blobs, if there are more than two.
+const SMALL_RESERVE: usize = 6;
+
+/// What a slot is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SlotKind {
+    Small,
+    Large,
+    /// A range of a blob that is being read already. The download can do without it.
+    FurtherRange,
+}
+
+impl SlotKind {
+    pub fn of_size(size: u64) -> Self {
+        if size <= SMALL_BLOB {
+            Self::Small
+        } else {
+            Self::Large
+        }
+    }
+}
 
 /// Clones share the slots.
 #[derive(Debug, Clone)]
@@ -38,6 +62,7 @@ pub(super) struct DownloadSlot {
 #[derive(Debug, Clone)]
 pub(in super::super) struct DownloadRequest {
     pub(in super::super) priority: SharedPriority,
+    pub(in super::super) kind: SlotKind,
     /// `None` for a client's credentials.
     pub(in super::super) account: Option<Access>,
 }
@@ -51,6 +76,8 @@ struct DownloadSlotState {
     /// The present limit on background downloads.
     window: usize,
     shown: Option<ShownLimit>,
+    /// The last 429, whatever its cause. Further ranges keep to it.
+    last_refusal: Option<ShownLimit>,
 }
 
 /// The downloads that were running when the registry refused one more.
@@ -86,11 +113,33 @@ impl DownloadSlotState {
             && (!is_background || background.count() < self.window.min(self.max.div_ceil(2)))
     }
 
+    /// How many more slots large blobs may take.
+    fn left_for_large(&self) -> usize {
+        let reserve = if self.max > 2 {
+            self.max.div_ceil(SMALL_RESERVE)
+        } else {
+            0
+        };
+        let large = self
+            .running
+            .values()
+            .filter(|one| one.kind != SlotKind::Small);
+        (self.max - reserve).saturating_sub(large.count())
+    }
+
+    /// The queue without the large blobs that find no slot.
+    fn eligible(&self) -> impl Iterator<Item = (&u64, &DownloadRequest)> {
+        let takes_large = self.left_for_large() > 0;
+        self.queued
+            .iter()
+            .filter(move |(_, one)| takes_large || one.kind == SlotKind::Small)
+    }
+
     /// Gives the request a slot if it is the next one and there is room.
     fn start(&mut self, now: Instant, ticket: u64) -> bool {
-        let awaited = self.queued.iter().find(|(_, one)| !one.is_background());
+        let awaited = self.eligible().find(|(_, one)| !one.is_background());
         let may_start = awaited
-            .or(self.queued.first_key_value())
+            .or(self.eligible().next())
             .is_some_and(|(next, one)| *next == ticket && self.has_room(now, one.is_background()));
         if may_start {
             self.running.extend(self.queued.remove_entry(&ticket));
@@ -108,16 +157,26 @@ impl DownloadSlots {
             running: BTreeMap::new(),
             window: FIRST_WINDOW,
             shown: None,
+            last_refusal: None,
         };
         Self(Arc::new((Mutex::new(state), Notify::new())))
     }
 
     /// Whether a download that a client waits for could start without queueing. A slot that was just freed belongs to the
     /// next queued download, although its task has not woken yet.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_room(&self, kind: SlotKind) -> bool {
         let state = self.0.0.lock();
-        let ahead = state.queued.values().filter(|one| !one.is_background());
-        state.running.len() + ahead.take(state.max).count() < state.limit(Instant::now(), false)
+        let now = Instant::now();
+        let ahead = state.eligible().filter(|(_, one)| !one.is_background());
+        let ahead = ahead.take(state.max).count();
+        let limit = match state.last_refusal {
+            Some(refusal) if kind == SlotKind::FurtherRange && now < refusal.until => {
+                refusal.downloads
+            }
+            _ => state.limit(now, false),
+        };
+        state.running.len() + ahead < limit
+            && (kind == SlotKind::Small || ahead < state.left_for_large())
     }
 
     pub(super) async fn take(&self, request: DownloadRequest) -> DownloadSlot {
@@ -153,17 +212,19 @@ impl DownloadSlots {
     /// means a quota, unless background downloads have added to those of the clients.
     pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
         let mut state = self.0.0.lock();
+        let at = Instant::now();
+        let shown = ShownLimit {
+            downloads: state.running.len().saturating_sub(1),
+            at,
+            until: at + wait.min(MAX_WAIT),
+        };
+        state.last_refusal = Some(shown);
         let of_account = || state.running.values().filter(|one| one.account == account);
         let has_background = of_account().any(DownloadRequest::is_background);
         if of_account().count() < 2 || (wait > DEFAULT_WAIT && !has_background) {
             return false;
         }
-        let at = Instant::now();
-        state.shown = Some(ShownLimit {
-            downloads: state.running.len() - 1,
-            at,
-            until: at + wait.min(MAX_WAIT),
-        });
+        state.shown = Some(shown);
         true
     }
 
@@ -224,6 +285,7 @@ mod tests {
             } else {
                 Priority::Background
             }),
+            kind: SlotKind::Small,
             account: ANONYMOUS,
         }
     }
@@ -243,6 +305,39 @@ mod tests {
             background.extend(fill(&slots, false));
         }
         assert_eq!((background.len(), fill(&slots, true).len()), (4, 4));
+    }
+
+    #[tokio::test]
+    async fn a_small_blob_passes_large_ones_that_wait_for_slots() {
+        for (max, for_large) in [(3, 2), (12, 10), (48, 40)] {
+            let slots = DownloadSlots::new(max);
+            let large = || {
+                slots.take(DownloadRequest {
+                    kind: SlotKind::Large,
+                    ..request(true)
+                })
+            };
+            let running: Vec<_> = std::iter::from_fn(|| large().now_or_never()).collect();
+            let mut queued = pin!(large());
+            assert!(poll!(&mut queued).is_pending());
+            assert!(slots.has_room(SlotKind::Small) && !slots.has_room(SlotKind::FurtherRange));
+            assert_eq!(
+                (running.len(), fill(&slots, true).len()),
+                (for_large, max - for_large)
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_further_range_starts_until_a_quota_is_over() {
+        let slots = DownloadSlots::new(8);
+        let _running = slots.take(request(true)).await;
+        let refused = slots.take(request(true)).await;
+        slots.refused(ANONYMOUS, MAX_WAIT);
+        drop(refused);
+        assert!(slots.has_room(SlotKind::Large) && !slots.has_room(SlotKind::FurtherRange));
+        tokio::time::advance(MAX_WAIT).await;
+        assert!(slots.has_room(SlotKind::FurtherRange));
     }
 
     #[tokio::test]
@@ -267,7 +362,11 @@ mod tests {
             let mut queued = pin!(slots.take(request(is_awaited)));
             assert!(poll!(&mut queued).is_pending());
             running.truncate(2 - freed);
-            assert_eq!(slots.has_room(), has_room, "{is_awaited}, {freed}");
+            assert_eq!(
+                slots.has_room(SlotKind::Large),
+                has_room,
+                "{is_awaited}, {freed}"
+            );
         }
     }
 

@@ -148,7 +148,7 @@ async fn a_body_of_another_length_ends_with_an_error() {
 }
 
 async fn open_as_client(registry: &MockServer, range: Range<u64>) -> BlobBody {
-    let caller = plain(registry).as_caller(HeaderValue::from_static("Bearer t"));
+    let caller = plain(registry).as_caller(Some(HeaderValue::from_static("Bearer t")));
     let opened = caller.blob(&repository(), &digest(), range, 10).await;
     opened.unwrap()
 }
@@ -318,13 +318,13 @@ async fn clients_do_not_queue_for_long() {
         .await;
     assert_eq!(head.unwrap_err().kind(), UpstreamErrorKind::Unavailable);
     assert_eq!(started_at.elapsed().as_secs(), 8);
-    assert!(!client.upstream.has_room());
+    assert!(!client.upstream.has_room(crate::SlotKind::Large));
     // A read for the store waits for as long as the others take, within reason.
     assert!(open(&client.upstream, 0..10).await.is_err());
     assert_eq!(started_at.elapsed().as_secs(), 608);
     assert_eq!(registry.seen().len(), 1);
     drop(first);
-    assert!(client.upstream.has_room());
+    assert!(client.upstream.has_room(crate::SlotKind::Large));
 }
 
 #[tokio::test]

@@ -202,6 +202,7 @@ fn a_lease_holder_reads_a_childs_range_and_then_goes_on_in_small_steps() {
 #[test]
 fn a_range_deep_in_a_running_read_replaces_that_read() {
     let mut download = download(240);
+    download.set_later_requests(LaterRequests::Doubtful);
     let (reader, piece) = (1, Some(0));
     download.apply(at(0), DownloadEvent::Cursor { reader, piece });
     download.apply(at(0), lease(1, vec![0..240]));

@@ -1,4 +1,4 @@
-//! How a lease is read: in order, with as many parallel requests as raise the throughput.
+//! How a lease is read, request by request.
 
 use super::*;
 
@@ -32,22 +32,33 @@ fn pieces_at_a_client_position_are_read_first() {
         piece: Some(piece),
     };
     let mut download = download(400);
-    assert_eq!(reads(&download.apply(at(0), cursor(390))), []);
+    assert_eq!(reads(&download.apply(at(0), cursor(392))), []);
     let started = reads(&download.apply(at(0), lease(1, vec![0..400])));
-    assert_eq!(started, [(1, 390..400)]);
+    assert_eq!(started, [(1, 392..400)]);
     let ranged = true;
-    let started = reads(&download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged }));
-    assert_eq!(started, [(2, 0..64)], "the rest in order");
-    for index in 390..400 {
-        download.apply(at(2), DownloadEvent::ReadPiece { index });
-    }
-    let started = reads(&download.apply(at(3), cursor(200)));
-    assert!(started.contains(&(3, 200..264)), "{started:?}");
+    download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
+    let pieces =
+        (392..400).flat_map(|index| download.apply(at(2), DownloadEvent::ReadPiece { index }));
+    assert_eq!(
+        reads(&pieces.collect::<Vec<_>>()),
+        [(2, 0..16)],
+        "the rest in order"
+    );
+    assert_eq!(reads(&download.apply(at(3), cursor(200))), [(3, 200..224)]);
     let started = reads(&download.apply(at(4), cursor(300)));
     assert_eq!(started, [], "one at a time");
 }
 
-/// Leases everything, and delivers ranged bytes until a second read is tried.
+fn two_are_allowed() -> DownloadEvent {
+    let width = ReadWidth {
+        reads: 2,
+        of_node: 2,
+        is_one_enough: false,
+    };
+    DownloadEvent::ReadBytes { bytes: 1, width }
+}
+
+/// Leases everything, and has a second read begin.
 fn reads_a_second(download: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
     download.apply(at(0), lease(1, vec![0..200]));
     let mut started = download.apply(
@@ -57,14 +68,7 @@ fn reads_a_second(download: &mut DownloadState) -> Vec<(u64, Range<u32>)> {
             ranged: true,
         },
     );
-    for ms in (10..1000).step_by(10) {
-        let node = NodeUpstreamTotals {
-            bytes: ms << 10,
-            reads: 1,
-        };
-        let bytes = 10 << 10;
-        started.extend(download.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
-    }
+    started.extend(download.apply(at(10), two_are_allowed()));
     reads(&started)
 }
 
@@ -107,19 +111,21 @@ fn a_second_read_that_is_refused_does_not_end_the_first() {
         result: Err(ReturnReason::Unavailable),
     };
     assert_eq!(download.apply(at(1000), refused(second[0].0)), []);
-    let bytes = |ms: u64| {
-        let node = NodeUpstreamTotals {
-            bytes: ms << 10,
-            reads: 1,
-        };
-        let bytes = 10 << 10;
-        DownloadEvent::ReadBytes { bytes, node }
+    let retried_after = |download: &mut DownloadState, from: u64| {
+        let mut tries = (from..)
+            .step_by(100)
+            .map(|ms| (ms - from, reads(&download.apply(at(ms), two_are_allowed()))));
+        tries
+            .find_map(|(waited, started)| Some((waited, started.first()?.0)))
+            .unwrap()
     };
-    for ms in (1010..20_000).step_by(10) {
-        let more = reads(&download.apply(at(ms), bytes(ms)));
-        assert_eq!(more, [], "asked for again after {} ms", ms - 1000);
-    }
-    let ended = download.apply(at(20_000), refused(1));
+    assert_eq!(retried_after(&mut download, 1000), (2000, 3));
+    download.apply(at(3000), refused(3));
+    assert_eq!(retried_after(&mut download, 3000), (30_000, 4));
+    download.apply(at(33_000), refused(1));
+    let next = reads(&download.apply(at(33_000), refused(4)));
+    assert_eq!(next, [(5, 0..8)], "one read waits out the outage");
+    let ended = download.apply(at(40_000), refused(5));
     let returned = |action: &DownloadAction| {
         matches!(
             action,
@@ -224,7 +230,7 @@ fn a_trial_without_ranges_ends_after_its_bytes_and_is_reported_at_once() {
     download.apply(at(1), DownloadEvent::ReadAnswered { read, ranged });
     let piece = || DownloadEvent::ReadBytes {
         bytes: PIECE,
-        node: NodeUpstreamTotals::default(),
+        width: ReadWidth::FIRST,
     };
     assert_eq!(download.apply(at(2), piece()), []);
     let actions = download.apply(at(3), piece());
@@ -234,87 +240,15 @@ fn a_trial_without_ranges_ends_after_its_bytes_and_is_reported_at_once() {
     );
 }
 
-/// Delivers upstream bytes every 10 ms, as the driver would, at a rate that depends on the number of reads. Returns
-/// each read with its start time in milliseconds.
-fn read_all(pieces: u32, rate: impl Fn(usize) -> u64) -> Vec<(u64, Range<u32>)> {
-    let mut download = download(u64::from(pieces));
-    let mut began = Vec::new();
-    let mut open: BTreeMap<u64, (Range<u32>, u64)> = BTreeMap::new();
-    let mut actions = download.apply(at(0), lease(1, vec![0..pieces]));
-    let mut node = NodeUpstreamTotals::default();
-    for ms in (0u64..).step_by(10) {
-        let mut answered = Vec::new();
-        for (read, pieces) in reads(&actions) {
-            began.push((ms, pieces.clone()));
-            open.insert(read, (pieces, 0));
-            let ranged = true;
-            answered.extend(download.apply(at(ms), DownloadEvent::ReadAnswered { read, ranged }));
-        }
-        actions = answered;
-        assert!(open.len() <= 4, "{open:?}");
-        let bytes = rate(open.len()) / 100 / open.len().max(1) as u64;
-        node.reads = u32::try_from(open.len()).expect("few");
-        for read in open.keys().copied().collect::<Vec<_>>() {
-            node.bytes += bytes;
-            actions.extend(download.apply(at(ms), DownloadEvent::ReadBytes { bytes, node }));
-            let (pieces, got) = open.get_mut(&read).expect("open");
-            *got += bytes;
-            while *got >= PIECE && pieces.start < pieces.end {
-                *got -= PIECE;
-                let index = pieces.start;
-                pieces.start += 1;
-                actions.extend(download.apply(at(ms), DownloadEvent::ReadPiece { index }));
-            }
-            if pieces.start == pieces.end {
-                open.remove(&read);
-                let result = Ok(());
-                actions.extend(download.apply(at(ms), DownloadEvent::ReadEnded { read, result }));
-            }
-        }
-        if download.held().is_full() {
-            return began;
-        }
-        assert!(ms < 600_000, "it does not end: {open:?}");
-    }
-    began
-}
-
-#[test]
-fn a_blob_is_read_in_order_where_the_link_is_the_limit() {
-    let began = read_all(256, |_| 125_000_000);
-    let firsts: Vec<_> = began.iter().map(|(_, pieces)| pieces.start).collect();
-    assert!(firsts.is_sorted(), "{began:?}");
-    // Trying parallel reads adds no requests.
-    assert!(began.len() <= 256 / 16 + 2, "{began:?}");
-    // The next one is asked for before the one before is over: there are no gaps.
-    let took = began.last().map(|(ms, _)| *ms).expect("reads");
-    assert!(took < 2200, "{began:?}");
-}
-
-#[test]
-fn several_are_read_at_once_where_each_connection_is_limited() {
-    let began = read_all(256, |open| 10_000_000 * open as u64);
-    let took = began.last().map(|(ms, _)| *ms).expect("reads");
-    assert!(took < 256 * 1000 / 38 + 1500, "{began:?}");
-    // The last ones are short, so that a client that reads in order has all but the end.
-    let last = began.iter().map(|(_, pieces)| pieces.len()).rev().take(3);
-    assert!(last.max() <= Some(4), "{began:?}");
-}
-
 #[test]
 fn a_large_blob_is_read_by_one_request_until_ranges_are_known() {
     let mut download = download(200);
     let started = reads(&download.apply(at(0), lease(1, vec![0..200])));
-    assert_eq!(started, [(1, 0..64)]);
-    for index in 0..63 {
-        assert_eq!(
-            reads(&download.apply(at(1), DownloadEvent::ReadPiece { index })),
-            []
-        );
-    }
+    assert_eq!(started, [(1, 0..8)]);
+    assert_eq!(reads(&download.apply(at(1), two_are_allowed())), []);
     let ranged = true;
     let started = DownloadEvent::ReadAnswered { read: 1, ranged };
-    assert_eq!(reads(&download.apply(at(2), started)), [(2, 64..128)]);
+    assert_eq!(reads(&download.apply(at(2), started)), [(2, 8..16)]);
 }
 
 #[test]
@@ -344,15 +278,13 @@ fn an_ignored_range_is_requested_again_until_upstream_ignores_all() {
     let mut download = download(200);
     download.apply(at(0), lease(1, vec![0..200]));
     download.apply(at(1), answered(1, true));
-    for index in 0..60 {
-        download.apply(at(2), DownloadEvent::ReadPiece { index });
-    }
+    download.apply(at(2), two_are_allowed());
     for read in 2..10 {
         let actions = download.apply(at(3), answered(read, false));
         assert!(actions.contains(&DownloadAction::CancelRead(read)));
         assert!(!actions.contains(&DownloadAction::CancelRead(1)));
         let again = reads(&actions);
-        assert_eq!((again[0].0, again[0].1.start), (read + 1, 64));
+        assert_eq!((again[0].0, again[0].1.start), (read + 1, 8));
     }
     let actions = download.apply(at(4), answered(10, false));
     assert!(actions.contains(&DownloadAction::CancelRead(1)));
@@ -365,10 +297,8 @@ fn a_lease_that_shrinks_stops_what_is_outside_it() {
     download.apply(at(0), lease(1, vec![0..200]));
     let ranged = true;
     download.apply(at(1), DownloadEvent::ReadAnswered { read: 1, ranged });
-    for index in 0..60 {
-        download.apply(at(2), DownloadEvent::ReadPiece { index });
-    }
-    let actions = download.apply(at(3), lease(1, vec![0..64]));
+    download.apply(at(2), two_are_allowed());
+    let actions = download.apply(at(3), lease(1, vec![0..8]));
     assert!(
         actions.contains(&DownloadAction::CancelRead(2)),
         "{actions:?}"

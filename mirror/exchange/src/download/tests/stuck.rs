@@ -12,7 +12,7 @@ fn stuck() -> DownloadState {
     };
     download.apply(at(0), reader);
     let actions = download.apply(at(5000), DownloadEvent::Tick);
-    assert_eq!(reads(&actions), [(1, 0..64)]);
+    assert_eq!(reads(&actions), [(1, 0..8)]);
     download
 }
 

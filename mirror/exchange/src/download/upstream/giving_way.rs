@@ -6,21 +6,21 @@
 use darner_proto::piece_set::PieceSet;
 use darner_proto::timeouts;
 
-use super::parallelism::MAX_PARALLEL_READS;
-use super::{
-    DownloadCore, MIN_READ_PIECES, RangeReadStage, RunningRangeRead, UpstreamReader, missing_in,
-};
+use super::{DownloadCore, RangeReadStage, RunningRangeRead, UpstreamReader, missing_in};
 
 /// A read of this size, or of the bandwidth-delay product, is over before a new request would be answered.
 const SHORT_READ_BYTES: u64 = 1 << 20;
+const SHORT_READ_PIECES: u32 = 2;
 /// Connections for urgent pieces beyond those of the other reads.
-const EXTRA_URGENT_READS: usize = 2;
+const EXTRA_URGENT_READS: usize = 5;
+/// Urgent pieces up to this size, which snapshotters read at a time, have one request.
+const URGENT_READ_BYTES: u64 = 4 << 20;
 
 impl UpstreamReader {
     /// The pieces of a short read.
     pub(super) fn short_read(&self, core: &DownloadCore) -> u32 {
         let bytes = SHORT_READ_BYTES.max(self.bandwidth_delay_bytes);
-        core.geometry.pieces_in(bytes).max(MIN_READ_PIECES)
+        core.geometry.pieces_in(bytes).max(SHORT_READ_PIECES)
     }
 
     /// Starts reads of exactly the urgent pieces among the `open` ones, and takes those out.
@@ -28,12 +28,23 @@ impl UpstreamReader {
         let mut urgent = core.demand.urgent().clone();
         urgent.intersect(open);
         open.subtract(&urgent);
-        for run in urgent.runs() {
-            let has_room = self.ranged == Some(true)
-                && core.now >= self.no_extra_read_until
-                && self.reads.len() < MAX_PARALLEL_READS + EXTRA_URGENT_READS;
-            if has_room || self.reads.is_empty() {
-                self.start_read(core, run);
+        let most = match self.ranged {
+            Some(true) => {
+                (self.parallel_reads(core) + EXTRA_URGENT_READS).min(self.ceiling.at(core.now))
+            }
+            _ => 1,
+        };
+        let length = if self.cuts_runs(core) {
+            self.range_length(core, urgent.len())
+                .max(core.geometry.pieces_in(URGENT_READ_BYTES))
+        } else {
+            u32::MAX
+        };
+        for mut run in urgent.runs() {
+            while !run.is_empty() && self.reads.len() < most {
+                let end = run.end.min(run.start.saturating_add(length));
+                self.start_read(core, run.start..end);
+                run.start = end;
             }
         }
     }

@@ -60,7 +60,7 @@ impl FileWriter {
         };
         // Takes a shared buffer only for complete pieces, since a slow client would block downloads
         // that wait for one.
-        let mut piece = self.buffers.take(self.piece.len()).await;
+        let mut piece = self.buffers.take(self.piece.len(), size).await;
         piece.extend(&self.piece);
         self.piece.clear();
         self.partial

@@ -7,8 +7,8 @@ use super::*;
 
 const TAG: &str = "/v2/team/app/manifests/v1";
 /// `me:secret`.
-const ACCOUNT: &str = "Basic bWU6c2VjcmV0";
-const PASSWORD: &str = "grant_type=password&username=me&password=secret";
+pub(super) const ACCOUNT: &str = "Basic bWU6c2VjcmV0";
+pub(super) const PASSWORD: &str = "grant_type=password&username=me&password=secret";
 
 /// Issues `good` for the account and for its identity token. Some other identity tokens make it fail.
 fn token_service() -> MockServer {
@@ -71,7 +71,7 @@ impl RegistryFront {
     }
 
     /// Follows the challenge as containerd does: with a login it posts that `form`.
-    async fn token(&self, form: Option<&str>) -> String {
+    pub(super) async fn token(&self, form: Option<&str>) -> String {
         let realm = self.realm(&[]).await;
         assert_eq!(realm, format!("http://{}/token/reg.test", self.address));
         bearer(match form {

@@ -1,0 +1,352 @@
+//! Downloads and their node's [`ReadParallelism`], at a model of an object store.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::parallelism::ReadParallelism;
+
+const MB: u64 = 1_000_000;
+const STEP_MS: u64 = 5;
+
+/// Rates are in bytes per second.
+#[derive(Debug, Clone, Copy)]
+struct ModelStorage {
+    link: u64,
+    connection: u64,
+    /// On average.
+    latency_ms: u64,
+    /// More requests at once are refused.
+    max_open: usize,
+    /// The request with this number gets a twentieth of the rate.
+    slow_request: usize,
+    later_requests: LaterRequests,
+}
+
+const LIMITED: ModelStorage = ModelStorage {
+    link: 1000 * MB,
+    connection: 1_500_000,
+    latency_ms: 5,
+    max_open: usize::MAX,
+    slow_request: usize::MAX,
+    later_requests: LaterRequests::Accepted,
+};
+const THIN_LINK: ModelStorage = ModelStorage {
+    link: 10 * MB,
+    connection: 1000 * MB,
+    ..LIMITED
+};
+
+#[derive(Debug, Default)]
+struct ReadOutcome {
+    ms: u64,
+    requests: usize,
+    refused: usize,
+    bytes: u64,
+    most_open: usize,
+    ms_with_several: u64,
+    /// The greatest distance of a received byte from the first missing one.
+    most_ahead: u64,
+}
+
+struct ModelRequest {
+    pieces: Range<u32>,
+    parallel: Option<TaskId>,
+    answer_at: Option<u64>,
+    slowdown: u64,
+    received: u64,
+}
+
+/// A download's position in the list, and the number of its read.
+type RequestKey = (usize, u64);
+
+struct ModelNode {
+    storage: ModelStorage,
+    parallelism: ReadParallelism,
+    downloads: Vec<DownloadState>,
+    open: BTreeMap<RequestKey, ModelRequest>,
+    ms: u64,
+    outcome: ReadOutcome,
+}
+
+impl ModelNode {
+    fn new(storage: ModelStorage) -> Self {
+        Self {
+            storage,
+            parallelism: ReadParallelism::default(),
+            downloads: Vec::new(),
+            open: BTreeMap::new(),
+            ms: 0,
+            outcome: ReadOutcome::default(),
+        }
+    }
+
+    /// Reads blobs of these sizes at once.
+    fn read(&mut self, sizes: &[u64]) -> ReadOutcome {
+        self.downloads.clear();
+        for (blob, size) in sizes.iter().enumerate() {
+            let geometry = Geometry::of(*size);
+            let id = Digest::sha256(&blob.to_le_bytes());
+            let held = PieceSet::empty(geometry.pieces());
+            let mut download = DownloadState::new(
+                at(self.ms),
+                id,
+                "me".parse().unwrap(),
+                held,
+                geometry,
+                Vec::new(),
+            );
+            download.set_later_requests(self.storage.later_requests);
+            self.downloads.push(download);
+            self.apply(blob, lease(1, vec![0..geometry.pieces()]));
+        }
+        while !self.downloads.iter().all(|it| it.held().is_full()) {
+            assert!(!self.open.is_empty(), "{:?}", self.outcome);
+            self.step();
+        }
+        std::mem::take(&mut self.outcome)
+    }
+
+    fn step(&mut self) {
+        self.ms += STEP_MS;
+        self.outcome.ms += STEP_MS;
+        self.outcome.most_open = self.outcome.most_open.max(self.open.len());
+        let sending = self.sending();
+        self.outcome.ms_with_several += STEP_MS * u64::from(sending > self.downloads.len());
+        let rate = self
+            .storage
+            .connection
+            .min(self.storage.link / sending.max(1) as u64);
+        for key in self.open.keys().copied().collect::<Vec<_>>() {
+            match self.open.get(&key).map(|request| request.answer_at) {
+                Some(None) => self.send(key, rate * STEP_MS / 1000),
+                Some(Some(at)) if at <= self.ms => self.answer(key),
+                _ => {}
+            }
+        }
+        if self.ms.is_multiple_of(100) {
+            (0..self.downloads.len()).for_each(|blob| self.apply(blob, DownloadEvent::Tick));
+        }
+    }
+
+    fn sending(&self) -> usize {
+        self.open
+            .values()
+            .filter(|it| it.answer_at.is_none())
+            .count()
+    }
+
+    fn answer(&mut self, key @ (blob, read): RequestKey) {
+        if self.sending() >= self.storage.max_open {
+            self.outcome.refused += 1;
+            self.close(key);
+            let result = Err(ReturnReason::Unavailable);
+            return self.apply(blob, DownloadEvent::ReadEnded { read, result });
+        }
+        self.open.get_mut(&key).unwrap().answer_at = None;
+        self.parallelism.answered();
+        self.apply(blob, DownloadEvent::ReadAnswered { read, ranged: true });
+    }
+
+    fn send(&mut self, key @ (blob, read): RequestKey, bytes: u64) {
+        let core = &self.downloads[blob].core;
+        let (geometry, request) = (core.geometry, self.open.get_mut(&key).unwrap());
+        let range = geometry.bytes_of_run(request.pieces.start, request.pieces.len() as u32);
+        let from = range.start + request.received;
+        let to = range.end.min(from + bytes / request.slowdown);
+        let bytes = to - from;
+        request.received += bytes;
+        let end = if to == range.end {
+            request.pieces.end
+        } else {
+            geometry.piece_at(to)
+        };
+        let ahead = to - geometry.bytes_of(core.first_missing()).start;
+        self.outcome.most_ahead = self.outcome.most_ahead.max(ahead);
+        self.outcome.bytes += bytes;
+        self.parallelism.received(at(self.ms), bytes);
+        let width = self.parallelism.width();
+        self.apply(blob, DownloadEvent::ReadBytes { bytes, width });
+        for index in geometry.piece_at(from)..end {
+            self.apply(blob, DownloadEvent::ReadPiece { index });
+        }
+        if to == range.end {
+            self.close(key);
+            self.apply(
+                blob,
+                DownloadEvent::ReadEnded {
+                    read,
+                    result: Ok(()),
+                },
+            );
+        }
+    }
+
+    fn close(&mut self, key: RequestKey) {
+        if let Some(request) = self.open.remove(&key) {
+            self.parallelism.ended(at(self.ms), request.parallel);
+        }
+    }
+
+    fn apply(&mut self, blob: usize, event: DownloadEvent) {
+        for action in self.downloads[blob].apply(at(self.ms), event) {
+            match action {
+                DownloadAction::Read {
+                    read,
+                    pieces,
+                    is_parallel,
+                    ..
+                } => {
+                    self.outcome.requests += 1;
+                    let is_slow = self.outcome.requests == self.storage.slow_request;
+                    let request = ModelRequest {
+                        pieces,
+                        parallel: is_parallel.then_some(self.downloads[blob].core.id),
+                        answer_at: Some(
+                            self.ms + self.storage.latency_ms * (5 + read * 7 % 11) / 10,
+                        ),
+                        slowdown: if is_slow { 20 } else { 1 },
+                        received: 0,
+                    };
+                    self.parallelism.began(at(self.ms), request.parallel);
+                    self.open.insert((blob, read), request);
+                }
+                DownloadAction::CancelRead(read) => self.close((blob, read)),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn read(storage: ModelStorage, sizes: &[u64]) -> ReadOutcome {
+    ModelNode::new(storage).read(sizes)
+}
+
+#[test]
+fn limited_connections_are_multiplied_within_two_seconds() {
+    for sizes in [&[200 * MB][..], &[100 * MB, 60 * MB, 38 * MB, MB, MB]] {
+        let read = read(LIMITED, sizes);
+        assert!(read.ms < 5400 && read.requests < 170, "{read:?}");
+        assert_eq!(read.bytes, 200 * MB);
+    }
+}
+
+#[test]
+fn a_huge_layer_fills_a_fast_link_and_stays_close_to_the_next_byte() {
+    let storage = ModelStorage {
+        link: 1250 * MB,
+        connection: 75 * MB,
+        latency_ms: 40,
+        ..LIMITED
+    };
+    let read = read(storage, &[10_000 * MB]);
+    assert!(read.ms < 10_000 && read.most_ahead < 400 * MB, "{read:?}");
+}
+
+#[test]
+fn the_next_layer_begins_with_the_last_result_and_leaves_it_on_a_full_link() {
+    let mut node = ModelNode::new(LIMITED);
+    node.read(&[200 * MB]);
+    let next = node.read(&[40 * MB]);
+    assert!(next.ms < 1500, "{next:?}");
+    node.storage.link = MB;
+    node.read(&[100 * MB]);
+    let last = node.read(&[20 * MB]);
+    assert!(last.most_open <= 3, "{last:?}");
+}
+
+#[test]
+fn one_connection_reads_where_it_fills_the_link() {
+    for sizes in [&[900 * MB][..], &[300 * MB; 3]] {
+        let read = read(THIN_LINK, sizes);
+        assert!(
+            read.ms < 90_500 && read.ms_with_several < read.ms / 5,
+            "{read:?}"
+        );
+        assert!(read.requests < 55 + 10 * sizes.len(), "{read:?}");
+    }
+}
+
+#[test]
+fn a_small_blob_and_one_with_a_bare_token_have_one_request() {
+    let mut node = ModelNode::new(LIMITED);
+    node.read(&[200 * MB]);
+    assert_eq!(node.read(&[16 << 20]).requests, 1);
+    node.storage.later_requests = LaterRequests::Doubtful;
+    assert_eq!(node.read(&[100 * MB]).requests, 1);
+}
+
+#[test]
+fn a_storage_url_is_relied_on_only_while_that_gains_time() {
+    let later_requests = LaterRequests::AtStorage;
+    let wide = read(
+        ModelStorage {
+            later_requests,
+            ..LIMITED
+        },
+        &[200 * MB],
+    );
+    let narrow = read(
+        ModelStorage {
+            later_requests,
+            ..THIN_LINK
+        },
+        &[900 * MB],
+    );
+    assert!(
+        wide.ms < 5400 && narrow.requests < 12,
+        "{wide:?} {narrow:?}"
+    );
+}
+
+#[test]
+fn a_registry_that_limits_downloads_refuses_few_and_is_kept_busy() {
+    for max_open in [1, 3, 8] {
+        let read = read(
+            ModelStorage {
+                max_open,
+                ..LIMITED
+            },
+            &[150 * MB],
+        );
+        assert!(
+            read.ms < 110_000 / max_open as u64 + 2000 && read.refused <= 5 + 5 * max_open,
+            "{max_open}: {read:?}"
+        );
+    }
+}
+
+#[test]
+fn a_slow_connection_is_replaced() {
+    for slow_request in [1, 2, 7, 30, 90, 120] {
+        let read = read(
+            ModelStorage {
+                slow_request,
+                ..LIMITED
+            },
+            &[200 * MB],
+        );
+        assert!(
+            read.ms < 10_000 && read.bytes < 201 * MB,
+            "{slow_request}: {read:?}"
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { max_shrink_iters: 0, ..ProptestConfig::with_cases(32) })]
+
+    #[test]
+    fn each_byte_is_read_once_at_most_of_the_possible_speed(
+        connection in MB..30 * MB,
+        connections in 1u64..50,
+        latency_ms in 0u64..60,
+        blobs in 1usize..5,
+    ) {
+        let storage = ModelStorage { link: connection * connections, connection, latency_ms, ..LIMITED };
+        let size = (12 * connection * connections.min(32) / blobs as u64).max(20 * MB);
+        let read = read(storage, &vec![size; blobs]);
+        prop_assert_eq!(read.bytes, size * blobs as u64);
+        let best_ms = read.bytes * 1000 / (connection * connections.min(32));
+        prop_assert!(read.ms < best_ms * 5 / 4 + 2000, "{best_ms} ms at best: {read:?}");
+    }
+}
