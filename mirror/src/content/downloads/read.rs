@@ -340,6 +340,10 @@ impl UpstreamRangeReader {
                 && lasted < timeouts::SILENT_REGISTRY;
         }
         let has_broken_off = !view.read_at.is_empty();
+        // The download's own ranges may have used up a quota, which one request would not have met.
+        if has_broken_off && error.status() == Some(429) {
+            return lasted < timeouts::SILENT_REGISTRY;
+        }
         (has_broken_off || error.short_limit().is_some())
             && error.is_retryable()
             && lasted < RETRY_ERRORS_FOR
