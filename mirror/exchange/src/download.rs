@@ -561,9 +561,10 @@ impl DownloadState {
     fn tick(&mut self) {
         let now = self.core.now;
         self.core.demand.tick(&self.core.held, now);
+        let is_held_up = matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk));
         if self.core.demand.is_paused() || self.core.is_window_full() {
             self.wait.received(now);
-        } else if matches!(self.own_wait, Some(WaitCause::Limit | WaitCause::Disk)) {
+        } else if is_held_up {
             self.wait.excused(now);
         } else if self.upstream.reads_for_all() && self.upstream.is_reading() {
             self.wait.contact(now);
@@ -571,7 +572,9 @@ impl DownloadState {
         self.fall_back_without_scheduler();
         self.exchange.reopen_streams(&mut self.core);
         self.exchange.watch_zone(&self.core);
-        self.upstream.cancel_lagging_reads(&mut self.core);
+        if !is_held_up {
+            self.upstream.cancel_lagging_reads(&mut self.core);
+        }
         self.upstream.return_lease_without_source(&mut self.core);
         if self.expects_no_trusted_hashes() || self.are_trusted_hashes_late() {
             self.accept_untrusted_hashes();

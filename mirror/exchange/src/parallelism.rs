@@ -38,6 +38,8 @@ const PAUSE_SECONDS: [u64; 4] = [0, 3, 12, 30];
 const KEEPS_STEP: f64 = 0.65;
 /// A smaller rise of the throughput, or of the connections, may be chance.
 const CLEAR_RISE: f64 = 1.4;
+/// This many connections for each download are no result of chance.
+const MANY_TIMES: usize = 4;
 /// Connections are kept with this margin above what the throughput needs.
 const MARGIN: f64 = 1.25;
 /// No probe divides a link into shares below this many bytes per second, which would come close to stalls.
@@ -49,8 +51,17 @@ pub struct ReadWidth {
     pub reads: usize,
     /// The connections of all downloads that are read in parallel.
     pub of_node: usize,
-    /// Whether two probes have shown that one connection for each download fills the link.
-    pub is_one_enough: bool,
+    pub limit: SpeedLimit,
+}
+
+/// What limits the throughput, where chance cannot explain the measurements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpeedLimit {
+    Unknown,
+    /// One connection for each download is enough.
+    Link,
+    /// Many connections are many times as fast.
+    Connection,
 }
 
 impl ReadWidth {
@@ -58,7 +69,7 @@ impl ReadWidth {
     pub const FIRST: Self = Self {
         reads: 1,
         of_node: 1,
-        is_one_enough: false,
+        limit: SpeedLimit::Unknown,
     };
 }
 
@@ -206,7 +217,13 @@ impl ReadParallelism {
         ReadWidth {
             reads: of_node.div_ceil(self.parallel.len().max(1)),
             of_node,
-            is_one_enough: self.found.is_none() && self.failures >= 2,
+            limit: match self.found {
+                None if self.failures >= 2 => SpeedLimit::Link,
+                Some(found) if found.reads as usize >= MANY_TIMES * self.parallel.len().max(2) => {
+                    SpeedLimit::Connection
+                }
+                _ => SpeedLimit::Unknown,
+            },
         }
     }
 

@@ -5,7 +5,6 @@ use darner_e2e::cluster::{ClusterShape, TestCluster, seeds};
 use darner_e2e::image::TestImage;
 use darner_e2e::scene;
 use darner_e2e::upstream::{RequestLog, TestUpstream};
-use darner_proto::geometry::MIN_PIECE_LENGTH;
 use http::Method;
 
 const SEEDS: usize = 2;
@@ -20,7 +19,8 @@ struct UpstreamRequestCounts {
 impl UpstreamRequestCounts {
     fn of(request_log: &RequestLog, image: &TestImage) -> Self {
         let of_blob = |blob: &darner_e2e::image::TestBlob| {
-            let limit = SEEDS * max_requests(blob.size / SEEDS as u64);
+            // No range is shorter than 1 MiB.
+            let limit = blob.size.div_ceil(1 << 20) as usize + 1;
             (request_log.of_blob(&blob.digest).len(), limit)
         };
         let mut manifests = request_log.requests();
@@ -32,17 +32,6 @@ impl UpstreamRequestCounts {
             manifest_requests: manifests.len(),
         }
     }
-}
-
-/// The most requests that one seed makes for its part of a blob: with four concurrent reads, each takes an eighth of
-/// the remainder, between 2 and 64 pieces of the smallest length.
-fn max_requests(bytes: u64) -> usize {
-    let (mut left, mut requests) = (bytes.div_ceil(MIN_PIECE_LENGTH), 0);
-    while left > 0 {
-        left = left.saturating_sub((left / 8).clamp(2, 64));
-        requests += 1;
-    }
-    requests
 }
 
 fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {

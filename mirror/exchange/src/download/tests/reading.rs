@@ -53,7 +53,7 @@ fn two_are_allowed() -> DownloadEvent {
     let width = ReadWidth {
         reads: 2,
         of_node: 2,
-        is_one_enough: false,
+        ..ReadWidth::FIRST
     };
     DownloadEvent::ReadBytes { bytes: 1, width }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use darner_mirror_limits::upstream::{MAX_PARALLEL_READS, SMALL_BLOB};
 
 use super::{DownloadCore, OwnRead, RangeReadStage, RunningRangeRead, UpstreamReader, missing_in};
+use crate::parallelism::SpeedLimit;
 
 const MIN_RANGE: u64 = 1 << 20;
 const FIRST_RANGE: u64 = 2 << 20;
@@ -26,8 +27,6 @@ const MAX_OVERLAPPING: usize = 3;
 const WRITE_TIME: Duration = Duration::from_millis(4);
 /// No read counts as left behind before it has run for this long.
 const MIN_LAG: Duration = Duration::from_millis(1500);
-/// No chance in a measurement gives a download this many connections.
-const MANY_READS: usize = 12;
 
 /// Whether upstream will accept later requests of a download. A client's token may expire at any moment, while a response
 /// that has begun goes on.
@@ -77,7 +76,7 @@ impl UpstreamReader {
         match self.later_requests {
             _ if self.ranged == Some(false) => true,
             LaterRequests::Doubtful => true,
-            LaterRequests::AtStorage => self.width.is_one_enough,
+            LaterRequests::AtStorage => self.width.limit == SpeedLimit::Link,
             LaterRequests::Accepted => false,
         }
     }
@@ -175,7 +174,7 @@ impl UpstreamReader {
         let least = match parallel {
             1 => self.read_per_connection,
             // A probe on a full link.
-            _ if self.width.is_one_enough => 0,
+            _ if self.width.limit == SpeedLimit::Link => 0,
             // Parallel ranges grow slowly, since their number may rise again.
             _ => self.read_per_connection / 4,
         };
@@ -200,7 +199,9 @@ impl UpstreamReader {
     /// connections one is often slow, and clients would wait for it. So they would for a long range from the time when one
     /// connection seemed enough.
     pub(in super::super) fn cancel_lagging_reads(&mut self, core: &mut DownloadCore) {
-        let Some(last) = self.pace.filter(|_| self.parallel_reads(core) > 2) else {
+        let Some(last) = self.pace.filter(|_| {
+            self.width.limit == SpeedLimit::Connection && self.parallel_reads(core) > 2
+        }) else {
             return;
         };
         let usual = last.latency + last.body_time;
@@ -218,8 +219,7 @@ impl UpstreamReader {
             let left = u64::from(read.pieces.end - read.position) * core.geometry.piece_length();
             let length =
                 u64::from(self.range_length(core, u32::MAX)) * core.geometry.piece_length();
-            self.parallel_reads(core) >= MANY_READS
-                && left > (3 * length).max(last.bytes_in(2 * MIN_LAG))
+            left > (3 * length).max(last.bytes_in(2 * MIN_LAG))
         };
         let lagging = self
             .reads
