@@ -76,7 +76,8 @@ struct DownloadSlotState {
     /// The present limit on background downloads.
     window: usize,
     shown: Option<ShownLimit>,
-    /// The last 429, whatever its cause. Further ranges keep to it.
+    /// The last 429, whatever its cause. Further ranges stay below it, which leaves a download for other pulls. After a
+    /// second one they do so for a minute.
     last_refusal: Option<ShownLimit>,
 }
 
@@ -171,7 +172,7 @@ impl DownloadSlots {
         let ahead = ahead.take(state.max).count();
         let limit = match state.last_refusal {
             Some(refusal) if kind == SlotKind::FurtherRange && now < refusal.until => {
-                refusal.downloads
+                refusal.downloads.saturating_sub(1)
             }
             _ => state.limit(now, false),
         };
@@ -209,7 +210,7 @@ impl DownloadSlots {
     }
 
     /// Records a 429 for a running download of `account`. Returns whether other downloads may have caused it. A long wait
-    /// means a quota, unless background downloads have added to those of the clients.
+    /// means a quota, unless background downloads or the ranges of large blobs have added to the requests of the clients.
     pub(super) fn refused(&self, account: Option<Access>, wait: Duration) -> bool {
         let mut state = self.0.0.lock();
         let at = Instant::now();
@@ -218,10 +219,15 @@ impl DownloadSlots {
             at,
             until: at + wait.min(MAX_WAIT),
         };
-        state.last_refusal = Some(shown);
+        let until = match state.last_refusal {
+            Some(last) if at < last.until => last.until.max(shown.until),
+            Some(last) if at < last.at + REMEMBERED_FOR => at + MAX_WAIT,
+            _ => shown.until,
+        };
+        state.last_refusal = Some(ShownLimit { until, ..shown });
         let of_account = || state.running.values().filter(|one| one.account == account);
-        let has_background = of_account().any(DownloadRequest::is_background);
-        if of_account().count() < 2 || (wait > DEFAULT_WAIT && !has_background) {
+        let has_added = of_account().any(|one| one.is_background() || one.kind != SlotKind::Small);
+        if of_account().count() < 2 || (wait > DEFAULT_WAIT && !has_added) {
             return false;
         }
         state.shown = Some(shown);
@@ -337,6 +343,23 @@ mod tests {
         drop(refused);
         assert!(slots.has_room(SlotKind::Large) && !slots.has_room(SlotKind::FurtherRange));
         tokio::time::advance(MAX_WAIT).await;
+        assert!(slots.has_room(SlotKind::FurtherRange));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_wait_for_one_range_too_many_does_not_stop_the_others() {
+        let slots = DownloadSlots::new(12);
+        let large = || {
+            slots.take(DownloadRequest {
+                kind: SlotKind::Large,
+                ..request(true)
+            })
+        };
+        let mut running: Vec<_> = (0..5).filter_map(|_| large().now_or_never()).collect();
+        assert!(slots.refused(ANONYMOUS, MAX_WAIT));
+        running.truncate(3);
+        assert!(slots.has_room(SlotKind::Small) && !slots.has_room(SlotKind::FurtherRange));
+        running.truncate(2);
         assert!(slots.has_room(SlotKind::FurtherRange));
     }
 
