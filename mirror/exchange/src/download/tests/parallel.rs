@@ -317,7 +317,15 @@ fn a_registry_that_limits_downloads_refuses_few_and_is_kept_busy() {
 
 #[test]
 fn a_slow_connection_is_replaced() {
-    for slow_request in [1, 2, 7, 30, 90, 120] {
+    let among_the_last = read(
+        ModelStorage {
+            slow_request: 15,
+            ..LIMITED
+        },
+        &[48 * MB],
+    );
+    assert!(among_the_last.ms < 6000, "{among_the_last:?}");
+    for slow_request in [1, 2, 7, 30, 90, 110, 120] {
         let read = read(
             ModelStorage {
                 slow_request,

@@ -205,14 +205,14 @@ impl UpstreamReader {
             return;
         };
         let usual = last.latency + last.body_time;
-        // A read that was requested later has ended, and this one has not kept a quarter of its pace.
+        // A read that ran beside this one has ended, and this one has not kept a quarter of its pace.
         let is_lagging = |read: &RunningRangeRead| {
             let pieces = read.position.saturating_sub(read.pieces.start) + 1;
             let share =
                 (u64::from(pieces) * core.geometry.piece_length()) as f64 / last.bytes as f64;
             let allowed = 4 * (last.latency + last.body_time.mul_f64(share));
             let requested_at = read.stage.requested_at();
-            requested_at < last.requested_at
+            requested_at < last.requested_at + usual
                 && core.now >= requested_at + allowed.max(2 * usual).max(MIN_LAG)
         };
         let is_too_long = |read: &RunningRangeRead| {
