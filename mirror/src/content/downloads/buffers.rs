@@ -21,10 +21,10 @@ const MAX_OF_LONG_PIECES: u64 = 3 * MAX_PIECE_LENGTH;
 const MAX_FREE: u64 = 8 << 20;
 /// The accounting unit: every buffer's capacity is a multiple of it.
 const UNIT: u64 = MIN_PIECE_LENGTH;
-/// Larger pieces count as long. Their buffers are not reused.
-const MAX_POOLED_BUFFER: u64 = 1 << 20;
+/// Larger pieces count as long.
+const USUAL_PIECE_LENGTH: u64 = 1 << 20;
 /// What parallel ranges may fill at once.
-pub(super) const MAX_OF_RANGES: u64 = MAX_PARALLEL_READS as u64 * MAX_POOLED_BUFFER;
+pub(super) const MAX_OF_RANGES: u64 = MAX_PARALLEL_READS as u64 * USUAL_PIECE_LENGTH;
 
 // A node's two stores hold out-of-order pieces in memory until the earlier ones arrive. They must leave room for those.
 const _: () = assert!(2 * darner_mirror_store::MAX_HOT + MAX_PIECE_LENGTH <= MAX_OF_LONG_PIECES);
@@ -69,7 +69,7 @@ impl Buffers {
         let count = u32::try_from(units_of(length)).unwrap_or(u32::MAX);
         // The narrowest limit first, so that a buffer that waits for it holds nothing of the others.
         let limits = [
-            (length as u64 > MAX_POOLED_BUFFER).then_some(&self.0.of_long_pieces),
+            (length as u64 > USUAL_PIECE_LENGTH).then_some(&self.0.of_long_pieces),
             (size > SMALL_BLOB).then_some(&self.0.of_large_blobs),
             Some(&self.0.units),
         ];
@@ -189,10 +189,8 @@ impl Drop for Buffer {
         let mut bytes = std::mem::take(&mut self.bytes);
         let mut free = self.pool.free();
         self.pool.in_use.dec_by(self.held);
-        if bytes.capacity() as u64 <= MAX_POOLED_BUFFER {
-            bytes.clear();
-            free.push(bytes);
-        }
+        bytes.clear();
+        free.push(bytes);
         self.pool.trim(&mut free);
     }
 }
@@ -297,12 +295,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_used_buffer_is_empty_and_a_large_one_is_not_kept() {
+    async fn a_used_buffer_is_empty_and_an_idle_pool_keeps_no_long_one() {
         let buffers = Buffers::new(&MetricsRegistry::default());
         let before = units(&buffers);
-        let mut large = buffers.take(3 << 20, 1 << 40).await;
+        let mut large = buffers.take(9 << 20, 1 << 40).await;
         large.extend(b"abc");
-        let taken = (3 << 20) / UNIT as usize;
+        let taken = (9 << 20) / UNIT as usize;
         assert_eq!(
             (large.as_ref(), before - units(&buffers)),
             (&b"abc"[..], taken)

@@ -9,7 +9,7 @@ use super::super::buffers::{Buffer, MAX_OF_RANGES};
 use super::super::place::PiecePlace;
 use super::{DownloadContext, ReadError};
 
-const PART_LENGTH: usize = 512 << 10;
+const PART_LENGTH: usize = 256 << 10;
 
 pub(super) struct ArrivingPiece {
     index: u32,
