@@ -265,9 +265,15 @@ impl AccessChecker {
         let (digest, key) = (digest_of(&request.target)?, self.key(request)?);
         let left = self.access.grants().left(self.access.now(), key, *digest)?;
         let known = self.known(&request.repository, &request.target)?;
-        self.access
-            .credentials()
-            .put(&request.repository, request.credential()?, left);
+        let (credentials, credential) = (self.access.credentials(), request.credential()?);
+        // A download may have found the token expired. The client needs the registry's challenge to resume with a new one.
+        if !known.link.manifest
+            && self.access.store().size_of(digest).is_none()
+            && !credentials.get(&request.repository).contains(credential)
+        {
+            return None;
+        }
+        credentials.put(&request.repository, credential, left);
         (!self.is_withdrawn(request, known.digest)).then_some(known)
     }
 

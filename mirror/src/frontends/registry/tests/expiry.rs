@@ -95,12 +95,17 @@ async fn pull(storage: LayerStorage, has_login: bool) -> (usize, usize) {
     } else {
         "Bearer old".to_owned()
     };
-    let headers = [("authorization", token.as_str())];
+    let mut headers = [("authorization", token.as_str())];
     let manifest = front
         .send(Method::GET, "/v2/team/app/manifests/v1", &headers)
         .await;
     assert_eq!(manifest.status(), 200);
     let path = format!("/v2/team/app/blobs/{}", image.layer);
+    if storage == LayerStorage::ExpiringUrl && !has_login {
+        assert!(front.fails_on_corrupt(&path, &headers).await);
+        assert_eq!(front.send(Method::GET, &path, &headers).await.status(), 401);
+        headers[0].1 = "Bearer new";
+    }
     let layer = front.send(Method::GET, &path, &headers).await;
     assert!(layer.bytes().await.unwrap() == image.layer_bytes);
     let sent = access.sent.lock();
@@ -128,4 +133,12 @@ async fn further_ranges_go_to_the_storage_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bare_token_without_a_storage_has_one_request() {
     assert_eq!(pull(LayerStorage::Registry, false).await, (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_asked_for_a_new_token_when_the_storage_url_has_expired_too() {
+    assert!(matches!(
+        pull(LayerStorage::ExpiringUrl, false).await,
+        (2.., 1..)
+    ));
 }
