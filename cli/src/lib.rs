@@ -22,6 +22,7 @@ mod doctor;
 mod flags;
 mod get;
 mod help;
+mod http_clients;
 mod import;
 mod join;
 mod leave;

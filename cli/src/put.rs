@@ -70,11 +70,9 @@ async fn put(args: &PutArgs) -> Result<Digest, GetError> {
     let path_of_file = args.file.clone();
     let input = blocking(move || PutInput::read(&path_of_file)).await?;
     let PutInput { digest, size, .. } = input;
-    let client = reqwest::Client::builder()
+    let client = crate::http_clients::for_node()
         .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
         .build()
         .map_err(GetError::Client)?;
     let name = args.file.file_name().unwrap_or_default().to_string_lossy();

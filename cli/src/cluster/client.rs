@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::login_variables;
+use crate::http_clients;
 
 const UNREACHABLE: u8 = 4;
 const DENIED: u8 = 5;
@@ -168,10 +169,8 @@ impl ClientError {
 
 impl ManagerApiClient {
     pub(super) fn anonymous(manager: &str) -> Result<Self, ClientError> {
-        let http = reqwest::Client::builder()
+        let http = http_clients::for_manager(manager)
             .timeout(REQUEST_TIMEOUT)
-            // The token is for the manager only.
-            .redirect(reqwest::redirect::Policy::none())
             .build();
         Ok(Self {
             http: http.map_err(ClientError::Http)?,

@@ -3,12 +3,13 @@
 //! Incomplete variables are an error. A pipeline whose secret is missing must not fall back to a login for another cluster.
 
 use std::env::var_os;
-use std::net::IpAddr;
 use std::path::Path;
 
 use darner_manager::users::TOKEN_PREFIX;
 use darner_service::secret::Secret;
 use reqwest::Url;
+
+use crate::http_clients::is_loopback;
 
 const URL: &str = "DARNER_API_URL";
 const TOKEN: &str = "DARNER_API_TOKEN";
@@ -66,11 +67,7 @@ pub(super) fn with_scheme(manager: &str) -> String {
         return manager.to_owned();
     }
     let plain = format!("http://{manager}");
-    let url = Url::parse(&plain).ok();
-    let host = url.as_ref().and_then(Url::host_str).unwrap_or_default();
-    let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
-    let is_loopback = host == "localhost" || address.is_some_and(|address| address.is_loopback());
-    if is_loopback {
+    if Url::parse(&plain).is_ok_and(|url| is_loopback(&url)) {
         plain
     } else {
         format!("https://{manager}")

@@ -1,7 +1,6 @@
 //! Requests to a single mirror, with the token from its data directory.
 
 use std::fs;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::cells::printable;
 use super::client::{ClientError, env_directory};
+use crate::http_clients::{self, is_loopback};
 use crate::pull::client::parse_mirror;
 
 const LOCAL_MIRROR: &str = "http://127.0.0.1:7420";
@@ -61,25 +61,13 @@ impl MirrorFlags {
             None => None,
         };
         let url = self.via.as_deref().map_or(LOCAL_MIRROR, Url::as_str);
-        // The token is for the mirror only.
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(REQUEST_TIMEOUT);
+        let http = http_clients::for_node().connect_timeout(REQUEST_TIMEOUT);
         Ok(MirrorClient {
             http: http.build().map_err(ClientError::Http)?,
             url: url.trim_end_matches('/').to_owned(),
             token,
         })
     }
-}
-
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost"
-        || host
-            .parse()
-            .is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
 /// The newest token in the default data directories: each start of a mirror writes one.

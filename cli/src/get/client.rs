@@ -122,20 +122,21 @@ pub(super) struct GetResponse {
 
 impl GetClient {
     pub(super) fn new(args: &GetArgs, expected: Option<Digest>) -> Result<Self, GetError> {
-        let builder = || {
-            reqwest::Client::builder()
+        let configured = |builder: reqwest::ClientBuilder| {
+            builder
                 .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
                 .connect_timeout(CONNECT_TIMEOUT)
                 .read_timeout(FIRST_BYTE_TIMEOUT)
                 .http1_allow_obsolete_multiline_headers_in_responses(true)
                 .http1_ignore_invalid_headers_in_responses(true)
         };
-        let mirror_endpoint = builder().redirect(redirect::Policy::none()).no_proxy();
+        let mirror_endpoint = configured(crate::http_clients::for_node());
+        let origin_endpoint = configured(reqwest::Client::builder());
         // Of the user's headers, the library withholds only these from another host.
         let mut names = args.headers.iter().map(|(name, _)| name);
         let has_other_headers = names.any(|name| name != AUTHORIZATION && name != COOKIE);
         // `send_request` follows the redirects that would take them there, and the hub's, which have the hash of the file.
-        let origin_endpoint = builder().redirect(redirect::Policy::custom(move |attempt| {
+        let origin_endpoint = origin_endpoint.redirect(redirect::Policy::custom(move |attempt| {
             let leaves = |from: &Url| has_other_headers && from.origin() != attempt.url().origin();
             if attempt
                 .previous()

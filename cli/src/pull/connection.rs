@@ -10,7 +10,7 @@ use http_auth::ChallengeParser;
 use oci_distribution::errors::OciEnvelope;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{
-    Certificate, Client, ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url, redirect,
+    Certificate, Client, ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -48,8 +48,7 @@ impl MirrorConnection {
     /// `ca` is the only authority to trust, in PEM; without it the system's.
     pub(crate) fn new(via: &str, ca: Option<&str>) -> Result<Self, PullError> {
         let via = Url::parse(via).map_err(|error| malformed(via, error))?;
-        // A mirror never redirects, and is near enough to need no proxy.
-        let mut builder = builder().redirect(redirect::Policy::none()).no_proxy();
+        let mut builder = configured(crate::http_clients::for_node());
         if ca.is_some() || via.scheme() == "http" {
             let ca = Certificate::from_pem_bundle(ca.unwrap_or_default().as_bytes());
             builder = builder.tls_certs_only(ca.map_err(PullError::Client)?);
@@ -149,7 +148,7 @@ impl MirrorConnection {
                 subject: subject.clone(),
                 source: error.without_url(),
             };
-            let request = builder()
+            let request = configured(Client::builder())
                 .build()
                 .map_err(failed)?
                 .get(url)
@@ -182,8 +181,8 @@ impl MirrorConnection {
     }
 }
 
-fn builder() -> ClientBuilder {
-    Client::builder()
+fn configured(builder: ClientBuilder) -> ClientBuilder {
+    builder
         .user_agent(concat!("darner/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)

@@ -61,8 +61,7 @@ impl SystemdUnit {
     }
 
     async fn wait_until_ready(&self, admin: SocketAddr, manager: Option<&str>) -> Result<()> {
-        let client = reqwest::Client::builder()
-            .no_proxy()
+        let client = crate::http_clients::for_node()
             .timeout(PROBE_TIMEOUT)
             .build()?;
         let url = format!("http://{}/readyz", reachable(admin));

@@ -10,6 +10,7 @@ mod members;
 mod node;
 mod output;
 mod password;
+mod proxy;
 mod restart;
 mod settings;
 mod terminal;
