@@ -23,6 +23,9 @@ pub(crate) struct JoinArgs {
     /// Leave it running as a systemd service, with the data of an earlier run; needs root
     #[arg(long, conflicts_with = "config")]
     service: bool,
+    /// With --service, also run `darner setup` once the mirror is ready
+    #[arg(long, requires = "service")]
+    setup: bool,
     #[command(flatten)]
     settings: RoleArgs,
 }
@@ -33,11 +36,12 @@ pub(crate) async fn run(
         manager,
         token,
         service,
+        setup,
         settings,
     }: JoinArgs,
 ) -> ExitCode {
     if service {
-        return service::install(ServiceRole::Member { manager, token }, settings).await;
+        return service::install(ServiceRole::Member { manager, token }, settings, setup).await;
     }
     let (_directory, file) = match token_file(&token) {
         Ok(written) => written,

@@ -9,11 +9,12 @@ mod settings;
 mod unit;
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args as _, FromArgMatches as _};
 use darner_proto::id::Role;
 use darner_service::config::{self, ProcessCommand};
 use darner_service::identity::token::JoinToken;
@@ -21,7 +22,8 @@ use darner_service::listener::try_bind;
 use darner_service::settings::Settings;
 
 use crate::run::{self, RoleArgs};
-use crate::up::welcome;
+use crate::setup::{SetupArgs, setup};
+use crate::up::{reachable, welcome};
 use settings::{ReplacedFile, WrongSettings};
 use unit::SystemdUnit;
 
@@ -63,9 +65,20 @@ impl ServiceRole {
     }
 }
 
-pub(crate) async fn install(role: ServiceRole, args: RoleArgs) -> ExitCode {
-    match install_and_start(&role, args).await {
-        Ok(text) => run::result(format_args!("{text}")),
+/// With `sets_up`, `darner setup` follows. If that fails, the service keeps running.
+pub(crate) async fn install(role: ServiceRole, args: RoleArgs, sets_up: bool) -> ExitCode {
+    if sets_up && role.member() == Some(Role::Scheduler) {
+        run::say(format_args!(
+            "error: this token is for a scheduler, which has no mirror; leave out --setup"
+        ));
+        return run::USAGE.into();
+    }
+    match install_and_start(&role, args, sets_up).await {
+        Ok((text, mirror)) if sets_up => {
+            let _ = run::show(format_args!("{text}\n"));
+            set_up_runtimes(mirror).await
+        }
+        Ok((text, _)) => run::result(format_args!("{text}")),
         Err(error) => {
             run::say_lines(format_args!("error: {error:#}"));
             if error.is::<WrongSettings>() {
@@ -77,8 +90,26 @@ pub(crate) async fn install(role: ServiceRole, args: RoleArgs) -> ExitCode {
     }
 }
 
-/// Returns the text for the user.
-async fn install_and_start(role: &ServiceRole, args: RoleArgs) -> Result<String> {
+async fn set_up_runtimes(mirror: SocketAddr) -> ExitCode {
+    let line = format!("setup --mirror http://{}", reachable(mirror));
+    let matches =
+        SetupArgs::augment_args(clap::Command::new("setup")).get_matches_from(line.split(' '));
+    let args = SetupArgs::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let status = Box::pin(setup(args)).await;
+    if status != ExitCode::SUCCESS {
+        run::say(format_args!(
+            "The service keeps running. To set up the runtimes again: sudo darner {line}"
+        ));
+    }
+    status
+}
+
+/// Returns the text for the user, and the mirror's listen address.
+async fn install_and_start(
+    role: &ServiceRole,
+    args: RoleArgs,
+    sets_up: bool,
+) -> Result<(String, SocketAddr)> {
     ensure!(
         Path::new("/run/systemd/system").exists(),
         "--service needs systemd, which does not run here; have your service manager run the command without that flag"
@@ -111,13 +142,15 @@ async fn install_and_start(role: &ServiceRole, args: RoleArgs) -> Result<String>
     }
     replaced.into_iter().for_each(ReplacedFile::keep);
     unit.systemctl("enable")?;
-    Ok(welcome::of_service(
+    let text = welcome::of_service(
         unit.name(),
         &role.file("toml"),
         &settings,
         role.member(),
         unit.setup_link(),
-    ))
+        sets_up,
+    );
+    Ok((text, settings.registry.listen))
 }
 
 /// Otherwise another process could answer the check of readiness.

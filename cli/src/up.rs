@@ -32,6 +32,9 @@ pub(crate) struct UpArgs {
     /// Leave it running as a systemd service, with the data of an earlier run; needs root
     #[arg(long, conflicts_with = "config")]
     service: bool,
+    /// With --service, also run `darner setup` once the mirror is ready
+    #[arg(long, requires = "service")]
+    setup: bool,
     #[command(flatten)]
     args: RoleArgs,
 }
@@ -41,11 +44,12 @@ pub(crate) async fn run(
     UpArgs {
         listen,
         service,
+        setup,
         args,
     }: UpArgs,
 ) -> ExitCode {
     if service {
-        return service::install(ServiceRole::Up { listen }, args).await;
+        return service::install(ServiceRole::Up { listen }, args, setup).await;
     }
     let brief = args.brief_log();
     let live = io::stderr().is_terminal().then(LiveStatusLine::new);

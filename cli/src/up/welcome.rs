@@ -36,9 +36,10 @@ pub(crate) fn of_service(
     settings: &Settings,
     role: Option<Role>,
     setup_link: Option<Secret>,
+    sets_up_runtimes: bool,
 ) -> String {
     let mut bound = vec![("api", settings.manager.api_listen)];
-    if role != Some(Role::Scheduler) {
+    if role != Some(Role::Scheduler) && !sets_up_runtimes {
         bound.push(("registry", settings.registry.listen));
     }
     let service = format!(
