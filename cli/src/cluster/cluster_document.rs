@@ -84,19 +84,33 @@ pub(super) async fn apply(api: &ApiSession, file: &Path) -> Result<(), ClientErr
 
 /// The manager checks all fields but the name, since it may know more of them.
 fn parse(text: &str) -> Result<Vec<ApiJson<ChangedCluster>>, String> {
-    let documents =
-        match serde_json::from_str(text).map_err(|error| format!("is not JSON: {error}"))? {
-            Value::Array(documents) => documents,
-            document => vec![document],
-        };
-    let clusters: Vec<ApiJson<ChangedCluster>> = documents.into_iter().map(ApiJson::new).collect();
+    let clusters = documents(text)?
+        .into_iter()
+        .flat_map(|document| match document {
+            Value::Array(clusters) => clusters,
+            cluster => vec![cluster],
+        });
+    let clusters: Vec<ApiJson<ChangedCluster>> = clusters.map(ApiJson::new).collect();
     if clusters.iter().all(|it| it.name().get().is_some()) {
         Ok(clusters)
     } else {
         Err(
-            "has a cluster without a name; darner cluster show default -o json prints an example"
+            "has a cluster without a name, or whose name is not a string; darner cluster show default -o json prints an example"
                 .to_owned(),
         )
+    }
+}
+
+/// JSON is tried first, since YAML refuses some of it, such as a repeated key.
+fn documents(text: &str) -> Result<Vec<Value>, String> {
+    if let Ok(document) = serde_json::from_str(text) {
+        return Ok(vec![document]);
+    }
+    // A snippet could show a password, and a label such as `country: no` is text.
+    let options = serde_saphyr::options! { with_snippet: false, strict_booleans: true };
+    match serde_saphyr::from_str_multiple_with_options::<Value, Vec<_>>(text, options) {
+        Ok(documents) if documents.is_empty() => Err("is empty".to_owned()),
+        read => read.map_err(|error| format!("is not JSON or YAML: {error}")),
     }
 }
 

@@ -126,6 +126,7 @@ pub struct MemberRule {
 pub struct NodeRules {
     /// Registries, each listed once.
     #[cfg_attr(feature = "schema", schema(max_items = 64))]
+    #[serde(alias = "upstream")]
     pub upstreams: Vec<RegistryRule>,
     /// Bandwidth limits of each node.
     pub limits: NodeLimits,
@@ -135,12 +136,14 @@ pub struct NodeRules {
     pub blocked: Vec<String>,
 }
 
+// The aliases are the keys of `[[upstream]]` in a node's settings.
 /// A registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct RegistryRule {
     /// The name that clients use, or a pattern such as `*.dkr.ecr.us-east-1.amazonaws.com`.
+    #[serde(alias = "name")]
     pub registry: String,
     /// `https://host[:port][/prefix]` or `http://`. Optional for well-known registries. A pattern
     /// has neither URL nor mirrors.
@@ -161,18 +164,21 @@ pub struct RegistryRule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(maximum = 86400))]
     #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(alias = "tag_ttl")]
     pub tag_ttl_seconds: Option<u32>,
     /// For how many seconds a stale tag is still served while the registry is unreachable. Default
     /// 86400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(maximum = 31622400))]
     #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(alias = "tag_stale")]
     pub tag_stale_seconds: Option<u32>,
     /// For how many seconds content that the registry has removed is still served from the nodes.
     /// Default 0: not at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(maximum = 31622400))]
     #[serde(deserialize_with = "darner_service::values::json::seconds")]
+    #[serde(alias = "keep_removed")]
     pub keep_removed_seconds: Option<u32>,
     /// Concurrent connections of one node. Default 16, for seeds 64.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -39,7 +39,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
             Problem::new(status, refused.body_text())
         };
         let axum::Json(fields) = read.map_err(refused)?;
-        let parsed = serde_json::from_value(Value::Object(fields));
+        let parsed = serde_path_to_error::deserialize(Value::Object(fields));
         parsed
             .map(Self)
             .map_err(|error| Problem::bad_request(error.to_string()))

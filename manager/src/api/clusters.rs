@@ -153,7 +153,7 @@ async fn put(
 
 pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<StoredCluster, Problem> {
     let found = api.clusters.get(name).await?;
-    found.ok_or_else(|| Problem::not_found(name.as_str()))
+    found.ok_or_else(|| Problem::no_such("cluster", name.as_str()))
 }
 
 /// Changes a part of a cluster.

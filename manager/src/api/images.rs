@@ -86,7 +86,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(digest): Path<String>,
 ) -> Result<Json<ShownImage>, Problem> {
-    let not_found = || Problem::not_found(&digest);
+    let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let visibility = visibility_of(&caller);
     let image = api
@@ -105,7 +105,7 @@ pub(crate) async fn nodes(
     Path(digest): Path<String>,
     Query(page): Query<Page>,
 ) -> Result<Json<List<ImageHolder>>, Problem> {
-    let not_found = || Problem::not_found(&digest);
+    let not_found = || Problem::no_such("image", &digest);
     let wanted: Digest = digest.parse().map_err(|_| not_found())?;
     let (limit, visibility) = (page.limit()?, visibility_of(&caller));
     let found = api.images.with_state(|catalog| {
@@ -140,7 +140,7 @@ fn find(
     }
     let mut listed = catalog.of_index(visibility, digest);
     match listed.len() {
-        0 => Err(Problem::not_found(&digest.to_string())),
+        0 => Err(Problem::no_such("image", &digest.to_string())),
         1 => Ok(listed.remove(0)),
         _ => {
             let listed = listed.iter();

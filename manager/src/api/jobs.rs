@@ -106,7 +106,7 @@ pub(crate) async fn show(
     Path(id): Path<String>,
 ) -> Result<JsonResponse<ShownJob>, Problem> {
     let job = api.jobs.get(&id).await?;
-    let job = job.ok_or_else(|| Problem::not_found(&id))?;
+    let job = job.ok_or_else(|| Problem::no_such("job", &id))?;
     Ok(JsonResponse(api.shown_to(&caller, job).into()))
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn events(
         let (api, caller, id) = (api.clone(), caller.clone(), id.clone());
         async move {
             let job = api.jobs.get(&id).await?;
-            let summary = job.ok_or_else(|| Problem::not_found(&id))?.summary();
+            let summary = job.ok_or_else(|| Problem::no_such("job", &id))?.summary();
             let summary = api.shown_to(&caller, summary);
             let mut now = LiveState::json("job", &summary);
             now.ended = summary.phase != JobPhase::Running;

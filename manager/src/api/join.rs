@@ -86,7 +86,7 @@ pub(crate) async fn revoke(
     if authority(&api)?.remove_token(&id, &caller.actor()).await? {
         Ok(StatusCode::NO_CONTENT)
     } else {
-        Err(Problem::not_found(&id))
+        Err(Problem::no_such("join token", &id))
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) async fn revoke_node(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Result<JsonResponse<RevokedNode>, Problem> {
-    let node: HostId = id.parse().map_err(|_| Problem::not_found(&id))?;
+    let node: HostId = id.parse().map_err(|_| Problem::no_such("node", &id))?;
     let revoked = authority(&api)?.revoke(&node, &caller.actor()).await?;
     let known = revoked == RevokeOutcome::Known;
     Ok(JsonResponse(RevokedNode { id, known }))

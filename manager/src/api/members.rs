@@ -70,9 +70,9 @@ pub(crate) async fn remove_node(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, Problem> {
-    let node: HostId = id.parse().map_err(|_| Problem::not_found(&id))?;
+    let node: HostId = id.parse().map_err(|_| Problem::no_such("node", &id))?;
     let presence = api.members.with_state(|it| Some(it.node(&node)?.1));
-    if presence.ok_or_else(|| Problem::not_found(&id))? == NodePresence::Up {
+    if presence.ok_or_else(|| Problem::no_such("node", &id))? == NodePresence::Up {
         return Err(Problem::conflict(format!(
             "{id} is up: stop its mirror first"
         )));

@@ -54,7 +54,7 @@ impl ResourceChange {
         let name = &self.name;
         match outcome {
             ChangeOutcome::Applied => Ok(()),
-            ChangeOutcome::NotFound => Err(Problem::not_found(name.as_str())),
+            ChangeOutcome::NotFound => Err(Problem::no_such(kind, name.as_str())),
             ChangeOutcome::Stale => Err(stale()),
             ChangeOutcome::AlreadyExists => Err(Problem::conflict(format!(
                 "there is a {kind} {name} already"
@@ -85,7 +85,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ResourceChange {
 
 /// Parses a name in a path. An invalid name is not found.
 pub(crate) fn name_in_path(name: &str) -> Result<Name, Problem> {
-    name.parse().map_err(|_| Problem::not_found(name))
+    name.parse()
+        .map_err(|_| Problem::no_such("item named", name))
 }
 
 /// The response if the version does not match.

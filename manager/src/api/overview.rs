@@ -238,7 +238,7 @@ pub(crate) async fn node(
     State(api): State<Api>,
     Path(id): Path<String>,
 ) -> Result<Json<NodeDetails>, Problem> {
-    let absent = || Problem::not_found(&id);
+    let absent = || Problem::no_such("node", &id);
     let host: HostId = id.parse().map_err(|_| absent())?;
     let found = api.members.with_state(|membership| {
         let (record, presence) = membership.node(&host)?;

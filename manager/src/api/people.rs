@@ -117,7 +117,7 @@ pub(crate) async fn remove(
 
 pub(crate) async fn get_or_404(api: &Api, name: &Name) -> Result<Account, Problem> {
     let found = accounts::get(&api.database, name).await?;
-    found.ok_or_else(|| Problem::not_found(name.as_str()))
+    found.ok_or_else(|| Problem::no_such("user", name.as_str()))
 }
 
 async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {
@@ -129,7 +129,7 @@ async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response,
 fn check_account_outcome(changed: AccountOutcome, name: &Name) -> Result<(), Problem> {
     match changed {
         AccountOutcome::Applied => Ok(()),
-        AccountOutcome::NotFound => Err(Problem::not_found(name.as_str())),
+        AccountOutcome::NotFound => Err(Problem::no_such("user", name.as_str())),
         AccountOutcome::Stale => Err(stale()),
         AccountOutcome::LastAdmin => Err(Problem::conflict(
             "this is the last administrator: create another one first",

@@ -109,7 +109,7 @@ fn check(api: &Api, change: &ResourceChange, plan: Option<&PinPlan>) -> Result<(
 
 async fn get_or_404(api: &Api, name: &Name) -> Result<ImagePin, Problem> {
     let found = api.pins.get(name).await?;
-    found.ok_or_else(|| Problem::not_found(name.as_str()))
+    found.ok_or_else(|| Problem::no_such("pin", name.as_str()))
 }
 
 async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {

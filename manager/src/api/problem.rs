@@ -36,6 +36,11 @@ impl Problem {
         Self::new(StatusCode::NOT_FOUND, format!("nothing is at {what}"))
     }
 
+    /// `kind` is a noun, such as `node`.
+    pub(crate) fn no_such(kind: &str, name: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, format!("there is no {kind} {name}"))
+    }
+
     pub(crate) fn method_not_allowed(method: &Method) -> Self {
         let why = format!("{method} is not possible here");
         Self::new(StatusCode::METHOD_NOT_ALLOWED, why)

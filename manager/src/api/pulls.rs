@@ -49,7 +49,7 @@ pub(crate) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Result<Json<PullView>, Problem> {
-    let not_found = || Problem::not_found(&format!("record of a pull with the id {id}"));
+    let not_found = || Problem::no_such("record of the pull", &id);
     let wanted = id.parse().map_err(|_| not_found())?;
     let found = api.pulls.get(visibility_of(&caller), wanted).await?;
     found.map(Json).ok_or_else(not_found)

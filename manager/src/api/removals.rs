@@ -54,7 +54,7 @@ pub(crate) async fn remove_content(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
 ) -> Result<Response, Problem> {
-    let key: TaskId = id.parse().map_err(|_| Problem::not_found(&id))?;
+    let key: TaskId = id.parse().map_err(|_| Problem::no_such("task", &id))?;
     // The manager does not know every content, so an unknown one is accepted; every node then
     // reports it as removed.
     let name = LAYER_OR_FILE.to_owned();
@@ -74,7 +74,7 @@ pub(crate) async fn begin(
     caller: &ApiCaller,
     digest: &str,
 ) -> Result<ShownRemoval, Problem> {
-    let absent = || Problem::not_found(digest);
+    let absent = || Problem::no_such("image", digest);
     let key: Digest = digest.parse().map_err(|_| absent())?;
     let visibility = visibility_of(caller);
     let image = api.images.with_state(|catalog| {
@@ -168,7 +168,7 @@ pub(crate) async fn events(
 }
 
 fn find_removal(api: &Api, number: &str) -> Result<ShownRemoval, Problem> {
-    let absent = || Problem::not_found(number);
+    let absent = || Problem::no_such("removal", number);
     let wanted: u64 = number.parse().map_err(|_| absent())?;
     let (removal, progress) = api.removals.get(wanted).ok_or_else(absent)?;
     Ok(to_response(&removal, &progress))

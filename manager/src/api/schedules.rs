@@ -114,7 +114,7 @@ pub(crate) async fn remove(
 
 async fn get_or_404(api: &Api, name: &Name) -> Result<Schedule, Problem> {
     let found = api.schedules.get(name).await?;
-    found.ok_or_else(|| Problem::not_found(name.as_str()))
+    found.ok_or_else(|| Problem::no_such("schedule", name.as_str()))
 }
 
 async fn respond(api: &Api, name: &Name, status: StatusCode) -> Result<Response, Problem> {

@@ -168,7 +168,7 @@ pub(crate) async fn swarm(State(api): State<Api>) -> Json<Topology> {
 }
 
 async fn find_task(api: &Api, id: &str) -> Result<ShownTask, Problem> {
-    let absent = || Problem::not_found(id);
+    let absent = || Problem::no_such("running task", id);
     let task = TaskId::parse_key(id).map_err(|_| absent())?;
     let snapshot = api.swarms.task(&task).await.ok_or_else(absent)?;
     let mut shown = ShownTask::from(&*snapshot);

@@ -83,6 +83,6 @@ pub(crate) async fn revoke(
     if credentials::revoke(&api.database, &caller, &id).await? {
         Ok(StatusCode::NO_CONTENT)
     } else {
-        Err(Problem::not_found(&id))
+        Err(Problem::no_such("API token", &id))
     }
 }

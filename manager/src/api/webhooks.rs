@@ -139,7 +139,7 @@ async fn read_body(body: Body) -> Result<axum::body::Bytes, Problem> {
 
 async fn get_or_404(api: &Api, name: &Name) -> Result<Hook, Problem> {
     let found = api.hooks.get(name).await?;
-    found.ok_or_else(|| Problem::not_found(name.as_str()))
+    found.ok_or_else(|| Problem::no_such("webhook", name.as_str()))
 }
 
 async fn respond(api: &Api, name: &Name) -> Result<Response, Problem> {

@@ -215,7 +215,7 @@ fn printed_clusters_can_be_applied_again() {
                 "hidden",
             ),
             ("{}".to_owned(), 2, "without a name"),
-            (String::new(), 2, "not JSON"),
+            (String::new(), 2, "is empty"),
         ] {
             expect(run("cluster apply -", &document)?, status, message)?;
         }

@@ -20,7 +20,7 @@ use crate::images::{
     RolloutTag, ShownImage, ShownRemoval,
 };
 use crate::jobs::{ItemState, JobItem, JobPhase, JobSummary, LayerProgress, ShownJob, UnpackStage};
-use crate::members::{JoinTokenInfo, MadeJoinToken, MemberInfo, NodePresence};
+use crate::members::{Degraded, JoinTokenInfo, MadeJoinToken, MemberInfo, NodePresence};
 use crate::overview::{
     ClusterHealth, HealthProblem, OpenRepository, Overview, RunningVersion, ServedBytes, Severity,
 };
@@ -264,6 +264,10 @@ fields! {
         cluster: String,
         last_seen_ms: u64,
         version: String,
+        degraded: Vec<Degraded>,
+    }
+    Degraded {
+        reason: String,
     }
     JoinTokenInfo {
         id: String,
@@ -392,6 +396,7 @@ fields! {
     }
     TaskList {
         items: Vec<TaskSummary>,
+        tasks: u64,
         schedulers: usize,
         answering: usize,
     }
