@@ -26,6 +26,7 @@ mod jobs;
 pub(crate) mod live_names;
 mod login;
 mod login_variables;
+mod logout;
 mod mirror_client;
 pub(crate) mod name_list;
 mod nodes;
@@ -46,7 +47,8 @@ mod triggers;
 mod users;
 mod waiting;
 
-pub(crate) use login::{LoginArgs, read_password};
+pub(crate) use login::{LoginArgs, read_new_password};
+pub(crate) use logout::LogoutArgs;
 pub(crate) use output::OutputFlags;
 pub(crate) use tokens::{JoinTokenOutput, LOCAL_JOIN_TOKENS};
 
@@ -85,9 +87,14 @@ pub(crate) enum ClusterCommand {
     /// Show the health of the cluster, and how to fix each problem
     Status(ApiCommand<status::StatusArgs>),
     /// List the mirrors, seeds and schedulers
+    #[command(alias = "node")]
     Nodes(ApiCommand<nodes::NodesArgs>),
     /// List the images on nodes, and remove them
     Images(ApiCommand<images::ImagesCommand>),
+    // Not an alias, since `images` takes `list` as a name to filter by.
+    /// List the images on nodes, and remove them
+    #[command(hide = true)]
+    Image(ApiCommand<images::SingularImageCommand>),
     /// Bring images from a disk into the cluster, so that nodes need no registry
     Import(ApiCommand<import::ImportArgs>),
     /// Show which nodes have an image, are pulling it, and lack it
@@ -99,6 +106,7 @@ pub(crate) enum ClusterCommand {
     /// List the images, models and files that fill a node's disk
     Disk(ApiCommand<disk::DiskArgs>),
     /// List the running tasks: the layers and files that nodes are downloading
+    #[command(alias = "task")]
     Tasks(ApiCommand<tasks::TasksCommand>),
     /// Show the running tasks, and keep updating
     Top(ApiCommand<tasks::TopArgs>),
@@ -108,16 +116,22 @@ pub(crate) enum ClusterCommand {
     #[command(visible_alias = "jobs")]
     Job(ApiCommandGroup<jobs::JobSubcommand>),
     /// Keep images and models on nodes, also on those that join later
+    #[command(alias = "pins")]
     Pin(ApiCommandGroup<pins::PinSubcommand>),
     /// Start jobs on a cron schedule
+    #[command(alias = "schedules")]
     Schedule(ApiCommandGroup<triggers::ScheduleSubcommand>),
     /// Start jobs when a registry reports a push
+    #[command(alias = "webhooks")]
     Webhook(ApiCommandGroup<triggers::WebhookSubcommand>),
     /// Divide nodes into clusters, and set rules for them
+    #[command(alias = "clusters")]
     Cluster(ApiCommandGroup<clusters::ClusterSubcommand>),
     /// Manage API tokens and join tokens
+    #[command(alias = "tokens")]
     Token(ApiCommandGroup<tokens::TokenSubcommand>),
     /// Manage accounts
+    #[command(alias = "users")]
     User(ApiCommandGroup<users::UserSubcommand>),
 }
 
@@ -135,6 +149,7 @@ impl ClusterCommand {
             Self::Import(it) => return it.command.run(&it.flags).await,
             Self::Nodes(it) => it.command.run(&it.flags.session()?).await?,
             Self::Images(it) => it.command.run(it.flags).await?,
+            Self::Image(it) => it.command.run(it.flags).await?,
             Self::Pulls(it) => it.command.run(&it.flags).await?,
             Self::Savings(it) => it.command.run(&it.flags).await?,
             Self::Disk(it) => it.command.run(&it.flags).await?,

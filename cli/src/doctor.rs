@@ -11,10 +11,12 @@
 //!
 //! [`darner_setup`] checks the runtimes' files.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::ValueEnum;
+use darner_api::pulls::views::count_text;
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_proto::oci::ImageName;
 use darner_service::config::{self, ProcessCommand};
@@ -98,7 +100,10 @@ pub(crate) async fn run(doctor: Doctor) -> ExitCode {
         .collect();
     findings.extend(doctor.run_checks(command, &checked.settings, &found).await);
     let text = match doctor.output {
-        OutputFormat::Text => findings.iter().map(Finding::to_string).collect(),
+        OutputFormat::Text => {
+            let lines: String = findings.iter().map(Finding::to_string).collect();
+            format!("{lines}\nVerdict: {}\n", verdict(&findings))
+        }
         OutputFormat::Json => format!("{}\n", json(&findings)),
     };
     let exit_code = run::result(format_args!("{text}"));
@@ -234,6 +239,25 @@ async fn status_of_node(settings: &Settings, node: &str) -> Option<NodeStatus> {
     node_status(&api, node).await.ok()
 }
 
+/// Counts the failures and the warnings, and names their checks.
+fn verdict(findings: &[Finding]) -> String {
+    let summary = |level, noun| {
+        let found = findings.iter().filter(|it| it.level == level);
+        let count = found.clone().count() as u64;
+        let checks = Vec::from_iter(found.map(|it| it.check).collect::<BTreeSet<_>>());
+        (count > 0).then(|| format!("{} ({})", count_text(count, noun), checks.join(", ")))
+    };
+    match (
+        summary(Level::Failure, "fault"),
+        summary(Level::Warning, "warning"),
+    ) {
+        (None, None) => "no problems found.".to_owned(),
+        (None, Some(warnings)) => format!("nothing is broken, but see {warnings}."),
+        (Some(faults), None) => format!("broken. Fix {faults}."),
+        (Some(faults), Some(warnings)) => format!("broken. Fix {faults}, then see {warnings}."),
+    }
+}
+
 /// All findings as JSON, with the numbers of failures and warnings.
 fn json(findings: &[Finding]) -> String {
     let count = |level| {
@@ -248,4 +272,28 @@ fn json(findings: &[Finding]) -> String {
         "findings": findings,
     });
     serde_json::to_string_pretty(&report).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_names_the_checks_that_need_attention() {
+        let findings = [
+            Finding::note("upstream", "", ""),
+            Finding::warning("runtime", "", ""),
+            Finding::failure("port", "a", ""),
+            Finding::failure("port", "b", ""),
+        ];
+        assert_eq!(verdict(&findings[..1]), "no problems found.");
+        assert_eq!(
+            verdict(&findings[..2]),
+            "nothing is broken, but see 1 warning (runtime)."
+        );
+        assert_eq!(
+            verdict(&findings),
+            "broken. Fix 2 faults (port), then see 1 warning (runtime)."
+        );
+    }
 }

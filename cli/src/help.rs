@@ -40,7 +40,14 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Other commands",
-        &["config", "teardown", "simulate", "completion"],
+        &[
+            "config",
+            "teardown",
+            "logout",
+            "simulate",
+            "completion",
+            "version",
+        ],
     ),
 ];
 

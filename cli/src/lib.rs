@@ -21,6 +21,7 @@ mod demo;
 mod doctor;
 mod flags;
 mod get;
+mod grammar;
 mod help;
 mod http_clients;
 mod import;
@@ -52,6 +53,7 @@ static VERSION: LazyLock<String> = LazyLock::new(darner_service::version::full);
     arg_required_else_help = true,
     subcommand_required = true,
     after_help = "To start: `darner up` runs a mirror, and `sudo darner setup` makes container runtimes use it.\n\
+                  Nouns have both numbers, and the verbs list, show and rm: `darner nodes`, `darner node show ID`.\n\
                   For the options of a command: `darner help COMMAND`.\n\n\
                   Exit status: 0 done, 1 failed, 2 wrong usage or settings, 3 the cluster is unhealthy, \
                   4 not reachable, 5 denied, 6 something would change, 130 interrupted."
@@ -105,10 +107,14 @@ enum DarnerCommand {
     Doctor(Box<doctor::Doctor>),
     /// Log in to the manager
     Login(cluster::LoginArgs),
+    /// Log out, and revoke the login's token
+    Logout(cluster::LogoutArgs),
     #[command(flatten)]
     Api(cluster::ClusterCommand),
     /// Check settings without starting anything
     Config(config::ConfigCommand),
+    /// Print the version of this program
+    Version,
     /// Print the tab completion script for a shell
     Completion(completion::CompletionArgs),
     /// Print the completions of a command line, for those scripts
@@ -141,7 +147,7 @@ const MAX_FILES: u64 = 1 << 18;
 /// Runs the command that the process's arguments name.
 pub fn main() -> ExitCode {
     darner_service::version::set_commit(env!("DARNER_COMMIT"));
-    let parsed = Cli::from_arg_matches_mut(&mut help::grouped_command().get_matches());
+    let parsed = Cli::from_arg_matches_mut(&mut grammar::parse(std::env::args_os().collect()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     // With pages of 2 MiB an idle process holds a third more memory, mostly unused. Simulations use all of theirs.
     if !matches!(command, DarnerCommand::Simulate(_)) {
@@ -189,6 +195,8 @@ fn run(command: DarnerCommand) -> Pin<Box<dyn Future<Output = ExitCode>>> {
             DarnerCommand::Put(args) => put::run(args).await,
             DarnerCommand::Verify(args) => verify::run(args).await,
             DarnerCommand::Login(login) => login.run().await,
+            DarnerCommand::Logout(logout) => logout.run().await,
+            DarnerCommand::Version => run::result(format_args!("darner {}\n", *VERSION)),
             DarnerCommand::Api(command) => command.run().await,
             DarnerCommand::Config(config) => config.run(),
             DarnerCommand::Completion(completion) => completion.run(),

@@ -41,7 +41,7 @@ enum ManagerSubcommand {
     /// Replace a lost password; the new one is read from standard input
     ResetPassword(password::ResetPassword),
     /// Create, list and remove join tokens
-    #[command(subcommand)]
+    #[command(subcommand, alias = "tokens")]
     Token(authority::ManagerTokenSubcommand),
     /// Revoke a node's certificates; every process refuses them within a minute
     Revoke(authority::Revoke),

@@ -29,6 +29,8 @@ const WOULD_CHANGE: u8 = 6;
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
+    // Only the chart's pods run them.
+    mut_subcommands(|command| command.hide(true)),
     after_help = "Exit status: 0 done or nothing to do, 1 failed and everything as before, or a runtime was \
                   refused and the others are done, 2 wrong usage, 4 the mirror cannot be reached, 6 with \
                   --dry-run: something would change, 130 interrupted and everything as before."

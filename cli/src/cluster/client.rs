@@ -192,7 +192,7 @@ impl ManagerApiClient {
             let (manager, token) = login_variables::read().map_err(ClientError::BadToken)?;
             return Self::with_token(&manager, token);
         }
-        let login = LoginFile::read(&login_file(file)?)?;
+        let login = LoginFile::read_private(&login_file(file)?)?;
         Self::with_token(&login.manager, login.token)
     }
 
@@ -270,20 +270,25 @@ impl ManagerApiClient {
 }
 
 impl LoginFile {
-    fn read(path: &Path) -> Result<Self, ClientError> {
-        let absent = |cause: io::Error| match cause.kind() {
+    /// Refuses a file that other users can read.
+    fn read_private(path: &Path) -> Result<Self, ClientError> {
+        match fs::metadata(path).map(|it| it.mode() & 0o777) {
+            Ok(mode) if mode & 0o077 != 0 => Err(ClientError::Exposed {
+                path: path.to_owned(),
+                mode,
+            }),
+            _ => Self::read(path),
+        }
+    }
+
+    pub(super) fn read(path: &Path) -> Result<Self, ClientError> {
+        let text = fs::read(path).map_err(|cause| match cause.kind() {
             io::ErrorKind::NotFound => ClientError::NoLogin,
             _ => ClientError::NotLoggedIn {
                 path: path.to_owned(),
                 cause,
             },
-        };
-        let mode = fs::metadata(path).map_err(absent)?.mode() & 0o777;
-        if mode & 0o077 != 0 {
-            let path = path.to_owned();
-            return Err(ClientError::Exposed { path, mode });
-        }
-        let text = fs::read(path).map_err(absent)?;
+        })?;
         serde_json::from_slice(&text).map_err(|error| ClientError::BadLogin {
             path: path.to_owned(),
             why: error.to_string(),

@@ -32,7 +32,7 @@ pub(crate) enum ClusterSubcommand {
         #[arg(add = cluster_names())]
         name: String,
     },
-    /// Create or replace clusters from the JSON that `show` or `list` prints
+    /// Create or replace clusters from YAML or JSON, with the fields that `show -o json` prints
     Apply {
         /// The file, or - for standard input
         file: PathBuf,
@@ -44,7 +44,7 @@ pub(crate) enum ClusterSubcommand {
     /// Show the settings of a registry; with options, replace all of them
     Registry(Box<rules::ClusterRegistryArgs>),
     /// Remove a cluster; its hosts move to the next one that they match. `default` stays, without settings
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The cluster
         #[arg(add = cluster_names())]

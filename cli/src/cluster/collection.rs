@@ -4,7 +4,7 @@ use darner_api::ApiJson;
 use reqwest::{Method, header};
 use serde::Serialize;
 
-use super::client::{ClientError, ManagerApiClient};
+use super::client::{ClientError, ManagerApiClient, NO_FILTER};
 use super::output::OutputFlags;
 use super::table::ApiTable;
 
@@ -43,6 +43,30 @@ impl ApiSession {
     ) -> Result<(), ClientError> {
         let items = self.client.list(collection.path, filter).await?;
         self.output.list(&collection.table, items);
+        Ok(())
+    }
+
+    pub(super) async fn show<T>(
+        &self,
+        collection: &ApiCollection<T>,
+        id: &str,
+    ) -> Result<(), ClientError> {
+        self.output
+            .details(&collection.table, &self.get(collection, id).await?);
+        Ok(())
+    }
+
+    /// As [`Self::show`], where the API has only the list. `kind` is the noun for an item.
+    pub(super) async fn show_from_list<T>(
+        &self,
+        collection: &ApiCollection<T>,
+        kind: &str,
+        id: &str,
+    ) -> Result<(), ClientError> {
+        let items = self.client.list(collection.path, NO_FILTER).await?;
+        let item = items.iter().find(|it| (collection.table.id)(it) == id);
+        let item = item.ok_or_else(|| ClientError::Failed(format!("there is no {kind} {id}")))?;
+        self.output.details(&collection.table, item);
         Ok(())
     }
 

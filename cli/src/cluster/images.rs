@@ -34,7 +34,7 @@ const IMAGES: ApiCollection<ImageSummary> = ApiCollection {
             column("PLATFORM", Omit, platform),
             column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
             column("COMPLETE", Keep, complete_cell),
-            column("DIGEST", Keep, |it| it.digest().text()),
+            column("MANIFEST", Keep, |it| it.digest().text()),
         ],
     },
 };
@@ -121,6 +121,32 @@ fn name_cell(image: &ApiJson<ImageSummary>) -> String {
 pub(crate) struct ImagesCommand {
     #[command(subcommand)]
     command: Option<ImagesSubcommand>,
+    #[command(flatten)]
+    filter: ImageListArgs,
+    #[command(flatten)]
+    mirror: MirrorFlags,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_subcommand("rm", |rm| rm.aliases(["remove", "delete"])))]
+pub(crate) struct SingularImageCommand {
+    #[command(subcommand)]
+    command: SingularImageSubcommand,
+    #[command(flatten)]
+    mirror: MirrorFlags,
+}
+
+#[derive(Debug, Subcommand)]
+enum SingularImageSubcommand {
+    /// List the images on nodes
+    #[command(alias = "ls")]
+    List(ImageListArgs),
+    #[command(flatten)]
+    Other(ImagesSubcommand),
+}
+
+#[derive(Debug, Default, Args)]
+struct ImageListArgs {
     /// Only images whose registry/repository:tag contains this; or a name with a digest, NAME@DIGEST
     #[arg(value_name = "NAME", add = live_names::images())]
     name: Option<String>,
@@ -133,8 +159,6 @@ pub(crate) struct ImagesCommand {
     /// Only the images of darner import. Without a manager, only these are listed
     #[arg(long, conflicts_with_all = ["digest", "node"])]
     imported: bool,
-    #[command(flatten)]
-    mirror: MirrorFlags,
 }
 
 #[derive(Debug, Args)]
@@ -175,15 +199,32 @@ enum ImagesSubcommand {
     },
 }
 
+impl SingularImageCommand {
+    pub(super) async fn run(self, flags: ClusterFlags) -> Result<(), ClientError> {
+        let (command, filter) = match self.command {
+            SingularImageSubcommand::List(filter) => (None, filter),
+            SingularImageSubcommand::Other(command) => (Some(command), ImageListArgs::default()),
+        };
+        let plural = ImagesCommand {
+            command,
+            filter,
+            mirror: self.mirror,
+        };
+        plural.run(flags).await
+    }
+}
+
 impl ImagesCommand {
     pub(super) async fn run(self, flags: ClusterFlags) -> Result<(), ClientError> {
+        crate::grammar::note_if_filter_is_verb("images", self.filter.name.as_deref());
         let register = ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await?;
         let has_manager = matches!(register, ImportRegister::Manager(_));
         match &self.command {
-            None if self.imported || !has_manager => {
+            None if self.filter.imported || !has_manager => {
                 let mut rows = register.list().await?;
                 rows.retain(|row| {
-                    self.name
+                    self.filter
+                        .name
                         .iter()
                         .all(|part| row.name().text().contains(part))
                 });
@@ -210,9 +251,9 @@ impl ImagesCommand {
         match self.command {
             None => {
                 let filter = ImageQuery {
-                    name: self.name,
-                    digest: self.digest,
-                    node: self.node,
+                    name: self.filter.name,
+                    digest: self.filter.digest,
+                    node: self.filter.node,
                     ..ImageQuery::default()
                 };
                 api.print_list(&IMAGES, &filter).await?;

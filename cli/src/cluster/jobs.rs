@@ -58,7 +58,7 @@ pub(crate) enum JobSubcommand {
     #[command(alias = "ls")]
     List {
         /// Only jobs in this state
-        #[arg(long)]
+        #[arg(long, visible_alias = "state", value_name = "STATE")]
         phase: Option<JobPhaseArg>,
         /// Only jobs of this account, also those created with its tokens
         #[arg(long, value_name = "NAME", add = live_names::ids(&USERS, |it| it.role().text()))]

@@ -135,10 +135,10 @@ impl CliLoginSession {
         setup_secret: Option<&str>,
     ) -> Result<Self, ClientError> {
         let client = ManagerApiClient::anonymous(manager)?;
-        let password = read_password(match setup_secret {
-            Some(_) => "New password, of at least 12 characters",
-            None => "Password",
-        })?;
+        let password = match setup_secret {
+            Some(_) => read_new_password()?,
+            None => read_password("Password")?,
+        };
         let name = parse_name(user)?;
         let password = password.reveal().to_owned();
         let post = |path| client.request(Method::POST, path);
@@ -185,8 +185,21 @@ fn parse_link(link: &str) -> Result<(&str, &str), ClientError> {
     })
 }
 
+/// A terminal asks twice, since a typing error would lock the user out. A pipe gives one line.
+pub(crate) fn read_new_password() -> Result<Secret, ClientError> {
+    let password = read_password("New password, of at least 12 characters")?;
+    if io::stdin().is_terminal()
+        && read_password("Repeat the password")?.reveal() != password.reveal()
+    {
+        return Err(ClientError::Usage(
+            "the two passwords differ, so nothing was changed; run the command again".to_owned(),
+        ));
+    }
+    Ok(password)
+}
+
 /// One line of standard input; a terminal shows `prompt`, and not what is typed.
-pub(crate) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
+pub(super) fn read_password(prompt: &str) -> Result<Secret, ClientError> {
     let unreadable = |error| ClientError::Usage(format!("no password can be read: {error}"));
     let no_echo = io::stdin().is_terminal().then(TerminalMode::no_echo);
     let _no_echo = no_echo.transpose().map_err(unreadable)?.inspect(|_| {

@@ -10,6 +10,7 @@ use super::client::{ClientError, NO_FILTER};
 use super::cluster_document::cluster_names;
 use super::clusters::parse_label;
 use super::collection::{ApiCollection, ApiSession};
+use super::output::print_line;
 use super::table::ColumnFit::{Below, Keep, Omit};
 use super::table::{CliTable, column};
 use super::{live_names, paths};
@@ -30,6 +31,11 @@ const NODES: ApiCollection<MemberInfo> = ApiCollection {
             column("LABELS", Below, |it| cells::labels(&it.labels())),
         ],
     },
+};
+
+const SCHEDULERS: ApiCollection<MemberInfo> = ApiCollection {
+    path: paths::SCHEDULERS,
+    table: NODES.table,
 };
 
 const SITES: ApiCollection<SiteInfo> = ApiCollection {
@@ -67,6 +73,12 @@ pub(crate) enum MemberRoleArg {
 pub(crate) struct NodesArgs {
     #[command(subcommand)]
     command: Option<NodesSubcommand>,
+    #[command(flatten)]
+    filter: NodeListArgs,
+}
+
+#[derive(Debug, Args)]
+struct NodeListArgs {
     /// Only members with this role
     #[arg(long)]
     role: Option<MemberRoleArg>,
@@ -85,8 +97,17 @@ pub(crate) struct NodesArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodesSubcommand {
+    /// List the mirrors, seeds and schedulers; this is the default
+    #[command(alias = "ls")]
+    List(NodeListArgs),
+    /// Show a node, with the problems that it reports
+    Show {
+        /// A mirror, seed or scheduler
+        #[arg(add = live_names::members())]
+        id: String,
+    },
     /// Remove nodes that have left for good; they count again if they return
-    #[command(alias = "remove")]
+    #[command(aliases = ["remove", "delete"])]
     Rm {
         /// Nodes that are away or down
         #[arg(required = true, value_name = "ID", add = live_names::nodes())]
@@ -117,12 +138,40 @@ impl NodeSelection {
 
 impl NodesArgs {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
-        if let Some(NodesSubcommand::Rm { ids }) = &self.command {
-            for id in ids {
-                api.remove(&NODES, id).await?;
+        match self.command.unwrap_or(NodesSubcommand::List(self.filter)) {
+            NodesSubcommand::List(filter) => filter.run(api).await,
+            NodesSubcommand::Show { id } => show(api, &id).await,
+            NodesSubcommand::Rm { ids } => {
+                for id in &ids {
+                    api.remove(&NODES, id).await?;
+                }
+                Ok(())
             }
-            return Ok(());
         }
+    }
+}
+
+async fn show(api: &ApiSession, id: &str) -> Result<(), ClientError> {
+    let node = match api.get(&NODES, id).await {
+        Err(error) if error.is_not_found() => {
+            return api.show_from_list(&SCHEDULERS, "node", id).await;
+        }
+        node => node?,
+    };
+    api.output.details(&NODES.table, &node);
+    if api.output.is_text() {
+        for problem in node.degraded().elements() {
+            print_line(&format!(
+                "degraded: {}",
+                cells::printable(&problem.reason().text())
+            ));
+        }
+    }
+    Ok(())
+}
+
+impl NodeListArgs {
+    async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         if self.sites {
             return api.print_list(&SITES, NO_FILTER).await;
         }
@@ -148,7 +197,7 @@ impl NodesArgs {
             members.extend(api.client.list(NODES.path, &filter).await?);
         }
         if matches!(self.role, None | Some(MemberRoleArg::Scheduler)) {
-            members.extend(api.client.list(paths::SCHEDULERS, &filter).await?);
+            members.extend(api.client.list(SCHEDULERS.path, &filter).await?);
         }
         if let Some(state) = &self.state {
             members.retain(|member| member.state().raw().as_str().unwrap_or("up") == state);

@@ -50,6 +50,13 @@ impl OutputFlags {
         self.rows(table, item, std::slice::from_ref(item));
     }
 
+    /// Prints one item, with a line for each value.
+    pub(super) fn details<R: Serialize>(&self, table: &CliTable<R>, item: &R) {
+        self.custom(item, &(table.id)(item), || {
+            print_line(table.render_details(item).trim_end())
+        });
+    }
+
     /// Prints `whole` as JSON, or else `rows`, which are parts of it.
     pub(super) fn rows<R>(&self, table: &CliTable<R>, whole: &impl Serialize, rows: &[R]) {
         let ids = rows.iter().map(table.id);

@@ -49,7 +49,7 @@ pub(crate) enum PinSubcommand {
     /// Replace all images and options of a pin
     Replace(Box<PinArgs>),
     /// Remove a pin; nodes keep its images until they need the room
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove(PinNameArg),
 }
 

@@ -219,6 +219,7 @@ impl PullsCommand {
                 };
                 let (pulls, has_more) = source.pulls(&query).await?;
                 output.list(&PULLS.table, pulls);
+                crate::grammar::note_if_filter_is_verb("pulls", query.name.as_deref());
                 if has_more {
                     say(format_args!(
                         "note: more pulls match; filter them, or raise --limit"

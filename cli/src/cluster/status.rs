@@ -9,6 +9,7 @@ use darner_api::pulls::totals::{BypassList, Savings, TrafficSums};
 use darner_api::pulls::views::{count_text, size_text};
 use darner_proto::imports::{COPIES_PATH, CountedImports};
 use serde::Serialize;
+use serde_json::json;
 
 use super::ClusterFlags;
 use super::cells::{self, printable};
@@ -22,6 +23,7 @@ use super::pulls::print_remedy;
 use super::table::ColumnFit::Keep;
 use super::table::{CliTable, column};
 use super::terminal;
+use crate::run::say;
 
 const UNHEALTHY: u8 = 3;
 
@@ -94,15 +96,41 @@ pub(crate) struct StatusArgs {
 impl StatusArgs {
     pub(super) async fn run(self, flags: ClusterFlags) -> Result<ExitCode, ClientError> {
         let output = flags.output;
-        match ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await? {
-            ImportRegister::Manager(client) => of_cluster(&ApiSession { client, output }).await,
-            ImportRegister::Mirror(mirror) => of_mirror(&mirror, &output).await,
+        match ImportRegister::open(&self.mirror, flags.login_file.as_deref()).await {
+            Ok(ImportRegister::Manager(client)) => of_cluster(&ApiSession { client, output }).await,
+            Ok(ImportRegister::Mirror(mirror)) => {
+                let status = of_mirror(&mirror).await?;
+                print_mirror(&status, &output);
+                Ok(ExitCode::from(if status.healthy { 0 } else { UNHEALTHY }))
+            }
+            Err(ClientError::NoLogin) => {
+                if let Err(error) = self.show_only_mirror(&output).await {
+                    say(format_args!("note: {error}"));
+                }
+                Err(ClientError::NoLogin)
+            }
+            Err(error) => Err(error),
         }
+    }
+
+    /// Scripts must not take one mirror's health for the cluster's: JSON has it in another field, and `-q` prints nothing.
+    async fn show_only_mirror(&self, output: &OutputFlags) -> Result<(), ClientError> {
+        let status = of_mirror(&self.mirror.client()?).await?;
+        if output.is_json() {
+            print_line(&format!("{:#}", json!({ "mirror": status })));
+        } else if output.is_text() {
+            print_mirror(&status, output);
+            say(format_args!(
+                "note: this is only the mirror of {}; the cluster's status needs a login",
+                status.node
+            ));
+        }
+        Ok(())
     }
 }
 
-/// Without a manager: the problems of one mirror, and those of the cluster's imported images.
-async fn of_mirror(mirror: &MirrorClient, output: &OutputFlags) -> Result<ExitCode, ClientError> {
+/// The problems of one mirror, and those of the cluster's imported images.
+async fn of_mirror(mirror: &MirrorClient) -> Result<MirrorStatus, ClientError> {
     let CountedImports {
         node,
         items,
@@ -119,20 +147,22 @@ async fn of_mirror(mirror: &MirrorClient, output: &OutputFlags) -> Result<ExitCo
     } else {
         ClusterHealth::Degraded
     };
-    let status = MirrorStatus {
+    Ok(MirrorStatus {
         health: ApiJson::of(&health),
         healthy: is_healthy,
         node,
         imported_images: items.len(),
         problems,
-    };
-    output.item(&NODE_STATUS, &status);
+    })
+}
+
+fn print_mirror(status: &MirrorStatus, output: &OutputFlags) {
+    output.item(&NODE_STATUS, status);
     if output.is_text() {
         for problem in &status.problems {
             print_line(&format!("degraded: {}", printable(&problem.what)));
         }
     }
-    Ok(ExitCode::from(if is_healthy { 0 } else { UNHEALTHY }))
 }
 
 async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {

@@ -85,6 +85,13 @@ impl<R> CliTable<R> {
         let _ = io::stdout().lock().write_all(text.as_bytes());
     }
 
+    /// One item, with a line for each value.
+    pub(super) fn render_details(&self, item: &R) -> String {
+        let columns = self.columns.iter();
+        let columns = columns.map(|it| it.fill(std::slice::from_ref(item), false));
+        records(&Vec::from_iter(columns), 1)
+    }
+
     /// `width` is the terminal's; `None` in a pipe or a file.
     pub(super) fn render(&self, items: &[R], width: Option<usize>) -> String {
         let columns = self.columns.iter();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use darner_api::ApiJson;
 use darner_api::overview::Overview;
+use darner_api::pulls::views::count_text;
 use darner_api::tasks::{ShownTask, TaskKind, TaskList, TaskNode, TaskQuery, TaskSummary};
 use serde_json::json;
 
@@ -61,6 +62,12 @@ const PARTICIPANTS: ApiTable<TaskNode> = CliTable {
 pub(crate) struct TasksCommand {
     #[command(subcommand)]
     command: Option<TasksSubcommand>,
+    #[command(flatten)]
+    filter: TaskListArgs,
+}
+
+#[derive(Debug, Args)]
+struct TaskListArgs {
     /// Only this kind of content
     #[arg(long)]
     kind: Option<TaskKindArg>,
@@ -80,6 +87,9 @@ enum TaskKindArg {
 
 #[derive(Debug, Subcommand)]
 enum TasksSubcommand {
+    /// List the running tasks; this is the default
+    #[command(alias = "ls")]
+    List(TaskListArgs),
     /// Show the nodes of a task, with their progress and where they download from
     Show {
         /// Digest of a layer or key of a file; the first digits are enough
@@ -89,6 +99,7 @@ enum TasksSubcommand {
     /// Remove a layer or file from every node
     ///
     /// Running downloads finish. The next pull reads the content from its registry again.
+    #[command(aliases = ["remove", "delete"])]
     Rm {
         /// Digest of a layer or key of a file; in full, unless it is being downloaded
         #[arg(add = live_names::tasks())]
@@ -116,25 +127,25 @@ pub(crate) struct TopArgs {
 
 impl TasksCommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
-        match self.command {
-            None => {
+        match self.command.unwrap_or(TasksSubcommand::List(self.filter)) {
+            TasksSubcommand::List(filter) => {
                 require_scheduler(&api.client.get("/api/v1/tasks?limit=1").await?)?;
                 let filter = TaskQuery {
-                    kind: self.kind.map(Into::into),
-                    registry: self.registry,
-                    repository: self.repository,
+                    kind: filter.kind.map(Into::into),
+                    registry: filter.registry,
+                    repository: filter.repository,
                     ..TaskQuery::default()
                 };
                 api.print_list(&TASKS, &filter).await
             }
-            Some(TasksSubcommand::Show { id }) => {
+            TasksSubcommand::Show { id } => {
                 let path = path_by_digest(api, &TASKS, &id, |_| String::new()).await?;
                 let task: ApiJson<ShownTask> = api.client.get(&path).await?;
                 let nodes = task.participants().elements();
                 api.output.rows(&PARTICIPANTS, &task, &nodes);
                 Ok(())
             }
-            Some(TasksSubcommand::Rm { id, wait }) => {
+            TasksSubcommand::Rm { id, wait } => {
                 remove_everywhere(
                     api,
                     &path_by_digest(api, &TASKS, &id, |_| String::new()).await?,
@@ -191,7 +202,8 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
         return are_known;
     }
     let size = terminal::size();
-    let mut screen = summary(&overview, size.is_some());
+    let running = page.tasks().get().filter(|_| are_known.is_ok());
+    let mut screen = summary(&overview, running, size.is_some());
     if reads_keys {
         screen += "Press q to quit.\n";
     }
@@ -209,16 +221,18 @@ async fn print_update(api: &ApiSession, reads_keys: bool) -> Result<(), ClientEr
     are_known
 }
 
-fn summary(overview: &ApiJson<Overview>, is_terminal: bool) -> String {
+fn summary(overview: &ApiJson<Overview>, tasks: Option<u64>, is_terminal: bool) -> String {
     let sources = overview.served_bytes();
     let sources = sources.raw().as_object().into_iter().flatten();
     let served: u64 = sources.filter_map(|(_, bytes)| bytes.as_u64()).sum();
+    let members = |count: ApiJson<usize>, role| count_text(count.get().unwrap_or(0) as u64, role);
+    let running = tasks.map(|count| format!("; {} running", count_text(count, "task")));
     format!(
-        "{} mirrors, {} seeds, {} schedulers; {} tasks running{}{} sent to clients, {} read from registries\n",
-        overview.mirrors().raw(),
-        overview.seeds().raw(),
-        overview.schedulers().raw(),
-        overview.running().raw(),
+        "{}, {}, {}{}{}{} sent to clients, {} read from registries\n",
+        members(overview.mirrors(), "mirror"),
+        members(overview.seeds(), "seed"),
+        members(overview.schedulers(), "scheduler"),
+        running.unwrap_or_default(),
         if is_terminal { "\n" } else { "; " },
         cells::bytes(Some(served)),
         cells::bytes(overview.upstream_bytes().get()),

@@ -21,7 +21,7 @@ use super::table::{ApiTable, CliTable, column};
 use super::users::AccountRoleArg;
 use crate::run::say;
 
-const TOKENS: ApiCollection<TokenInfo> = ApiCollection {
+pub(super) const TOKENS: ApiCollection<TokenInfo> = ApiCollection {
     path: "/api/v1/tokens",
     table: CliTable {
         id: |it| it.id().text(),
@@ -129,8 +129,14 @@ pub(crate) enum TokenSubcommand {
     /// List your API tokens; for an administrator, those of all accounts
     #[command(alias = "ls")]
     List,
+    /// Show an API token, without its secret
+    Show {
+        /// Id, as `darner token list` shows it
+        #[arg(add = live_names::ids(&TOKENS, |it| it.label().text()))]
+        id: String,
+    },
     /// Revoke an API token; programs that use it are refused at once
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", aliases = ["remove", "delete"])]
     Revoke {
         /// Id, as `darner token list` shows it
         #[arg(add = live_names::ids(&TOKENS, |it| it.label().text()))]
@@ -157,8 +163,14 @@ pub(crate) enum JoinTokenSubcommand {
     /// List the join tokens that have not expired, without their secrets
     #[command(alias = "ls")]
     List,
+    /// Show a join token, without its secret
+    Show {
+        /// Id, as `darner token join list` shows it
+        #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role().text()))]
+        id: String,
+    },
     /// Revoke a join token; processes that have joined stay
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", aliases = ["remove", "delete"])]
     Revoke {
         /// Id, as `darner token join list` shows it
         #[arg(add = live_names::ids(&JOIN_TOKENS, |it| it.role().text()))]
@@ -185,6 +197,7 @@ impl TokenSubcommand {
                 Ok(())
             }
             Self::List => api.print_list(&TOKENS, NO_FILTER).await,
+            Self::Show { id } => api.show_from_list(&TOKENS, "API token", &id).await,
             Self::Revoke { id } => api.remove(&TOKENS, &id).await,
             Self::Join(join) => join.run(api).await,
         }
@@ -195,6 +208,7 @@ impl JoinTokenSubcommand {
     async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         match self {
             Self::List => api.print_list(&JOIN_TOKENS, NO_FILTER).await,
+            Self::Show { id } => api.show_from_list(&JOIN_TOKENS, "join token", &id).await,
             Self::Revoke { id } => api.remove(&JOIN_TOKENS, &id).await,
             Self::Create {
                 role,

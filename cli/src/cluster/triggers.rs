@@ -77,6 +77,12 @@ pub(crate) enum ScheduleSubcommand {
     /// List the schedules, each with its last job
     #[command(alias = "ls")]
     List,
+    /// Show a schedule
+    Show {
+        /// The schedule
+        #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron().text()))]
+        name: String,
+    },
     /// Create a schedule
     Create {
         /// Name of the schedule
@@ -90,7 +96,7 @@ pub(crate) enum ScheduleSubcommand {
         target: Box<JobTargetArgs>,
     },
     /// Remove a schedule; the jobs that it has started stay
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The schedule
         #[arg(add = live_names::ids(&SCHEDULES, |it| it.cron().text()))]
@@ -113,6 +119,12 @@ pub(crate) enum WebhookSubcommand {
     /// List the webhooks, without their secrets
     #[command(alias = "ls")]
     List,
+    /// Show a webhook, without its secret
+    Show {
+        /// The webhook
+        #[arg(add = live_names::ids(&WEBHOOKS, |it| it.registry().text()))]
+        name: String,
+    },
     /// Create a webhook, and print its path and secret; the secret is not shown again
     Create {
         /// Name of the webhook
@@ -130,7 +142,7 @@ pub(crate) enum WebhookSubcommand {
         target: Box<JobTargetArgs>,
     },
     /// Remove a webhook; the jobs that it has started stay
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The webhook
         #[arg(add = live_names::ids(&WEBHOOKS, |it| it.registry().text()))]
@@ -142,6 +154,7 @@ impl ScheduleSubcommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         match self {
             Self::List => api.print_list(&SCHEDULES, NO_FILTER).await,
+            Self::Show { name } => api.show(&SCHEDULES, &name).await,
             Self::Remove { name } => api.remove(&SCHEDULES, &name).await,
             Self::Create {
                 name,
@@ -173,6 +186,7 @@ impl WebhookSubcommand {
     pub(super) async fn run(self, api: &ApiSession) -> Result<(), ClientError> {
         match self {
             Self::List => api.print_list(&WEBHOOKS, NO_FILTER).await,
+            Self::Show { name } => api.show(&WEBHOOKS, &name).await,
             Self::Remove { name } => api.remove(&WEBHOOKS, &name).await,
             Self::Create {
                 name,

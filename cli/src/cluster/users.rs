@@ -7,7 +7,7 @@ use reqwest::Method;
 use super::client::{ClientError, parse_name};
 use super::collection::{ApiCollection, ApiSession};
 use super::live_names;
-use super::login::read_password;
+use super::login::{read_new_password, read_password};
 use super::table::ColumnFit::Keep;
 use super::table::{CliTable, column};
 
@@ -38,6 +38,12 @@ pub(crate) enum UserSubcommand {
         #[arg(long)]
         role: Option<AccountRoleArg>,
     },
+    /// Show an account
+    Show {
+        /// The account
+        #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
+        name: String,
+    },
     /// Create an account; its password is read from standard input
     Create {
         /// Name of the account
@@ -57,7 +63,7 @@ pub(crate) enum UserSubcommand {
     /// Change your own password; the current and the new one are two lines of standard input
     Password,
     /// Remove an account, with its tokens and sessions
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The account
         #[arg(add = live_names::ids(&USERS, |it| it.role().text()))]
@@ -75,10 +81,11 @@ impl UserSubcommand {
                 };
                 return api.print_list(&USERS, &filter).await;
             }
+            Self::Show { name } => return api.show(&USERS, &name).await,
             Self::Remove { name } => return api.remove(&USERS, &name).await,
             Self::Password => return change_password(api).await,
             Self::Create { name, role } => {
-                let password = read_password("Password")?;
+                let password = read_new_password()?;
                 let body = NewUser {
                     name: parse_name(&name)?,
                     role: role.into(),
@@ -101,7 +108,7 @@ impl UserSubcommand {
 
 async fn change_password(api: &ApiSession) -> Result<(), ClientError> {
     let current = read_password("Current password")?;
-    let new = read_password("New password")?;
+    let new = read_new_password()?;
     let body = NewPassword {
         current: current.reveal().to_owned(),
         new: new.reveal().to_owned(),

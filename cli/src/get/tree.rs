@@ -158,7 +158,8 @@ impl<'a> Tree<'a> {
         let (downloaded, failed) = (self.downloaded, self.failed);
         match self.last {
             None => {
-                say(format_args!("{downloaded} files downloaded; none failed"));
+                let unit = if downloaded == 1 { "file" } else { "files" };
+                say(format_args!("{downloaded} {unit} downloaded; none failed"));
                 Ok(())
             }
             Some(last) => Err(GetError::SomeFailed {

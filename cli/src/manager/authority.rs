@@ -52,7 +52,7 @@ pub(super) enum ManagerTokenSubcommand {
         output: OutputFlags,
     },
     /// Remove a token; processes that joined with it stay
-    #[command(alias = "rm")]
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         #[command(flatten)]
         settings: RoleArgs,

@@ -9,7 +9,7 @@ use darner_service::config::ProcessCommand;
 use prometheus_client::metrics::counter::Counter;
 
 use super::authority::AUDIT_ACTOR;
-use crate::cluster::read_password;
+use crate::cluster::read_new_password;
 use crate::run::{self, RoleArgs};
 
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,7 @@ async fn reset(location: DatabaseLocation, name: Name) -> anyhow::Result<()> {
             path.display()
         );
     }
-    let password = read_password("New password, of at least 12 characters")?;
+    let password = read_new_password()?;
     let database = ManagerDatabase::open(location, Counter::default()).await?;
     let outcome = reset_password(&database, AUDIT_ACTOR, name.clone(), &password).await;
     database.close().await;

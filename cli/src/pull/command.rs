@@ -75,6 +75,11 @@ pub(crate) async fn run(args: PullArgs) -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
+    if let Some(name @ ("json" | "yaml" | "table" | "text")) = args.output.to_str() {
+        say(format_args!(
+            "warning: -o names a directory here, not a format, so the images go to ./{name}; write -o ./{name} if you mean that"
+        ));
+    }
     let layout = match Layout::open(&args.output).await {
         Ok(layout) => layout,
         Err(error) => return report(&error),

@@ -162,6 +162,83 @@ fn every_result_has_a_json_form() {
 }
 
 #[test]
+fn each_noun_lists_in_both_numbers() {
+    let user = LoggedInUser::at_mock_manager();
+    for noun in [
+        "node", "task", "job", "schedule", "webhook", "cluster", "token", "user",
+    ] {
+        let all = words(&user, &format!("{noun}s"));
+        for verb in [" list", " ls", "s list", "s ls", "s -o table"] {
+            assert_eq!(words(&user, &format!("{noun}{verb}")), all, "{noun}{verb}");
+        }
+    }
+    for (line, same) in [
+        ("image ls", "images"),
+        ("images list debian", "images debian"),
+        ("images delete fc66", "images rm fc66"),
+        ("node ls --role seed", "nodes --role seed"),
+        ("jobs --state failed", "job list --phase failed"),
+        ("jobs -q list", "job list -q"),
+        ("version", "--version"),
+    ] {
+        assert_eq!(words(&user, line), words(&user, same), "{line}");
+    }
+    for line in ["job", "jobs lsit", "jobs --unknown", "pull ls"] {
+        assert_eq!(user.run(line).status.code(), Some(2), "{line}");
+    }
+}
+
+#[test]
+fn ls_stays_a_filter_of_images_and_pulls_and_gets_a_note() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET imports": { "items": [{ "name": "r/tools:1" }, { "name": "r/app:1" }] },
+        "GET pulls": { "items": [] },
+    }));
+    assert_eq!(words(&user, "image ls --imported -q"), "r/tools:1 r/app:1");
+    for (line, ids, note) in [
+        (
+            "images ls --imported -q",
+            "r/tools:1\n",
+            "`darner images` lists all",
+        ),
+        ("pulls list -q", "", "`darner pulls` lists all"),
+    ] {
+        let output = user.run(line);
+        assert!(
+            output.status.success() && output.stdout == ids.as_bytes(),
+            "{output:?}"
+        );
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(note),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn top_counts_tasks_and_not_the_downloads_of_each_node() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET overview": { "mirrors": 5, "seeds": 1, "schedulers": 1, "running": 18 },
+        "GET tasks": { "tasks": 3 },
+    }));
+    let top = words(&user, "top --times 1");
+    assert!(
+        top.starts_with("5 mirrors, 1 seed, 1 scheduler; 3 tasks running;"),
+        "{top}"
+    );
+}
+
+#[test]
+fn a_node_is_shown_with_its_problems() {
+    let user = LoggedInUser::at_manager_with(json!({
+        "GET nodes/n": { "id": "n", "degraded": [{ "part": "store", "reason": "no room" }] },
+        "GET schedulers": { "items": [{ "id": "s", "role": "scheduler" }] },
+    }));
+    assert_eq!(words(&user, "node show n"), "ID n degraded: no room");
+    assert_eq!(words(&user, "node show s"), "ID s ROLE scheduler");
+}
+
+#[test]
 fn a_name_or_prefix_must_match_one_image() {
     let user = LoggedInUser::at_mock_manager();
     for (given, status, message) in [

@@ -7,11 +7,12 @@ use crate::terminal;
 const PROMPT: &str = "as you type):";
 
 /// What a terminal shows while `typed` is typed at `darner login`, and what `stty` says of it then.
-fn shown(typed: &str) -> String {
+fn shown(flags: &str, typed: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
-    let login = r#"trap : INT; stty echo; "$PROGRAM" login http://127.0.0.1:1 --login-file "$LOGIN"; echo ended as $?; stty -a"#;
+    let login = r#"trap : INT; stty echo; "$PROGRAM" login http://127.0.0.1:1 $FLAGS --login-file "$LOGIN"; echo ended as $?; stty -a"#;
     let mut terminal = terminal::shell(login)
         .env("LOGIN", directory.path().join("login"))
+        .env("FLAGS", flags)
         .spawn()
         .unwrap();
     let (mut keys, mut screen) = (
@@ -38,11 +39,28 @@ fn a_password_is_not_echoed_and_the_terminal_is_restored() {
     }
     // First an unreachable manager, then a user who presses Ctrl-C.
     for (typed, status) in [("hunter2\n", 4), ("hunter2\u{3}", 130)] {
-        let printed = shown(typed);
+        let printed = shown("", typed);
         assert!(!printed.contains("hunter2"), "{printed}");
         assert!(printed.contains(&format!("ended as {status}")), "{printed}");
         assert!(
             printed.contains(" echo ") && !printed.contains(" -echo "),
+            "{printed}"
+        );
+    }
+}
+
+#[test]
+fn a_new_password_must_be_typed_twice() {
+    if !terminal::is_available() {
+        return;
+    }
+    for (typed, outcome) in [
+        ("hunter2\nhunter2\n", "cannot be reached"),
+        ("hunter2\nhunter3\n", "passwords differ"),
+    ] {
+        let printed = shown("--setup http://127.0.0.1:1/setup#secret", typed);
+        assert!(
+            printed.contains(outcome) && !printed.contains("hunter"),
             "{printed}"
         );
     }

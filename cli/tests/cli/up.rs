@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+mod commands;
 mod metrics;
 
 use rustix::process::{Pid, Signal, kill_process};

@@ -227,10 +227,11 @@ fn check_written_files(
     }
     if findings.is_empty() {
         let files = entries.len();
+        let unit = if files == 1 { "file" } else { "files" };
         findings.push(Finding::ok(
             "runtime",
             subject,
-            format!("is set up, in {files} files"),
+            format!("is set up, in {files} {unit}"),
         ));
     }
     findings

@@ -106,8 +106,8 @@ fn notes(settings: &ContainersSettings, options: &SetupOptions) -> Vec<String> {
     let mut notes = Vec::new();
     if !options.only {
         notes.push(
-            "they support no mirror for every registry: the mirror's built-in registries are set \
-             up, others with --registry"
+            "each registry needs its own entry: `darner setup` adds the built-in registries, and \
+             others with --registry"
                 .to_owned(),
         );
     }

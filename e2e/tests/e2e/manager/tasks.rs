@@ -42,7 +42,7 @@ fn check_top(scene: &Scene) -> Result<()> {
     let top = run_darner(scene, &["top", "--times", "1"], "")?;
     let text = String::from_utf8(top.stdout)?;
     ensure!(
-        text.contains("2 mirrors, 1 seeds") && !text.contains('\u{1b}'),
+        text.contains("2 mirrors, 1 seed,") && !text.contains('\u{1b}'),
         "{text}"
     );
     Ok(())

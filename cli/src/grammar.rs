@@ -1,0 +1,64 @@
+//! The parts of the grammar `darner NOUN VERB` that aliases cannot express.
+//!
+//! A line is rewritten only after clap has refused it, so a valid line never changes its meaning.
+
+use std::ffi::OsString;
+
+use clap::ArgMatches;
+use clap::error::ErrorKind;
+
+use crate::help::grouped_command;
+use crate::run::say;
+
+/// Aliases of commands that need a verb. Without one they list, as `nodes` does.
+const PLURALS: [&str; 7] = [
+    "jobs",
+    "pins",
+    "schedules",
+    "webhooks",
+    "clusters",
+    "tokens",
+    "users",
+];
+const LIST_VERBS: [&str; 2] = ["list", "ls"];
+
+/// Parses the process's arguments, or exits with the help or an error.
+pub(crate) fn parse(mut words: Vec<OsString>) -> ArgMatches {
+    let refusal = match grouped_command().try_get_matches_from(&words) {
+        Ok(matches) => return matches,
+        Err(refusal) if !refusal.use_stderr() => refusal.exit(),
+        Err(refusal) => refusal,
+    };
+    let word = |index: usize| words.get(index).and_then(|word| word.to_str());
+    let may_lack_verb = matches!(
+        refusal.kind(),
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+            | ErrorKind::MissingSubcommand
+            | ErrorKind::UnknownArgument
+    ) && word(2).is_none_or(|word| word.starts_with('-'));
+    match (word(1), word(2)) {
+        (Some(noun), _) if PLURALS.contains(&noun) && may_lack_verb => {
+            words.insert(2, "list".into())
+        }
+        // Alone, each of these words is a name to filter by.
+        (Some("images"), Some("list" | "ls" | "remove" | "delete")) => words[1] = "image".into(),
+        (Some("pulls"), Some("list" | "ls")) => drop(words.remove(2)),
+        (Some("pull"), Some("list" | "ls" | "show")) => {
+            say(format_args!(
+                "note: darner pull downloads images; darner pulls lists and shows the pulls of nodes"
+            ));
+            refusal.exit()
+        }
+        _ => refusal.exit(),
+    }
+    grouped_command().get_matches_from(words)
+}
+
+/// For `darner images NAME` and `darner pulls NAME`, where a user may have meant the name as a verb.
+pub(crate) fn note_if_filter_is_verb(noun: &str, filter: Option<&str>) {
+    if let Some(verb) = filter.filter(|it| LIST_VERBS.contains(it)) {
+        say(format_args!(
+            "note: {verb:?} is a filter here, for names that contain it; `darner {noun}` lists all"
+        ));
+    }
+}
