@@ -19,7 +19,8 @@ use super::imports::{self, IMPORTS, ImportRegister};
 use super::mirror_client::MirrorFlags;
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{ApiTable, CliTable, column};
-use super::{ClusterFlags, live_names, paths};
+use super::{ClusterFlags, live_names, paths, terminal};
+use crate::run::say;
 
 /// Minimum number of digits of a full digest.
 const FULL_DIGEST: usize = 64;
@@ -34,7 +35,7 @@ const IMAGES: ApiCollection<ImageSummary> = ApiCollection {
             column("PLATFORM", Omit, platform),
             column("SIZE", Keep, |it| cells::bytes(it.size_bytes().get())),
             column("COMPLETE", Keep, complete_cell),
-            column("MANIFEST", Keep, |it| it.digest().text()),
+            column("DIGEST", Keep, |it| it.digest().text()),
         ],
     },
 };
@@ -256,7 +257,14 @@ impl ImagesCommand {
                     node: self.filter.node,
                     ..ImageQuery::default()
                 };
-                api.print_list(&IMAGES, &filter).await?;
+                let images = api.client.list(IMAGES.path, &filter).await?;
+                let has_platforms = images.iter().any(|it| !platform(it).is_empty());
+                api.output.list(&IMAGES.table, images);
+                if has_platforms && api.output.is_text() && terminal::size().is_some() {
+                    say(format_args!(
+                        "note: DIGEST is the platform's manifest; a multi-platform index has its own"
+                    ));
+                }
             }
             Some(ImagesSubcommand::Show(image)) => {
                 let image: ApiJson<ShownImage> = api.client.get(&image.path(api).await?).await?;
