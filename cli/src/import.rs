@@ -61,6 +61,10 @@ pub(crate) enum LayoutError {
         "has {0:?} as a special file or a loop of links, where an ordinary file belongs; {COPY_AGAIN}"
     )]
     NotAFile(String),
+    #[error(
+        "has {0:?} as a sparse entry, which Darner cannot read; unpack the archive with tar, and import the folder"
+    )]
+    Sparse(String),
     #[error("exceeds the limit of {0} {1}; import fewer at a time")]
     TooMany(usize, &'static str),
     #[error(

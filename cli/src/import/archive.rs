@@ -2,9 +2,11 @@
 //!
 //! A compressed archive or a pipe is copied to one nameless file, the spool. Its headers are checked as they pass, so a fault
 //! or an entry that is too large shows before the rest is read.
+//!
+//! A file may hold several archives, joined by `cat`. Each is indexed separately, since their paths are the same.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom, Write as _};
 use std::ops::Range;
@@ -14,20 +16,32 @@ use std::sync::Arc;
 use bytesize::ByteSize;
 use darner_proto::digest::Digest;
 use darner_proto::imports::MAX_CONTENTS;
-use tar::{Archive, EntryType};
+use tar::{Archive, Entry, EntryType, Header};
 
 use super::compression::{Compression, MAGIC_BYTES};
-use super::files::{LISTS, MAX_LAYOUTS, joined};
+use super::files::{LISTS, MAX_LAYOUTS, blob_at, joined};
 use super::{LayoutError, excerpt};
 
 /// An archive may have files that no image lists.
 pub(crate) const MAX_ENTRIES: usize = 2 * MAX_CONTENTS;
 /// The headers of one entry, with long names and attributes. The library keeps them in memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
-/// What is read after the last entry, to reach the checksum of the compression.
+/// What is read after the last entry, to reach the next archive or the checksum of the compression.
 const MAX_PADDING: u64 = 16 << 20;
 const MAX_LINKS_IN_A_ROW: usize = 8;
 const CHUNK: usize = 256 << 10;
+const BLOCK: u64 = 512;
+
+/// The archives in one file.
+#[derive(Debug, Default)]
+pub(super) struct JoinedArchives {
+    pub(super) archives: Vec<IndexedArchive>,
+    /// Whether data that is no tar archive follows the last one.
+    pub(super) has_trailing_data: bool,
+    /// These two count over all archives, for the limits.
+    entries: usize,
+    layouts: usize,
+}
 
 #[derive(Debug)]
 pub(super) struct IndexedArchive {
@@ -35,6 +49,8 @@ pub(super) struct IndexedArchive {
     /// The folders with one of [`LISTS`].
     pub(super) folders: BTreeSet<String>,
     entries: HashMap<PathKey, ArchiveEntry>,
+    /// By the folder of their layout.
+    blobs: HashMap<PathKey, Vec<Digest>>,
 }
 
 /// Where archives are unpacked, and how much all of them may take.
@@ -54,6 +70,7 @@ enum ArchiveEntry {
     File(Range<u64>),
     /// `None` if it leads out of the archive.
     Link(Option<PathKey>),
+    Sparse,
     Special,
 }
 
@@ -66,11 +83,15 @@ struct SpoolingReader<'a> {
 
 /// Fails a read beyond `budget`, or before the block of zeros that ends a whole archive. Seeking is free.
 struct HeaderReader<'a, R> {
+    /// The archive's first block, if that was already taken from `input`.
+    first_block: VecDeque<u8>,
     input: R,
+    /// Where the archive begins in `input`.
+    start: u64,
     budget: &'a Cell<u64>,
 }
 
-impl IndexedArchive {
+impl JoinedArchives {
     pub(super) fn read(mut input: File, room: &mut SpoolRoom) -> Result<Self, LayoutError> {
         let mut start = Vec::new();
         (&mut input)
@@ -96,18 +117,46 @@ impl IndexedArchive {
         Ok(archive)
     }
 
-    fn index(input: impl Read + Seek, file: &Arc<File>) -> Result<Self, LayoutError> {
+    fn index(mut input: impl Read + Seek, file: &Arc<File>) -> Result<Self, LayoutError> {
+        let mut all = Self::default();
+        all.index_one(Vec::new(), &mut input, file)?;
+        while let Some(block) = after_padding(&mut input).map_err(LayoutError::of_stream)? {
+            if !is_header(&block) {
+                all.has_trailing_data = true;
+                break;
+            }
+            if all.archives.len() == MAX_LAYOUTS {
+                return Err(LayoutError::TooMany(MAX_LAYOUTS, "archives"));
+            }
+            all.index_one(block, &mut input, file)?;
+        }
+        Ok(all)
+    }
+
+    fn index_one(
+        &mut self,
+        first_block: Vec<u8>,
+        mut input: impl Read + Seek,
+        file: &Arc<File>,
+    ) -> Result<(), LayoutError> {
         let (mut entries, mut folders) = (HashMap::new(), BTreeSet::new());
+        let mut blobs: HashMap<_, Vec<_>> = HashMap::new();
         let budget = &Cell::new(MAX_HEADER_BYTES);
-        let mut archive = Archive::new(HeaderReader { input, budget });
-        for (count, entry) in archive
+        let start = input.stream_position()? - first_block.len() as u64;
+        let mut archive = Archive::new(HeaderReader {
+            first_block: first_block.into(),
+            input,
+            start,
+            budget,
+        });
+        for entry in archive
             .entries_with_seek()
             .map_err(LayoutError::of_stream)?
-            .enumerate()
         {
             budget.set(MAX_HEADER_BYTES);
-            let entry = entry.map_err(LayoutError::of_stream)?;
-            if count == MAX_ENTRIES {
+            let mut entry = entry.map_err(LayoutError::of_stream)?;
+            self.entries += 1;
+            if self.entries > MAX_ENTRIES {
                 return Err(LayoutError::TooMany(MAX_ENTRIES, "files"));
             }
             let kind = entry.header().entry_type();
@@ -115,7 +164,7 @@ impl IndexedArchive {
             if kind == EntryType::XGlobalHeader {
                 continue;
             }
-            let path = joined("", &String::from_utf8_lossy(&entry.path_bytes()))?;
+            let (path, is_sparse) = path_and_sparseness(&mut entry)?;
             let (folder, name) = path.rsplit_once('/').unwrap_or(("", &path));
             let link_from = |folder| {
                 let target = entry.link_name_bytes().unwrap_or_default();
@@ -125,9 +174,10 @@ impl IndexedArchive {
                         .map(|it| PathKey::of(&it)),
                 )
             };
-            let start = entry.raw_file_position();
+            let start = start.saturating_add(entry.raw_file_position());
             let found = match kind {
                 EntryType::Directory => continue,
+                _ if is_sparse => ArchiveEntry::Sparse,
                 EntryType::Regular | EntryType::Continuous => {
                     ArchiveEntry::File(start..start.saturating_add(entry.size()))
                 }
@@ -140,18 +190,66 @@ impl IndexedArchive {
             if !matches!(found, ArchiveEntry::Link(target) if target == Some(key)) {
                 entries.insert(key, found);
             }
+            if let Some((layout, digest)) = blob_at(&path) {
+                blobs.entry(PathKey::of(layout)).or_default().push(digest);
+            }
             if LISTS.contains(&name)
                 && folders.insert(folder.to_owned())
-                && folders.len() > MAX_LAYOUTS
+                && self.layouts + folders.len() > MAX_LAYOUTS
             {
                 return Err(LayoutError::TooMany(MAX_LAYOUTS, "layouts"));
             }
         }
-        Ok(Self {
+        self.layouts += folders.len();
+        self.archives.push(IndexedArchive {
             file: file.clone(),
             folders,
             entries,
-        })
+            blobs,
+        });
+        Ok(())
+    }
+}
+
+/// The first block that is not all zeros.
+fn after_padding(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+    let mut padding = input.take(MAX_PADDING);
+    let mut block = Vec::new();
+    while padding.by_ref().take(BLOCK).read_to_end(&mut block)? > 0 {
+        if block.iter().any(|byte| *byte != 0) {
+            return Ok(Some(block));
+        }
+        block.clear();
+    }
+    Ok(None)
+}
+
+fn is_header(block: &[u8]) -> bool {
+    let mut header = Header::new_old();
+    header.as_mut_bytes()[..block.len()].copy_from_slice(block);
+    header.as_ustar().is_some() || header.as_gnu().is_some()
+}
+
+/// In PAX form, a sparse entry looks like a regular file with a made-up path. Its attributes have the real one.
+fn path_and_sparseness(entry: &mut Entry<'_, impl Read>) -> Result<(String, bool), LayoutError> {
+    let mut path = entry.path_bytes().into_owned();
+    let mut is_sparse = entry.header().entry_type().is_gnu_sparse();
+    let attributes = entry.pax_extensions().map_err(LayoutError::of_stream)?;
+    for attribute in attributes.into_iter().flatten().flatten() {
+        is_sparse |= attribute.key_bytes().starts_with(b"GNU.sparse.");
+        if attribute.key_bytes() == b"GNU.sparse.name" {
+            path = attribute.value_bytes().to_vec();
+        }
+    }
+    Ok((joined("", &String::from_utf8_lossy(&path))?, is_sparse))
+}
+
+impl IndexedArchive {
+    pub(super) fn blobs_in(&self, layout: &str) -> Vec<Digest> {
+        self.blobs
+            .get(&PathKey::of(layout))
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Where the file has the entry's bytes; `None` if there is no such entry.
@@ -164,6 +262,7 @@ impl IndexedArchive {
                 Some(ArchiveEntry::Link(target)) => {
                     key = target.ok_or_else(|| LayoutError::Escapes(excerpt(path)))?
                 }
+                Some(ArchiveEntry::Sparse) => return Err(LayoutError::Sparse(excerpt(path))),
                 Some(ArchiveEntry::Special) => break,
             }
         }
@@ -240,7 +339,9 @@ impl Seek for SpoolingReader<'_> {
 
 impl<R: Read> Read for HeaderReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.input.read(buffer)?;
+        let read = (&mut self.first_block)
+            .chain(&mut self.input)
+            .read(buffer)?;
         if read == 0 && !buffer.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -253,6 +354,6 @@ impl<R: Read> Read for HeaderReader<'_, R> {
 
 impl<R: Seek> Seek for HeaderReader<'_, R> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.input.seek(to)
+        Ok(self.input.seek(to)? - self.start - self.first_block.len() as u64)
     }
 }

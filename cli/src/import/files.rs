@@ -8,10 +8,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use darner_proto::digest::Digest;
 use darner_proto::invalid::Invalid;
 use serde::de::DeserializeOwned;
 
-use super::archive::{IndexedArchive, SpoolRoom};
+use super::archive::{IndexedArchive, JoinedArchives, SpoolRoom};
 use super::{LayoutError, excerpt};
 
 pub(super) const INDEX: &str = "index.json";
@@ -24,6 +25,7 @@ pub(crate) const MAX_LAYOUTS: usize = 1000;
 /// How deep a folder is searched for layouts. It may be a whole disk.
 const MAX_SEARCH_DEPTH: usize = 2;
 const MAX_PATH: usize = 4096;
+const ALGORITHMS: [&str; 2] = ["sha256", "sha512"];
 
 #[derive(Debug)]
 pub(super) enum FileTree {
@@ -46,16 +48,47 @@ enum FileBytes {
 }
 
 impl FileTree {
-    /// `-` is standard input.
-    pub(super) fn open(path: &Path, room: &mut SpoolRoom) -> Result<Self, LayoutError> {
+    /// `-` is standard input. A file has a tree for each of its archives.
+    pub(super) fn open(
+        path: &Path,
+        room: &mut SpoolRoom,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<Self>, LayoutError> {
         let file = if path.as_os_str() == "-" {
             File::from(io::stdin().as_fd().try_clone_to_owned()?)
         } else if path.is_dir() {
-            return Ok(Self::Folder(path.canonicalize()?));
+            return Ok(vec![Self::Folder(path.canonicalize()?)]);
         } else {
             File::open(path)?
         };
-        IndexedArchive::read(file, room).map(Self::Archive)
+        let read = JoinedArchives::read(file, room)?;
+        if read.has_trailing_data {
+            warnings.push(format!("{} has data after the end of its archive, which is left out. If you have joined files, name each one instead", path.display()));
+        }
+        Ok(read.archives.into_iter().map(Self::Archive).collect())
+    }
+
+    /// The digests that name files of the OCI layout in `folder`. Layouts may link to one folder of blobs, so those in `listed`
+    /// are skipped.
+    pub(super) fn blobs_in(
+        &self,
+        folder: &str,
+        listed: &mut BTreeSet<PathBuf>,
+    ) -> io::Result<Vec<Digest>> {
+        let blobs = match self {
+            Self::Archive(archive) => return Ok(archive.blobs_in(folder)),
+            Self::Folder(root) => root.join(folder).join("blobs"),
+        };
+        let mut digests = Vec::new();
+        for algorithm in ALGORITHMS {
+            let path = blobs.join(algorithm);
+            if path.try_exists()? && listed.insert(path.canonicalize()?) {
+                for entry in fs::read_dir(path)? {
+                    digests.extend(digest_of(algorithm, &entry?.file_name().to_string_lossy()));
+                }
+            }
+        }
+        Ok(digests)
     }
 
     /// The folders with one of [`LISTS`]. The top is the empty path.
@@ -105,6 +138,22 @@ impl FileTree {
             start: 0,
         }))
     }
+}
+
+pub(super) fn blob_path(digest: &Digest) -> String {
+    format!("blobs/{}/{}", digest.algorithm(), digest.hex())
+}
+
+/// The layout's folder and the digest, if the path ends in a [`blob_path`].
+pub(super) fn blob_at(path: &str) -> Option<(&str, Digest)> {
+    let mut parts = path.rsplitn(4, '/');
+    let (hex, algorithm) = (parts.next()?, parts.next()?);
+    parts.next().filter(|it| *it == "blobs")?;
+    Some((parts.next().unwrap_or(""), digest_of(algorithm, hex)?))
+}
+
+fn digest_of(algorithm: &str, hex: &str) -> Option<Digest> {
+    format!("{algorithm}:{hex}").parse().ok()
 }
 
 /// Skips folders that cannot be read, such as a disk's `lost+found`.

@@ -1,6 +1,6 @@
 //! The layouts in all paths of the command. They share their blobs, so one may leave out what another has.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,7 +11,9 @@ use serde::{Deserialize, Deserializer};
 
 use super::archive::SpoolRoom;
 use super::docker::{self, DockerBlob};
-use super::files::{DOCKER_LIST, FileTree, INDEX, LayoutFile, MAX_LAYOUTS, MAX_LIST, joined};
+use super::files::{
+    DOCKER_LIST, FileTree, INDEX, LayoutFile, MAX_LAYOUTS, MAX_LIST, blob_path, joined,
+};
 use super::names::IndexEntry;
 use super::{BundleError, LayoutError};
 
@@ -24,6 +26,10 @@ pub(crate) const UNFINISHED: &str = "unfinished";
 pub(crate) struct Bundle {
     pub(super) layouts: Vec<Layout>,
     pub(super) warnings: Vec<String>,
+    /// The positions in `layouts` of those that have a file for each blob.
+    holders: HashMap<Digest, Vec<usize>>,
+    /// The folders whose blobs are in `holders`.
+    listed: BTreeSet<PathBuf>,
 }
 
 /// An OCI image layout, or Docker's archive with the manifests that Darner has made for it.
@@ -68,18 +74,20 @@ impl Bundle {
         shown: &Arc<str>,
         room: &mut SpoolRoom,
     ) -> Result<(), LayoutError> {
-        let files = Arc::new(FileTree::open(path, room)?);
         let (before, mut skipped) = (self.layouts.len(), Vec::new());
-        for folder in files.folders_with_lists() {
-            let is_marked = MARKERS.iter().any(|name| files.has(&folder, name));
-            match Layout::read(shown, &files, &folder)? {
-                Ok(layout) => self.push(layout)?,
-                Err(error) if is_marked => return Err(error),
-                Err(error) => skipped.push(error),
-            }
-            // A layout at the top is all that the path means.
-            if folder.is_empty() && self.layouts.len() > before {
-                break;
+        for files in FileTree::open(path, room, &mut self.warnings)? {
+            let (files, earlier) = (Arc::new(files), self.layouts.len());
+            for folder in files.folders_with_lists() {
+                let is_marked = MARKERS.iter().any(|name| files.has(&folder, name));
+                match Layout::read(shown, &files, &folder)? {
+                    Ok(layout) => self.push(layout)?,
+                    Err(error) if is_marked => return Err(error),
+                    Err(error) => skipped.push(error),
+                }
+                // A layout at the top is all that the folder or archive means.
+                if folder.is_empty() && self.layouts.len() > earlier {
+                    break;
+                }
             }
         }
         match &self.layouts[before..] {
@@ -104,6 +112,16 @@ impl Bundle {
             ));
         }
         layout.expand_entries(&mut self.warnings)?;
+        let digests = match &layout.docker_blobs {
+            Some(blobs) => blobs.keys().copied().collect(),
+            None => layout.files.blobs_in(&layout.folder, &mut self.listed)?,
+        };
+        for digest in digests {
+            self.holders
+                .entry(digest)
+                .or_default()
+                .push(self.layouts.len());
+        }
         self.layouts.push(layout);
         if self.layouts.len() > MAX_LAYOUTS {
             return Err(LayoutError::TooMany(MAX_LAYOUTS, "layouts"));
@@ -126,14 +144,14 @@ impl Bundle {
         digest: &Digest,
     ) -> Result<Option<(LayoutFile, &Arc<str>)>, BundleError> {
         let in_oci_layout = blob_path(digest);
-        for Layout {
-            path,
-            files,
-            folder,
-            docker_blobs,
-            ..
-        } in &self.layouts
-        {
+        for holder in self.holders.get(digest).into_iter().flatten() {
+            let Layout {
+                path,
+                files,
+                folder,
+                docker_blobs,
+                ..
+            } = &self.layouts[*holder];
             let name = match docker_blobs.as_ref().map(|blobs| blobs.get(digest)) {
                 None => &in_oci_layout,
                 Some(Some(DockerBlob::File(name))) => name,
@@ -146,10 +164,6 @@ impl Bundle {
         }
         Ok(None)
     }
-}
-
-fn blob_path(digest: &Digest) -> String {
-    format!("blobs/{}/{}", digest.algorithm(), digest.hex())
 }
 
 impl Layout {

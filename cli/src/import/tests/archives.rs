@@ -150,6 +150,88 @@ fn layouts_are_found_in_any_folder() {
 }
 
 #[test]
+fn joined_archives_are_all_imported() {
+    let mut other = TestLayout::default();
+    other.named("other", "r.example/other:1");
+    let (first, second) = (one_image().archive(), other.archive());
+    let padded = [&first[..], &[0; 10240], &second].concat();
+    for joined in [
+        &padded,
+        &zstd(&padded),
+        &[gzip(&first), gzip(&second)].concat(),
+    ] {
+        check(summary(joined, None), &["app:1 3", "other:1 3"]);
+    }
+    check(summary(&padded[..padded.len() - 2000], None), &["cut off"]);
+    check(
+        summary(&[first, gzip(&second)].concat(), None),
+        &["app:1 3", "data after the end"],
+    );
+}
+
+#[test]
+fn a_sparse_entry_is_refused_by_its_name_if_an_image_needs_it() {
+    let mut files = one_image().files_in(".");
+    let (layer, _) = files.remove(1);
+    let (without_layer, whole) = (archive(files, EntryType::Regular), one_image().archive());
+    // GNU's own form, and versions 0.0 and 1.0 of its PAX form.
+    let forms = |path: &str| {
+        [
+            (EntryType::GNUSparse, path, None),
+            (
+                EntryType::Regular,
+                path,
+                Some(("GNU.sparse.size", &b"3"[..])),
+            ),
+            (
+                EntryType::Regular,
+                "GNUSparseFile.1/x",
+                Some(("GNU.sparse.name", path.as_bytes())),
+            ),
+        ]
+        .map(|(kind, path, attribute)| {
+            let (mut builder, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
+            builder.append_pax_extensions(attribute).unwrap();
+            header.set_entry_type(kind);
+            header.set_size(0);
+            header.as_gnu_mut().unwrap().set_real_size(0);
+            builder
+                .append_data(&mut header, path, std::io::empty())
+                .unwrap();
+            builder.get_ref().clone()
+        })
+    };
+    for entry in forms(&layer) {
+        let expected = format!("{:?} as a sparse entry", &layer[2..]);
+        check(
+            summary(&[&entry[..], &without_layer].concat(), None),
+            &[&expected],
+        );
+    }
+    for entry in forms("disk.img") {
+        check(summary(&[&entry[..], &whole].concat(), None), &["app:1 3"]);
+    }
+}
+
+#[test]
+fn a_blob_is_opened_only_in_the_layouts_that_have_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut other = TestLayout::default();
+    let image = other.named("other", "r.example/other:1");
+    for (path, bytes) in [one_image().files_in("a"), other.files_in("b")].concat() {
+        let path = folder.path().join(path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, bytes).unwrap();
+    }
+    let bundle = Bundle::open(&[folder.path().to_owned()], room()).unwrap();
+    // From here on, any search of the first layout fails.
+    std::fs::remove_dir_all(folder.path().join("a")).unwrap();
+    std::fs::write(folder.path().join("a"), "").unwrap();
+    assert!(bundle.blob(&digest(&image)).unwrap().is_some());
+    assert!(bundle.blob(&Digest::sha256(b"absent")).unwrap().is_none());
+}
+
+#[test]
 fn mutated_archives_give_whole_images_or_an_error() {
     let mut linked = one_image().files_in("a");
     linked[1].1 = b"-> ../../index.json".to_vec();
@@ -158,6 +240,7 @@ fn mutated_archives_give_whole_images_or_an_error() {
         &plain[..],
         &zstd(&plain),
         &gzip(&plain),
+        &plain.repeat(2),
         &archive(linked, EntryType::Regular),
     ];
     darner_mutate::each("image-archives", &good, |bytes| {
