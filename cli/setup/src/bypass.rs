@@ -11,8 +11,9 @@ use crate::error::SetupError;
 use crate::file_kind::FileKind;
 use crate::host::{HostRoot, ProgramVersion};
 use crate::journal::{JournalDirectory, SetupJournal};
+use crate::node_copy;
 use crate::plan::{CA_FILE, HostView};
-use crate::platform::Platform;
+use crate::platform::{Platform, step_for_others};
 use crate::runtimes::{containerd, docker};
 use crate::session::JOURNAL;
 
@@ -70,7 +71,8 @@ pub fn why_node_bypasses(host: &HostRoot, node: &NodeStatus, mirror: &str) -> Op
                 records: &JournalDirectory::open_read_only(host, Path::new(JOURNAL)),
                 journal: &SetupJournal::default(),
             };
-            containerd::missed(view, ProgramVersion::find(version).as_ref(), mirror)?
+            let missed = containerd::missed(view, ProgramVersion::find(version).as_ref(), mirror)?;
+            on_unusual_node(host, missed)
         }
         "cri-o" => NodeBypass::mended_by(
             format!("the node's runtime is CRI-O {version}, which has settings of its own"),
@@ -85,6 +87,19 @@ pub fn why_node_bypasses(host: &HostRoot, node: &NodeStatus, mirror: &str) -> Op
         bypass.advice = platform.step();
     }
     Some(bypass)
+}
+
+/// Corrects a finding for a node whose containerd may have its settings elsewhere, or whose files cannot be changed.
+fn on_unusual_node(host: &HostRoot, mut bypass: NodeBypass) -> NodeBypass {
+    if !bypass.is_partial && !host.exists(containerd::CONFIG) {
+        bypass.found = format!("the node has no {}", containerd::CONFIG);
+        bypass.advice = step_for_others();
+    }
+    if let Some(why) = node_copy::write_failure(host) {
+        bypass.found += &format!(", and hosts.toml cannot be written: {why}");
+        bypass.advice = step_for_others();
+    }
+    bypass
 }
 
 /// Finds a file that `darner setup` wrote on this host and that no longer names the mirror. `named`

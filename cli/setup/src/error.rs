@@ -39,6 +39,8 @@ pub enum NodeError {
         /// What would have to be added.
         table: String,
     },
+    #[error("no hosts.toml can be written in {path}: {why}")]
+    NotMounted { path: PathBuf, why: String },
     #[error("containerd's images are not known")]
     Images(#[source] io::Error),
     #[error(transparent)]

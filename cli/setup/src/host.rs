@@ -30,7 +30,7 @@ const PROGRAMS: [&str; 6] = [
 ];
 
 /// The running host, or a directory with a host's files, such as an image that is being built.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRoot {
     root: PathBuf,
 }
@@ -140,6 +140,18 @@ impl HostRoot {
             }
         }
         Ok(resolved)
+    }
+
+    /// The host's own name for a file once all links are resolved, and each of these links with its target.
+    pub(crate) fn trace(&self, path: &Path) -> Option<(PathBuf, Vec<(PathBuf, PathBuf)>)> {
+        let mut links = Vec::new();
+        let resolved = self.follow(&self.root, path, &mut links).ok()?;
+        let on_host =
+            |path: &Path| Path::new("/").join(path.strip_prefix(&self.root).unwrap_or(path));
+        let links = links
+            .iter()
+            .map(|it| (on_host(&it.path), on_host(&it.leads_to)));
+        Some((on_host(&resolved), links.collect()))
     }
 
     /// Resolves `path` from the directory `from`, and adds the links on the way to `links`.

@@ -6,19 +6,22 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use crate::certs_dir::CertsDirArgs;
 use crate::edit::hosts::{self, HostFields};
 use crate::edit::line_endings;
 use crate::error::NodeError;
 use crate::host::{FileState, HostRoot};
 use crate::journal::{JournalDirectory, SetupJournal};
 use crate::node::{mirror_url, write};
+use crate::node_copy;
+use crate::node_files::SidecarMounts;
 use crate::options::{Adoption, MirrorUpstream, SetupOptions};
 use crate::plan::{Edit, HostView, OURS, TargetFile};
+use crate::runtimes::containerd::HOSTS_FILE;
 use crate::runtimes::containerd::authorities::AuthorityList;
 use crate::runtimes::containerd::host_directories::HostsRoot;
 use crate::runtimes::containerd::host_files::{HostFilePlan, HostFilePlanner};
 use crate::runtimes::containerd::host_list::{DEFAULT_DIRECTORY, Obstacle};
-use crate::runtimes::containerd::{CONFIG, HOSTS_FILE, config_path};
 use crate::session::JOURNAL;
 use crate::step::FileStep;
 
@@ -26,11 +29,6 @@ use crate::step::FileStep;
 mod tests;
 
 const HEADING: &str = "# Written by `darner setup hosts-file`, which overwrites changes.\n# To undo it, remove this file.\n";
-/// Where k3s and RKE2 keep the settings of their own containerd.
-const MOVED_CONFIGS: [&str; 2] = [
-    "/var/lib/rancher/k3s/agent/etc/containerd/config.toml",
-    "/var/lib/rancher/rke2/agent/etc/containerd/config.toml",
-];
 
 /// Write containerd's host file for every registry into a directory, and nothing else
 ///
@@ -40,18 +38,14 @@ const MOVED_CONFIGS: [&str; 2] = [
 /// the mirror to their files. Certificates and host files that the new file would hide stay in effect.
 #[derive(Debug, Args)]
 pub struct HostsFile {
-    /// containerd's directory of host files
-    #[arg(long, value_name = "DIR", default_value = "/etc/containerd/certs.d")]
-    certs_dir: PathBuf,
-    /// The node's own name for that directory, if it is mounted elsewhere
+    #[command(flatten)]
+    directory: CertsDirArgs,
+    /// Write to the found directory through this mount of it; see `darner setup node-files --links`
+    #[arg(long, value_name = "DIR", requires = "find_certs_dir")]
+    write_through: Option<PathBuf>,
+    /// Keep a copy of containerd's settings here, without credentials, for a mirror's runtimes.host_root
     #[arg(long, value_name = "DIR")]
-    node_certs_dir: Option<PathBuf>,
-    /// Find that directory below --root, beside the settings of k3s, RKE2 or containerd
-    #[arg(long, conflicts_with_all = ["certs_dir", "node_certs_dir"])]
-    find_certs_dir: bool,
-    /// Where the node's /etc is mounted, without the /etc: for containerd's settings and the files that they name
-    #[arg(long, value_name = "DIR", default_value = "/")]
-    root: PathBuf,
+    copy_to: Option<PathBuf>,
     /// List the registries' certificate authorities in this file; a mirror reads /run/darner-node/authorities.json
     #[arg(long, value_name = "FILE")]
     authorities: Option<PathBuf>,
@@ -85,10 +79,36 @@ impl HostsFile {
         &self,
         ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
     ) -> Result<String, NodeError> {
+        let done = self.write_files(ask_mirror).await;
+        let copied = self.copy_to.as_ref().map_or(Ok(()), |copy| {
+            let failure = match &done {
+                Err(NodeError::File { path, source }) if path.starts_with(self.own_root().path) => {
+                    Some(source.kind().to_string())
+                }
+                Err(NodeError::NotMounted { why, .. }) => Some(why.clone()),
+                _ => None,
+            };
+            node_copy::read(&self.directory, failure).write(copy)
+        });
+        done.and_then(|output| copied.map(|()| output))
+    }
+
+    async fn write_files(
+        &self,
+        ask_mirror: impl AsyncFnOnce(&SetupOptions) -> Vec<MirrorUpstream>,
+    ) -> Result<String, NodeError> {
         let own = self.own_root();
-        let later = self.later_roots();
+        let later = self.directory.later_roots();
         // First, so that the mirror trusts a registry before containerd asks for it.
-        self.list_authorities(&own, &later)?;
+        self.list_authorities(&self.directory.readable_root(), &later)?;
+        if self.mounts().is_some_and(|it| !it.has_own) {
+            return Err(NodeError::NotMounted {
+                path: self.directory.name_on_node(),
+                why: node_copy::write_failure(&self.directory.node()).unwrap_or_else(|| {
+                    "the directory is mounted only when the pod restarts".to_owned()
+                }),
+            });
+        }
         let plan = self.plan(&own, &later, ask_mirror).await;
         let path = own.directory_of(DEFAULT_DIRECTORY).file();
         let before = own.host.text(&path);
@@ -169,44 +189,20 @@ impl HostsFile {
         }
     }
 
-    /// The node's name for the directory of `--find-certs-dir`. A pod can write only beside containerd's settings.
-    fn found_directory(&self) -> Option<PathBuf> {
-        self.find_certs_dir.then(|| {
-            let node = HostRoot::new(self.root.clone());
-            let moved = MOVED_CONFIGS.into_iter().find(|path| node.exists(path));
-            let config = Path::new(moved.unwrap_or(CONFIG));
-            let mut named = config_path(&node, config).into_iter().map(|root| root.path);
-            named
-                .find(|path| path.parent() == config.parent())
-                .unwrap_or_else(|| config.with_file_name("certs.d"))
-        })
-    }
-
     fn own_root(&self) -> HostsRoot {
-        let path = match self.found_directory() {
-            Some(found) => HostRoot::new(self.root.clone()).resolve(&found),
-            None => self.certs_dir.clone(),
-        };
-        let path = std::path::absolute(&path).unwrap_or(path);
-        HostsRoot::new(&HostRoot::new("/".into()), path)
+        let mut root = self.directory.own_root();
+        if let Some(mount) = &self.write_through {
+            root.path = std::path::absolute(mount).unwrap_or_else(|_| mount.clone());
+        }
+        root
     }
 
-    /// The directories of `config_path` after the one that is written. Distributions that move containerd's settings keep them
-    /// beside that directory.
-    fn later_roots(&self) -> Vec<HostsRoot> {
-        let node = HostRoot::new(self.root.clone());
-        let named = self.found_directory().or(self.node_certs_dir.clone());
-        let own = named.unwrap_or(self.own_root().path);
-        let config = Some(own.with_file_name("config.toml")).filter(|path| node.exists(path));
-        let roots = config_path(&node, &config.unwrap_or(CONFIG.into())).into_iter();
-        // One may be a link to the other.
-        let is_own = |root: &HostsRoot| {
-            node.resolve_for_write(&root.path).ok() == node.resolve_for_write(&own).ok()
-        };
-        roots
-            .skip_while(|root| !is_own(root))
-            .filter(|root| !is_own(root))
-            .collect()
+    /// `None` without `--write-through`.
+    pub(crate) fn mounts(&self) -> Option<SidecarMounts> {
+        Some(SidecarMounts::check(
+            &self.directory,
+            self.write_through.as_ref()?,
+        ))
     }
 
     async fn plan(
@@ -252,7 +248,7 @@ impl HostsFile {
             return Ok(());
         };
         let roots = [std::slice::from_ref(own), later].concat();
-        let list = AuthorityList::read(&HostRoot::new(self.root.clone()), &roots);
+        let list = AuthorityList::read(&self.directory.node(), &roots);
         let json = serde_json::to_string(&list).unwrap_or_default();
         if fs::read_to_string(path).is_ok_and(|written| written == json) {
             return Ok(());

@@ -19,6 +19,8 @@
 //!  '--> report     the output
 //!
 //! node      the commands of a mirror's pod, which keep no journal
+//!  |--> node_files   the init container: decides what the sidecar gets of the node
+//!  '--> hosts_file   the sidecar: maintains hosts.toml, and the mirror's copy of the settings (node_copy)
 //! checks    what `darner doctor` finds in the same files
 //! bypass    what a running mirror finds in them
 //! platform  the step that a node of a Kubernetes platform needs
@@ -28,6 +30,7 @@ mod apply;
 mod authority;
 mod bolt;
 mod bypass;
+mod certs_dir;
 mod checks;
 mod discard;
 mod edit;
@@ -38,7 +41,10 @@ mod hosts_file;
 mod images;
 mod journal;
 mod node;
+mod node_copy;
+mod node_files;
 mod options;
+mod owned_tree;
 mod plan;
 mod platform;
 mod probe;
@@ -57,6 +63,7 @@ pub use checks::{Finding, Level, RuntimeTls, check_host, check_node};
 pub use error::{NodeError, SetupError};
 pub use host::HostRoot;
 pub use node::{NodeCommand, mirror_url};
+pub use node_files::SidecarMounts;
 pub use options::{Adoption, MirrorUpstream, SetupOptions};
 pub use platform::advice_for_node;
 pub use probe::{ProbeFailure, ProbeReport};

@@ -16,6 +16,7 @@ use crate::error::NodeError;
 use crate::host::FileState;
 use crate::hosts_file::HostsFile;
 use crate::images::RuntimeImagesArgs;
+use crate::node_files::{NodeFilesArgs, SidecarMounts};
 use crate::options::{MirrorUpstream, SetupOptions};
 use crate::step::FileStep;
 use crate::trust_store::TrustStoreArgs;
@@ -26,6 +27,8 @@ mod tests;
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     HostsFile(HostsFile),
+    #[command(hide = true)]
+    NodeFiles(NodeFilesArgs),
     DataDir(DataDir),
     RuntimeImages(RuntimeImagesArgs),
     DiscardLayers(DiscardLayersArgs),
@@ -63,6 +66,14 @@ impl NodeCommand {
         matches!(self, Self::HostsFile(file) if file.keep)
     }
 
+    /// A command that repeats must end when this changes, since only a new container gets new mounts.
+    pub fn mounts(&self) -> Option<SidecarMounts> {
+        match self {
+            Self::HostsFile(file) => file.mounts(),
+            _ => None,
+        }
+    }
+
     /// Ends a command that was repeated, and returns its output.
     pub fn end(&self) -> Result<String, NodeError> {
         match self {
@@ -86,6 +97,7 @@ impl NodeCommand {
             Self::HostsFile(file) if file.remove => return file.revert(),
             Self::HostsFile(file) => return file.run(ask_mirror).await,
             Self::DataDir(data_dir) => (data_dir.directory.clone(), data_dir.run()?, None),
+            Self::NodeFiles(files) => return Ok(files.run()),
             Self::DiscardLayers(discard) => return discard.run(),
             Self::TrustStore(store) => return Ok(copy_authorities(store)),
             Self::RuntimeImages(images) => match list_images(images) {

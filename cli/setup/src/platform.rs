@@ -54,6 +54,11 @@ impl Platform {
     }
 }
 
+/// What to do on a platform that is not recognised, where `darner setup` may not help.
+pub(crate) fn step_for_others() -> String {
+    format!("See {PAGE}#other-platforms")
+}
+
 /// What to do about a node whose runtime bypasses the mirror for an unknown reason.
 pub fn advice_for_node(node: &NodeStatus) -> String {
     Platform::of(node).map_or_else(

@@ -27,12 +27,19 @@ async fn run_once(command: &NodeCommand) -> Result<String, NodeError> {
     command.run(mirror_upstreams::ask, warn).await
 }
 
-/// Repeats the command until SIGTERM, and prints the output whenever it changes.
+/// Repeats the command until SIGTERM or a stale mount, and prints the output whenever it changes.
 async fn repeat(command: &NodeCommand) -> anyhow::Result<String> {
     let mut terminate =
         signal(SignalKind::terminate()).context("signal handlers cannot be installed")?;
     let mut before = String::new();
+    let mounts = command.mounts();
     loop {
+        if command.mounts() != mounts {
+            say(format_args!(
+                "a mounted directory was replaced on the node; exiting so that the kubelet mounts it again"
+            ));
+            return Ok(command.end()?);
+        }
         let done = tokio::select! {
             _ = terminate.recv() => return Ok(command.end()?),
             done = run_once(command) => done,

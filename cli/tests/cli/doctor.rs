@@ -397,7 +397,7 @@ fn in_a_pod_the_doctor_checks_the_nodes_runtime() {
     for (files, level, expected_text) in [
         (&files[..], "ok", "pulls through the mirror"),
         (&files[..1], "failure", "_default/hosts.toml"),
-        (&files[1..], "failure", "config_path"),
+        (&files[1..], "failure", "has no /etc/containerd/config.toml"),
     ] {
         let host = Host::new(files);
         let output = Command::cargo_bin("darner")

@@ -211,11 +211,14 @@ fn a_runtime_that_bypasses_the_mirror_is_reported_and_the_mirror_stays_ready() {
         let mut up = Up::start_on_free_ports(data_dir.path(), &["--set", &root]);
         let log = up.log_until("a container runtime does not use the mirror");
         let found = log.last().unwrap()["found"].as_str().unwrap().to_owned();
-        assert!(found.contains("darner setup containerd"), "{found}");
+        assert!(found.contains("kubernetes-platforms.md"), "{found}");
         let admin = address(&log, "admin");
         let state = get(admin, "/readyz");
         assert!(state.starts_with("HTTP/1.1 200"), "{state}");
-        assert!(state.contains("has no `config_path`"), "{state}");
+        assert!(
+            state.contains("has no /etc/containerd/config.toml"),
+            "{state}"
+        );
         let metric = "darner_degraded{part=\"runtime\"} 1";
         while !get(admin, "/metrics").contains(metric) {
             thread::sleep(Duration::from_millis(100));

@@ -64,6 +64,14 @@ fn node_that_bypasses_its_mirror_reports_cause_and_advice() {
             "cri-o://1.31.0",
             Some(["CRI-O 1.31.0", "`darner setup crio`"]),
         ),
+        (
+            &[(EVERY, TABLE)],
+            containerd,
+            Some([
+                "has no /etc/containerd/config.toml. See",
+                "#other-platforms",
+            ]),
+        ),
         (&[], of_k3s, None),
         (
             &[(CONFIG, &listed), (EVERY, TABLE)],

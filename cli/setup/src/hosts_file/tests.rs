@@ -1,6 +1,8 @@
 use std::os::unix::fs::{MetadataExt as _, symlink};
 
 use super::*;
+use crate::certs_dir::MOVED_CONFIGS;
+use crate::runtimes::containerd::CONFIG;
 use crate::tests::{MIRROR, Sandbox};
 
 const CERTS: &str = "/etc/containerd/certs.d";
@@ -17,15 +19,19 @@ async fn no_upstreams(_: &SetupOptions) -> Vec<MirrorUpstream> {
 /// As the chart runs the command.
 fn command(node: &Sandbox, mirror: &str, adopt: bool) -> HostsFile {
     HostsFile {
-        certs_dir: node.path(CERTS),
-        node_certs_dir: Some(CERTS.into()),
-        root: node.path("/"),
+        directory: CertsDirArgs {
+            certs_dir: node.path(CERTS),
+            node_certs_dir: Some(CERTS.into()),
+            find_certs_dir: false,
+            root: node.path("/"),
+        },
+        write_through: None,
+        copy_to: None,
         authorities: None,
         mirror: mirror.to_owned(),
         leave_foreign: false,
         adopt,
         adopt_plain: false,
-        find_certs_dir: false,
         keep: false,
         remove_at_end: false,
         remove: false,
@@ -75,12 +81,11 @@ async fn containerd_is_pointed_at_the_mirror_and_a_second_run_changes_nothing() 
 
 /// As the chart runs the command by default.
 fn default_command(node: &Sandbox) -> HostsFile {
-    HostsFile {
-        node_certs_dir: None,
-        find_certs_dir: true,
-        adopt_plain: true,
-        ..command(node, MIRROR, false)
-    }
+    let mut command = command(node, MIRROR, false);
+    command.directory.node_certs_dir = None;
+    command.directory.find_certs_dir = true;
+    command.adopt_plain = true;
+    command
 }
 
 #[tokio::test]

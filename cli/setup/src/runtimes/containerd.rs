@@ -4,6 +4,7 @@
 //! A directory with entries of other programs is used only if containerd reads it already: otherwise these entries would
 //! start or cease to apply.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
 use darner_service::telemetry::with_causes;
@@ -16,7 +17,7 @@ use crate::plan::{Edit, FilePlan, HostView, OURS, PlanError, RuntimePlan, Target
 use host_directories::{HostsRoot, RegistryDirectory};
 use host_files::{HostFilePlan, HostFilePlanner, foreign};
 use host_list::{DEFAULT_DIRECTORY, HostList, Obstacle};
-pub(crate) use settings::CONFIG;
+pub(crate) use settings::{CONFIG, redacted_config};
 use settings::{ContainerdKey, ContainerdSettings, refused};
 
 pub(crate) mod authorities;
@@ -33,7 +34,7 @@ pub(crate) const HOSTS_FILE: &str = "hosts.toml";
 /// The customary directory of host files.
 const CERTS_DIR: &str = "/etc/containerd/certs.d";
 /// Also read by nerdctl, and by containerd 2.2 and later if no directory is configured.
-const DOCKER_CERTS_DIR: &str = "/etc/docker/certs.d";
+pub(crate) const DOCKER_CERTS_DIR: &str = "/etc/docker/certs.d";
 
 /// The advice if containerd does not read the mirror's host file.
 const SET_UP: &str = "`darner setup containerd`, and restart containerd";
@@ -118,6 +119,16 @@ pub(crate) fn config_path(host: &HostRoot, config: &Path) -> Vec<HostsRoot> {
         .into_iter()
         .map(|path| HostsRoot::new(host, path))
         .collect()
+}
+
+/// `config` and the files that it imports, up to the first invalid one.
+pub(crate) fn config_files(host: &HostRoot, config: &Path) -> Vec<PathBuf> {
+    let files = RefCell::new(Vec::new());
+    drop(ContainerdSettings::read_from(config, host, None, |path| {
+        files.borrow_mut().push(path.to_owned());
+        Ok(host.text(path))
+    }));
+    files.into_inner()
 }
 
 /// The one directory of host files that containerd reads now, or will read.

@@ -73,7 +73,35 @@ fn origin(host: &str) -> Option<String> {
     Some(url_of(host)?.origin().ascii_serialization())
 }
 
+/// A file of CA certificates that applies to a registry.
+pub(crate) struct AuthorityFile<'a> {
+    origin: Option<String>,
+    pub(crate) host: &'a HostRoot,
+    pub(crate) path: PathBuf,
+}
+
 fn authorities_in(node: &HostRoot, directory: &RegistryDirectory) -> Vec<HostAuthority> {
+    let found = authority_files(node, directory)
+        .into_iter()
+        .filter_map(|file| {
+            Some(HostAuthority {
+                pem: valid_certificates(&file.host.text(file.path)?),
+                origin: file.origin,
+            })
+        });
+    found.collect()
+}
+
+pub(crate) fn valid_certificates(text: &str) -> String {
+    let is_valid =
+        |pem: &String| pem::certificates(pem).is_ok_and(|it| pem::authorities(&it).is_ok());
+    certificates_in(&pem::tidy(text)).filter(is_valid).collect()
+}
+
+pub(crate) fn authority_files<'a>(
+    node: &'a HostRoot,
+    directory: &'a RegistryDirectory,
+) -> Vec<AuthorityFile<'a>> {
     let parsed = directory
         .host
         .text(directory.file())
@@ -81,22 +109,19 @@ fn authorities_in(node: &HostRoot, directory: &RegistryDirectory) -> Vec<HostAut
     let beside =
         (!parsed.as_ref().is_some_and(HostList::has_tables)).then(|| directory.certificates());
     let files = parsed.iter().chain(&beside).flat_map(HostList::authorities);
-    let found = files.filter_map(|(url, file)| {
+    let found = files.map(|(url, file)| {
         // In a pod the directory has a mount of its own, from which a link may lead to the node's other files.
         let path = directory.path.join(file);
-        let text = match std::fs::read_link(&path) {
-            _ if file.is_absolute() => node.text(file),
-            Ok(target) if target.is_absolute() && directory.host.is_running() => node.text(target),
-            _ => directory.host.text(path),
-        }?;
-        let is_valid =
-            |pem: &String| pem::certificates(pem).is_ok_and(|it| pem::authorities(&it).is_ok());
-        Some(HostAuthority {
+        let (host, path) = match std::fs::read_link(&path) {
+            _ if file.is_absolute() => (node, path),
+            Ok(target) if target.is_absolute() && directory.host.is_running() => (node, target),
+            _ => (&directory.host, path),
+        };
+        AuthorityFile {
             origin: url.map(|url| origin(url).unwrap_or_default()),
-            pem: certificates_in(&pem::tidy(&text))
-                .filter(is_valid)
-                .collect(),
-        })
+            host,
+            path,
+        }
     });
     found.collect()
 }

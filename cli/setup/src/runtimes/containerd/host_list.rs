@@ -247,6 +247,24 @@ impl HostList {
         self
     }
 
+    /// The same hosts without the content of headers, and without credentials in URLs, which containerd ignores.
+    pub(crate) fn redacted(mut self) -> Self {
+        let tables = self
+            .tables
+            .iter_mut()
+            .flatten()
+            .map(|(url, entry)| (Some(url), entry));
+        for (url, entry) in tables.chain([(self.server.as_mut(), &mut self.last)]) {
+            if entry.has_headers() {
+                entry.header = Some(Table::from_iter([("redacted".to_owned(), "".into())]));
+            }
+            if let Some(url) = url.filter(|url| url.contains(['@', '?'])) {
+                *url = root_of(url, true);
+            }
+        }
+        self
+    }
+
     /// The text of a host file with the tables `first` before these hosts.
     pub(crate) fn text(&self, first: &str) -> String {
         let server = self

@@ -426,6 +426,24 @@ impl ContainerdSettings {
     }
 }
 
+/// A config file with only its tables, switches and numbers, and the texts that a mirror's pod reads. Any other text may be a
+/// credential. `None` if it is not TOML.
+pub(crate) fn redacted_config(text: &str) -> Option<String> {
+    fn redact(table: &mut Table) {
+        table.retain(|key, value| match value {
+            Value::Table(inner) => {
+                redact(inner);
+                true
+            }
+            Value::Boolean(_) | Value::Integer(_) => true,
+            _ => [edit::CONFIG_PATH, "imports", "type"].contains(&key),
+        });
+    }
+    let mut table = text.parse().ok()?;
+    redact(&mut table);
+    Some(table.to_string())
+}
+
 fn new_file(version: Option<&ProgramVersion>) -> String {
     let form = match version {
         Some(version) if version.major >= 2 => 3,
