@@ -142,7 +142,7 @@ test: { enabled: true, image: "registry.k8s.io/pause:3.10" }
 #     log.filter: info,darner_mirror=debug
 #     limits.upload: 50MB/s
 #     node: { labels: { pool: gpu } }    # a nested key overrides a dotted one
-#   env:                                 # as in a pod; these override the variables of `proxy`
+#   env:                                 # as in a pod; these override the chart's variables, also those of `proxy`
 #     - { name: AWS_REGION, value: eu-west-1 }
 #   envFrom: []
 #   podAnnotations: {}
@@ -272,8 +272,8 @@ mirror:
     # Maintains <certsDir>/_default/hosts.toml on each node while its mirror runs, so that containerd tries the mirror
     # first for every registry.
     configure: true
-    # The directory of host files. auto: the sidecar finds it in /etc/containerd, or in that directory of k3s or RKE2. It
-    # mounts all three writable, and the kubelet creates those that are missing. With a path, it can write only there.
+    # The directory of hosts.toml files, and the only one that the sidecar can write to. auto: when the pod starts, an init
+    # container finds it in /etc/containerd, or in that directory of k3s or RKE2. docs/security.md lists the mounts.
     certsDir: auto
     # A registry with its own directory in certsDir bypasses the mirror, unless the sidecar adds the mirror to its hosts.toml
     # while it runs. null: only to files that name just their registry and its authority, and that k3s did not generate.

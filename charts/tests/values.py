@@ -197,16 +197,23 @@ def platforms_need_no_directory_in_etc() -> None:
         assert "/etc/" not in str(volumes), platform
 
 
-def the_sidecar_can_write_only_to_directories_of_containerd() -> None:
-    def writable(*flags: str) -> set[str]:
-        pod = pod_of(render(*flags)[MIRROR])
-        mounts = {it["name"] for it in pod["containers"][1]["volumeMounts"] if not it.get("readOnly")}
-        return {it["hostPath"]["path"] for it in pod["volumes"] if it["name"] in mounts and "hostPath" in it}
+def long_running_containers_get_only_what_they_need() -> None:
+    certs = "/etc/containerd/certs.d"
+    for value, expected in {"auto": "/run/darner-mounts/n/darner/containerd/certs.d", certs: certs}.items():
+        pod = pod_of(render("--namespace=n", f"--set=mirror.containerd.certsDir={value}")[MIRROR])
+        paths = {it["name"]: it["hostPath"]["path"] for it in pod["volumes"] if "hostPath" in it}
+        mirror, sidecar = (
+            [(paths[it["name"]], it.get("readOnly")) for it in container["volumeMounts"] if it["name"] in paths]
+            for container in pod["containers"]
+        )
+        assert all(path.endswith(("/var/lib/darner", ".content")) for path, _ in mirror), mirror
+        assert all(path.endswith(("/etc/containerd", "/certs.d")) for path, _ in sidecar), sidecar
+        assert [path for path, is_read_only in sidecar if not is_read_only] == [expected]
 
-    assert writable() == {
-        f"{it}/etc/containerd" for it in ("", *map("/var/lib/rancher/{}/agent".format, ("k3s", "rke2")))
-    }
-    assert writable("--set=mirror.containerd.certsDir=/etc/containerd/certs.d") == {"/etc/containerd/certs.d"}
+
+def a_strategy_keeps_its_zero() -> None:
+    scheduler = render("--set=scheduler.updateStrategy.rollingUpdate.maxSurge=0")["Deployment/darner-scheduler"]
+    assert scheduler["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 0, "maxUnavailable": "25%"}
 
 
 def containerd_is_found_and_explicit_values_keep_their_meaning() -> None:
@@ -247,6 +254,7 @@ nested_keys_override_dotted_keys()
 a_parent_chart_sets_the_registry_of_every_image()
 openshift_assigns_the_users_of_servers()
 platforms_need_no_directory_in_etc()
-the_sidecar_can_write_only_to_directories_of_containerd()
+long_running_containers_get_only_what_they_need()
+a_strategy_keeps_its_zero()
 containerd_is_found_and_explicit_values_keep_their_meaning()
 each_term_of_an_affinity_leaves_out_virtual_nodes()

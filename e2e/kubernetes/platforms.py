@@ -1,12 +1,14 @@
 """The chart's defaults on replicas of platforms: nodes with their paths, labels and settings of containerd."""
 
 import json
+import subprocess
 import time
 import urllib.request
 from dataclasses import dataclass
+from pathlib import Path
 
 from cluster import Cluster, Node, run, wait_for
-from release import helm, kubectl, served
+from release import HELM_4, OLD_TAG, VERSION_0_3, helm, kubectl, released_chart, served
 
 CERTS = "/etc/containerd/certs.d"
 SETTINGS = "/etc/containerd/config.toml"
@@ -32,7 +34,8 @@ def of_rancher(name: str) -> str:
 DISCARDS = f"""printf '[plugins."io.containerd.cri.v1.images"]\\ndiscard_unpacked_layers = true\\n' >>{SETTINGS}\n"""
 HUB_FILE = f"""mkdir -p {CERTS}/docker.io
 echo 'server = "https://registry-1.docker.io"' >{CERTS}/docker.io/hosts.toml\n"""
-READ_ONLY = "mount -o remount,bind,ro /etc/containerd\n"
+READ_ONLY = "mount --rbind /etc /etc; mount -o remount,bind,ro /etc; mount -o remount,bind,ro /etc/containerd\n"
+ONLY_REPLICAS = "--set=withoutServers.enabled=true,mirror.nodeSelector.pool=replicas"
 
 
 @dataclass
@@ -55,8 +58,9 @@ REPLICAS = [
     Replica(
         "Talos",
         config_path("/etc/cri/conf.d/hosts") + moved("/etc/cri/containerd.toml") + READ_ONLY,
-        "not pulled through the mirror",
+        f"has no {SETTINGS}, and hosts.toml cannot be written: read-only",
     ),
+    Replica("another directory", config_path("/etc/containerd/hosts")),
 ]
 
 
@@ -93,24 +97,79 @@ def uninstall() -> None:
     run("helm", "uninstall", "darner", "--namespace=darner", "--wait", "--cascade=foreground")
 
 
-def check_replica(cluster: Cluster, replica: Replica) -> None:
-    node = cluster.add_node(f"--node-labels={replica.label}=true", script=replica.script)
+def container_root(node: Node, name: str) -> str:
+    (container,) = wait_for(
+        f"the container {name}",
+        60,
+        lambda: node.crictl("ps", "--quiet", f"--name=^{name}$", stderr=subprocess.DEVNULL).split(),
+    )
+    return f"/proc/{json.loads(node.crictl('inspect', container, stderr=subprocess.DEVNULL))['info']['pid']}/root"
+
+
+def check_confinement(node: Node) -> None:
+    """The mirror has nothing of the node's /etc. The sidecar has only containerd's part, and cannot change its config."""
+    mirror, sidecar = (container_root(node, name) for name in ("mirror", "containerd"))
+    assert node.run("ls", f"{mirror}/host").split() == ["containerd"]
+    assert node.run("ls", f"{sidecar}/host/etc").split() == ["containerd", "docker"]
+    assert "Read-only" in node.run("touch", f"{sidecar}/host{SETTINGS}", check=False)
+
+
+def check_pulls(cluster: Cluster, node: Node, replica: Replica) -> None:
     wait_for_sidecar(node)
     assert is_mirrored(cluster, node) != bool(replica.warning), replica.name
     if replica.warning:
         wait_for(f"the warning on {replica.name}", 60, lambda: replica.warning in (runtime_warning(node) or ""))
     else:
         wait_for(f"no warning on {replica.name}", 60, lambda: runtime_warning(node) == "")
+    check_confinement(node)
+
+
+def check_replica(cluster: Cluster, replica: Replica, old_chart: Path) -> None:
+    node = cluster.add_node(f"--node-labels={replica.label}=true,pool=replicas", script=replica.script)
+    check_pulls(cluster, node, replica)
+    helm("upgrade", ONLY_REPLICAS, f"--set=image.tag={OLD_TAG}", chart=old_chart, program=HELM_4)
+    wait_for_sidecar(node)
+    helm("upgrade", ONLY_REPLICAS, program=HELM_4)
+    check_pulls(cluster, node, replica)
     cluster.remove_node(node)
     print(f"    {replica.name}", flush=True)
 
 
 def platforms(cluster: Cluster) -> None:
-    """With the defaults, a node either pulls through its mirror and gives no warning, or starts its mirror and warns."""
-    helm("install", "--create-namespace")
+    """A node either pulls through its mirror, or starts it and warns: when it is new, and after an upgrade."""
+    old_chart = released_chart(VERSION_0_3)
+    helm("install", "--create-namespace", ONLY_REPLICAS, program=HELM_4)
     for replica in REPLICAS:
-        check_replica(cluster, replica)
+        check_replica(cluster, replica, old_chart)
     uninstall()
+
+
+def changing_node(cluster: Cluster) -> None:
+    """The pod follows changes of the node's files through its narrow mounts, with and without certsDir."""
+    node = cluster.add_node("--node-labels=pool=replicas", script=REPLICAS[0].script)
+
+    def wait_for_mirror_in(registry: str) -> None:
+        file = f"{CERTS}/{registry}/hosts.toml"
+        wait_for(file, 120, lambda: "127.0.0.1:7420" in node.run("cat", file, check=False))
+
+    helm("install", "--create-namespace", ONLY_REPLICAS)
+    wait_for_sidecar(node)
+    node.run("rm", "-r", CERTS, "/etc/docker/certs.d")
+    wait_for_mirror_in("_default")
+    node.run(
+        "sh", "-c", f"""mkdir {CERTS}/own.test; echo 'ca = "/etc/node/private.pem"' >{CERTS}/own.test/hosts.toml"""
+    )
+    for directory, registry in ((CERTS, "first.test"), ("auto", "second.test")):
+        helm("upgrade", ONLY_REPLICAS, f"--set=mirror.containerd.certsDir={directory}")
+        node.run("install", "-D", "/etc/node/private.pem", f"/etc/docker/certs.d/{registry}/ca.crt")
+        wait_for_mirror_in(registry)
+        listed = json.loads(node.run("cat", f"{container_root(node, 'mirror')}/run/darner-node/authorities.json"))
+        assert all("CERTIFICATE" in str(listed[it]) for it in ("own.test", registry)), listed
+        assert is_mirrored(cluster, node)
+    node.run("sh", "-c", config_path(""))
+    wait_for("the warning", 60, lambda: "has no `config_path`" in (runtime_warning(node) or ""))
+    uninstall()
+    cluster.remove_node(node)
 
 
 def unseen_bypass(cluster: Cluster) -> None:
@@ -151,4 +210,4 @@ def nodes_without_mirrors(cluster: Cluster) -> None:
     uninstall()
 
 
-SCENES = [platforms, unseen_bypass, nodes_without_mirrors]
+SCENES = [platforms, changing_node, unseen_bypass, nodes_without_mirrors]

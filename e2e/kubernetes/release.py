@@ -1,16 +1,23 @@
 """Darner's Helm release in the test cluster."""
 
 import json
+import os
+import subprocess
 import urllib.request
 from pathlib import Path
 
-from cluster import REPOSITORY, Node, run
+from cluster import PLACE, REPOSITORY, TARGET, TOOLS, Node, push_darner, run
 
 CHART = REPOSITORY / "charts/darner"
 IMAGE = "registry.example.com/darner"
 # The tag that the chart asks for.
 TAG = (REPOSITORY / "charts/darner/Chart.yaml").read_text().split('appVersion: "')[1].split('"')[0]
 VALUES = [f"--set=image.repository={IMAGE}", "--set=test.image=registry.k8s.io/pause:1"]
+PROGRAM = os.environ.get("DARNER_PROGRAM", TARGET / "debug/darner")
+HELM_3, HELM_4 = TOOLS / "kubernetes/bin/helm", TOOLS / "helm-4/bin/helm"
+# The tag of the image for earlier charts. The first one asks for it.
+OLD_TAG = "0.1.0"
+VERSION_0_3 = "b94967c1"
 
 
 def kubectl(*command: str, **options) -> str:
@@ -18,11 +25,30 @@ def kubectl(*command: str, **options) -> str:
 
 
 def helm(
-    command: str, *more: str, chart: Path = CHART, values: list[str] = VALUES, wait: bool = True, seconds: int = 180
+    command: str,
+    *more: str,
+    chart: Path = CHART,
+    values: list[str] = VALUES,
+    wait: bool = True,
+    seconds: int = 180,
+    program: Path = HELM_3,
 ) -> str:
     """Runs a helm command that takes a chart and values, such as `install`."""
-    release = ["helm", command, "darner", chart, "--namespace=darner", *values, *more]
+    release = [program, command, "darner", chart, "--namespace=darner", *values, *more]
     return run_and_roll_out(*release, seconds=seconds) if wait else run(*release)
+
+
+def released_chart(commit: str) -> Path:
+    """Unpacks an earlier chart. Pushes DARNER_OLD_PROGRAM, or else the tested program, with the tag OLD_TAG."""
+    push_darner(f"{IMAGE}:{OLD_TAG}", os.environ.get("DARNER_OLD_PROGRAM", PROGRAM))
+    if subprocess.run(["git", "cat-file", "-e", commit], cwd=REPOSITORY, check=False).returncode != 0:
+        print(f"SKIPPED an earlier version of the chart: this clone does not go back to {commit}", flush=True)
+        return CHART
+    released = PLACE / commit
+    released.mkdir(exist_ok=True)
+    run("git", "archive", f"--output={released}.tar", commit, "charts/darner", cwd=REPOSITORY)
+    run("tar", "--extract", f"--file={released}.tar", f"--directory={released}")
+    return released / "charts/darner"
 
 
 def run_and_roll_out(*command: str, seconds: int = 180) -> str:

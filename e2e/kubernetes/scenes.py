@@ -14,6 +14,7 @@ from pathlib import Path
 import benchmark
 import build_pods
 import giving_way
+import helm_versions
 import model_pods
 import platforms
 import relay
@@ -25,8 +26,6 @@ from cluster import (
     PASSWORD,
     PLACE,
     PRIVATE,
-    REPOSITORY,
-    TARGET,
     TOOLS,
     USER,
     Cluster,
@@ -35,13 +34,26 @@ from cluster import (
     start,
     wait_for,
 )
-from release import IMAGE, TAG, VALUES, helm, kubectl, metric, pods, rolled_out, run_and_roll_out, served
+from release import (
+    HELM_4,
+    IMAGE,
+    PROGRAM,
+    TAG,
+    VALUES,
+    helm,
+    kubectl,
+    metric,
+    pods,
+    released_chart,
+    rolled_out,
+    run_and_roll_out,
+    served,
+)
 
 # The first released chart, which upgrade tests start from.
 RELEASED = "e7c6881"
 # Version 0.2.0.
 LAST_RELEASE = "26077724"
-PROGRAM = os.environ.get("DARNER_PROGRAM", TARGET / "debug/darner")
 
 scenes = []
 
@@ -149,17 +161,7 @@ def gitops(cluster):
 
 
 def install_released(*more, commit: str = RELEASED):
-    """Installs a released version of the chart, with the program in DARNER_OLD_PROGRAM or else the tested one."""
-    if subprocess.run(["git", "cat-file", "-e", commit], cwd=REPOSITORY, check=False).returncode != 0:
-        print(f"SKIPPED an earlier version of the chart: this clone does not go back to {commit}", flush=True)
-        return helm("install", "--create-namespace", *more)
-    released = PLACE / commit
-    released.mkdir(exist_ok=True)
-    run("git", "archive", f"--output={released}.tar", commit, "charts/darner", cwd=REPOSITORY)
-    run("tar", "--extract", f"--file={released}.tar", f"--directory={released}")
-    # The tag that the first chart asks for.
-    push_darner(f"{IMAGE}:0.1.0", os.environ.get("DARNER_OLD_PROGRAM", PROGRAM))
-    return helm("install", "--create-namespace", *more, chart=released / "charts/darner", values=VALUES[:1])
+    return helm("install", "--create-namespace", *more, chart=released_chart(commit), values=VALUES[:1])
 
 
 @scene
@@ -466,7 +468,9 @@ def private_pulls(cluster):
 def install(cluster):
     """A new install reuses the remaining volumes. It mirrors private registries whose certificate only the nodes trust."""
     with Pulls("helm install", cluster.nodes):
-        helm("install", "--create-namespace", "--set=models.enabled=true", *model_pods.VALUES)
+        helm("install", "--create-namespace", "--set=models.enabled=true", *model_pods.VALUES, program=HELM_4)
+    for node in cluster.nodes:
+        platforms.check_confinement(node)
     pulls(cluster, "registry.example.com", "registry.example.com")
     private_pulls(cluster)
     models = kubectl("get", "service", "darner-models", "--output=jsonpath={.spec.clusterIP}")
@@ -475,7 +479,7 @@ def install(cluster):
         what = f"images that {node.name} had before, and shares"
         wait_for(what, 30, lambda node=node: metric(node, "darner_store_shared_bytes") > 1_000_000)
     model_pods.load(cluster)
-    run("helm", "uninstall", "darner", "--namespace=darner", "--wait")
+    run(HELM_4, "uninstall", "darner", "--namespace=darner", "--wait")
 
 
 @scene
@@ -516,7 +520,7 @@ def last_release(cluster: Cluster) -> None:
     own.parent.rmdir()
 
 
-scenes += [without_registry.imports, relay.relay, build_pods.build_pods]
+scenes += [helm_versions.helm_versions, without_registry.imports, relay.relay, build_pods.build_pods]
 scenes += platforms.SCENES + starts.SCENES + giving_way.SCENES + starts.LAST_SCENES
 
 

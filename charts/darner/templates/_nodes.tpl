@@ -7,11 +7,25 @@ k3s: /var/lib/rancher/k3s/agent/etc/containerd
 rke2: /var/lib/rancher/rke2/agent/etc/containerd
 {{- end }}
 
-{{/* Not empty if mirrors read containerd's settings in /etc/containerd, to warn before the first pull. */}}
+{{/* Not empty if mirrors check the sidecar's copy of the settings in /etc/containerd, to warn before the first pull. */}}
 {{- define "darner.watchesContainerd" -}}
 {{- with .Values.mirror.containerd -}}
 {{- if and .configure (or (eq .certsDir "auto") (hasPrefix "/etc/containerd/" .certsDir)) -}}true{{- end -}}
 {{- end -}}
+{{- end }}
+
+{{/* The flags that tell the init container and the sidecar where the node's files are. */}}
+{{- define "darner.certsDirFlags" -}}
+- --root=/host
+{{- if eq .Values.mirror.containerd.certsDir "auto" }}
+- --find-certs-dir
+{{- else }}
+- --certs-dir=/host/certs.d
+- --node-certs-dir={{ .Values.mirror.containerd.certsDir }}
+{{- end }}
+{{- if include "darner.watchesContainerd" . }}
+- --copy-to=/run/darner-node/root
+{{- end }}
 {{- end }}
 
 {{/* Where containerd may keep its data: YAML, by short names. Each pod chooses for its node, since Argo CD and
@@ -80,4 +94,9 @@ type: virtual-kubelet
 {{- range $key, $value := include "darner.virtualNodes" nil | fromYaml -}}
 {{- if eq (dig "metadata" "labels" $key "" $) $value }}true{{ end -}}
 {{- end -}}
+{{- end }}
+
+{{/* pods.port. An upgrade with --reuse-values lacks the default. */}}
+{{- define "darner.podsPort" -}}
+{{ (.Values.pods).port | default 7428 }}
 {{- end }}

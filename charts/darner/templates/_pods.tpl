@@ -29,7 +29,7 @@ automountServiceAccountToken: {{ or (include "darner.clusterRights" .) (include 
 enableServiceLinks: false
 securityContext: {{- include "darner.podSecurity" . | nindent 2 }}
 {{- with $root.Values.imagePullSecrets }}
-imagePullSecrets: {{- toYaml . | nindent 2 }}
+imagePullSecrets: {{- include "darner.keyedList" (list $root . "darner.pullSecrets") | nindent 2 }}
 {{- end }}
 {{- with $values.priorityClassName }}
 priorityClassName: {{ . }}
@@ -50,8 +50,11 @@ affinity: {{- include "darner.mirrorAffinity" $root | nindent 2 }}
 {{- else if $values.affinity }}
 affinity: {{- toYaml $values.affinity | nindent 2 }}
 {{- end }}
-{{- with pick $values "dnsConfig" "hostAliases" }}
+{{- with pick $values "dnsConfig" }}
 {{ toYaml . }}
+{{- end }}
+{{- with $values.hostAliases }}
+hostAliases: {{- include "darner.keyedList" (list $root . "darner.hostAliases") | nindent 2 }}
 {{- end }}
 {{- $overNodes := dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway" }}
 {{- $ownPods := dict "matchLabels" (include "darner.selector" . | fromYaml) }}
@@ -105,9 +108,6 @@ volumeMounts:
   {{- if hasPrefix "darner" .name }}
   - { name: {{ .name }}, mountPath: /etc/{{ .name }}, readOnly: true }
   {{- end }}
-  {{- end }}
-  {{- if and (eq $role "mirror") (include "darner.watchesContainerd" $root) }}
-  - { name: containerd, mountPath: /host/etc/containerd, readOnly: true }
   {{- end }}
   {{- if and (eq $role "mirror") $values.containerd.configure }}
   - { name: node-authorities, mountPath: /run/darner-node, readOnly: true }
@@ -173,8 +173,14 @@ seccompProfile: { type: RuntimeDefault }
 {{- end }}
 {{- end }}
 
-{{/* What each process is told of its node. */}}
+{{/* The `env` of a role's process. The third item is the YAML of the variables that only this role has. */}}
 {{- define "darner.environment" -}}
+{{- $all := print (index . 2) "\n" (include "darner.commonVariables" .) "\n" | fromYamlArray -}}
+{{ include "darner.keyedList" (list (index . 0) $all "darner.uniqueVariables") }}
+{{- end }}
+
+{{/* What each process is told of its node, and then the values' own variables. */}}
+{{- define "darner.commonVariables" -}}
 {{- $values := index (index . 0).Values (index . 1) -}}
 {{- if and ((index . 0).Values.nodeLabels).enabled (has (index . 1) (list "mirror" "seed")) -}}
 - { name: DARNER_KUBERNETES__NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }

@@ -116,7 +116,7 @@ runtime_content = "/host/containerd/content"
 {{- if and (eq $role "mirror") (include "darner.watchesContainerd" $root) }}
 
 [runtimes]
-host_root = "/host"
+host_root = "/run/darner-node/root"
 {{- end }}
 {{- if include "darner.relayKey" . }}
 

@@ -7,9 +7,7 @@ metadata:
 spec:
   {{- with pick .Values.controller "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.controller.replicas }}
-  {{- with .Values.controller.updateStrategy }}
-  strategy: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  strategy: {{- include "darner.deploymentStrategy" .Values.controller.updateStrategy | nindent 4 }}
   selector:
     matchLabels: {{- include "darner.selector" (list . "controller") | nindent 6 }}
   template:
@@ -18,8 +16,7 @@ spec:
       {{- include "darner.podSpec" (list . "controller") | nindent 6 }}
       containers:
         - {{- include "darner.container" (list . "controller") | nindent 10 }}
-          env:
-            {{- include "darner.environment" (list . "controller") | nindent 12 }}
+          env: {{- include "darner.environment" (list . "controller" "") | nindent 12 }}
           ports:
             - { name: metrics, containerPort: 7433 }
       volumes:

@@ -25,7 +25,7 @@ spec:
   {{- with pick .Values.manager "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ $replicas }}
   # Only one at a time has the volume.
-  strategy: {{- .Values.manager.updateStrategy | default (dict "type" (ternary "Recreate" "RollingUpdate" $one)) | toYaml | nindent 4 }}
+  strategy: {{- .Values.manager.updateStrategy | default (dict "type" (ternary "Recreate" "RollingUpdate" $one)) | include "darner.deploymentStrategy" | nindent 4 }}
   selector:
     matchLabels: {{- include "darner.selector" (list . "manager") | nindent 6 }}
   template:
@@ -34,17 +34,7 @@ spec:
       {{- include "darner.podSpec" (list . "manager") | nindent 6 }}
       containers:
         - {{- include "darner.container" (list . "manager") | nindent 10 }}
-          env:
-            {{- if $one }}
-            # Its certificate is for this name.
-            - { name: DARNER_NODE__ID, value: {{ $name }}-manager-0 }
-            {{- if not $hasVolume }}
-            - { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
-            {{- end }}
-            {{- else }}
-            - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            {{- end }}
-            {{- include "darner.environment" (list . "manager") | nindent 12 }}
+          env: {{- include "darner.environment" (list . "manager" (include "darner.managerVariables" .)) | nindent 12 }}
           ports:
             - { name: manager, containerPort: 7423 }
             - { name: api, containerPort: 7424 }
@@ -57,4 +47,16 @@ spec:
           {{- else }}
           emptyDir: {{ include "darner.emptyDir" (list . "manager") }}
           {{- end }}
+{{- end }}
+
+{{- define "darner.managerVariables" }}
+{{- if le (int .Values.manager.replicas) 1 }}
+# Its certificate is for this name.
+- { name: DARNER_NODE__ID, value: {{ include "darner.name" . }}-manager-0 }
+{{- if ne (include "darner.storage" (list . "manager")) "volume" }}
+- { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
+{{- end }}
+{{- else }}
+- { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+{{- end }}
 {{- end }}

@@ -10,6 +10,8 @@
 {{- end }}
 {{- $setsDiscard := kindIs "bool" .Values.mirror.containerd.discardUnpackedLayers }}
 {{- $roots := include "darner.containerdRoots" . | fromYaml }}
+{{- $watches := include "darner.watchesContainerd" . }}
+{{- $links := printf "/run/darner-mounts/%s/%s" .Release.Namespace $name }}
 {{- $searched := dict }}
 {{- if and .Values.mirror.containerd.configure (eq .Values.mirror.containerd.certsDir "auto") }}
 {{- $searched = include "darner.containerdDirectories" . | fromYaml }}
@@ -30,8 +32,7 @@ spec:
     - { name: pieces, port: {{ .Values.mirror.piecesPort }}, targetPort: pieces }
 ---
 {{- end }}
-{{- /* An upgrade with --reuse-values lacks the defaults. */}}
-{{- $podsPort := (.Values.pods).port | default 7428 }}
+{{- $podsPort := include "darner.podsPort" . }}
 {{- if (.Values.pods).networks }}
 # Leads Docker and BuildKit in a pod to the mirror of their own node.
 apiVersion: v1
@@ -66,7 +67,11 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: {{ $name }}-mirror
-  {{- include "darner.metadata" (list . "mirror" .Values.mirror) | nindent 2 }}
+  {{- $own := pick .Values.mirror "labels" "annotations" }}
+  {{- if include "darner.mergesKeys" . }}
+  {{- $_ := merge (dict "darner/merged-keys" "true") ($own.annotations | default dict) | set $own "annotations" }}
+  {{- end }}
+  {{- include "darner.metadata" (list . "mirror" $own) | nindent 2 }}
 spec:
   {{- with pick .Values.mirror "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   {{- if .Values.mirror.updateStrategy }}
@@ -126,27 +131,35 @@ spec:
           volumeMounts:
             - { name: containerd, mountPath: /host/etc/containerd }
         {{- end }}
+        {{- if .Values.mirror.containerd.configure }}
+        # Copies what containerd's settings name in /etc, without credentials, and chooses the sidecar's directories.
+        - name: node-files
+          {{- include "darner.hostContainer" (list .) | nindent 10 }}
+          args:
+            - setup
+            - node-files
+            {{- include "darner.certsDirFlags" . | nindent 12 }}
+            - --copy-to=/copy
+            {{- if $searched }}
+            - --links=/links
+            {{- end }}
+          volumeMounts:
+            - { name: node-copy, mountPath: /copy }
+            - { name: node-authorities, mountPath: /run/darner-node }
+            {{- if $searched }}
+            - { name: node-links, mountPath: /links }
+            - { name: node-etc, mountPath: /host/etc }
+            {{- range $volume, $path := $searched }}
+            - { name: {{ $volume }}, mountPath: /host{{ $path }} }
+            {{- end }}
+            {{- else }}
+            - { name: node-etc, mountPath: /host/etc, readOnly: true }
+            - { name: node-certs-dir, mountPath: /host/certs.d, readOnly: true }
+            {{- end }}
+        {{- end }}
       containers:
         - {{- include "darner.container" (list . "mirror") | nindent 10 }}
-          env:
-            - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
-            - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-            - { name: DARNER_PIECES__ADVERTISE, value: "[$(HOST_IP)]:{{ .Values.mirror.piecesPort }}" }
-            - { name: DARNER_REGISTRY__LISTEN, value: "127.0.0.1:{{ .Values.mirror.registryPort }}" }
-            - { name: DARNER_ADMIN__LISTEN, value: "[$(HOST_IP)]:{{ .Values.mirror.adminPort }}" }
-            {{- if .Values.mirror.nodeTrustStore }}
-            - { name: SSL_CERT_DIR, value: "/etc/ssl/certs:/var/lib/darner/node-authorities" }
-            {{- end }}
-            {{- with .Values.models }}
-            {{- if .enabled }}
-            - { name: DARNER_MODELS__LISTEN, value: "[$(HOST_IP)]:{{ .port }}" }
-            {{- end }}
-            {{- end }}
-            {{- with (.Values.pods).networks }}
-            - { name: DARNER_PODS__LISTEN, value: "[$(HOST_IP)]:{{ $podsPort }}" }
-            - { name: DARNER_PODS__NETWORKS, value: {{ join "," . | quote }} }
-            {{- end }}
-            {{- include "darner.environment" (list . "mirror") | nindent 12 }}
+          env: {{- include "darner.environment" (list . "mirror" (include "darner.mirrorVariables" .)) | nindent 12 }}
           ports:
             - { name: pieces, containerPort: {{ .Values.mirror.piecesPort }}, hostPort: {{ .Values.mirror.piecesPort }} }
             - { name: metrics, containerPort: {{ .Values.mirror.adminPort }}, hostPort: {{ .Values.mirror.adminPort }} }
@@ -174,24 +187,24 @@ spec:
             - --keep
             - --remove-at-end
             - {{ get (dict "true" "--adopt" "false" "--leave-foreign") (toString .adopt) | default "--adopt-plain" }}
+            {{- include "darner.certsDirFlags" $ | nindent 12 }}
             {{- if $searched }}
-            - --find-certs-dir
-            {{- else }}
-            - --certs-dir=/host/certs.d
-            - --node-certs-dir={{ .certsDir }}
+            - --write-through=/host/certs.d
             {{- end }}
-            - --root=/host
             - --authorities=/run/darner-node/authorities.json
             - --mirror=http://127.0.0.1:{{ $.Values.mirror.registryPort }}
           volumeMounts:
-            # For containerd's settings, its other directories of host files, and the authorities that these name.
-            - { name: node-etc, mountPath: /host/etc, readOnly: true }
-            {{- /* Not certs.d itself: a pod does not start if the kubelet cannot create its directory in a read-only /etc. */}}
-            {{- range $volume, $path := $searched }}
-            - { name: {{ $volume }}, mountPath: /host{{ $path }} }
-            {{- else }}
-            - { name: certs, mountPath: /host/certs.d }
+            # The init container's copy. The node's directories that may change while the pod runs are mounted over it.
+            - { name: node-copy, mountPath: /host }
+            {{- if $watches }}
+            {{- range $volume, $path := $searched | default (dict "containerd" "/etc/containerd") }}
+            - { name: {{ $volume }}, mountPath: /host{{ $path }}, readOnly: true }
             {{- end }}
+            - { name: node-docker-certs-dir, mountPath: /host/etc/docker/certs.d, readOnly: true }
+            {{- else if hasPrefix "/etc/" .certsDir }}
+            - { name: node-certs-dir, mountPath: /host{{ .certsDir }}, readOnly: true }
+            {{- end }}
+            - { name: node-certs-dir, mountPath: /host/certs.d }
             - { name: node-authorities, mountPath: /run/darner-node }
         {{- end }}
         {{- end }}
@@ -206,9 +219,27 @@ spec:
         {{- if .Values.mirror.containerd.configure }}
         - name: node-authorities
           emptyDir: { medium: Memory, sizeLimit: 16Mi }
-        {{- range $volume, $path := omit $searched "containerd" | default (dict "certs" .Values.mirror.containerd.certsDir) }}
+        - name: node-copy
+          emptyDir: { medium: Memory, sizeLimit: 16Mi }
+        {{- if $searched }}
+        {{- range $volume, $path := omit $searched "containerd" }}
         - name: {{ $volume }}
           hostPath: { path: {{ $path }}, type: DirectoryOrCreate }
+        {{- end }}
+        - name: node-links
+          hostPath: { path: {{ $links }}, type: DirectoryOrCreate }
+        # The init container links these two to the node's directories. With a type, the kubelet would check them too early.
+        - name: node-certs-dir
+          hostPath: { path: {{ $links }}/containerd/certs.d, type: "" }
+        - name: node-docker-certs-dir
+          hostPath: { path: {{ $links }}/docker/certs.d, type: "" }
+        {{- else }}
+        - name: node-certs-dir
+          hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }
+        {{- if $watches }}
+        - name: node-docker-certs-dir
+          hostPath: { path: /etc/docker/certs.d, type: DirectoryOrCreate }
+        {{- end }}
         {{- end }}
         {{- end }}
         {{- if $roots }}
@@ -221,7 +252,27 @@ spec:
         - name: {{ $short }}-metadata
           hostPath: { path: {{ $path }}/io.containerd.metadata.v1.bolt }
         {{- end }}
-        {{- if or $setsDiscard (include "darner.watchesContainerd" .) }}
+        {{- if or $setsDiscard $watches }}
         - name: containerd
           hostPath: { path: /etc/containerd, type: DirectoryOrCreate }
         {{- end }}
+
+{{- define "darner.mirrorVariables" }}
+- { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+- { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+- { name: DARNER_PIECES__ADVERTISE, value: "[$(HOST_IP)]:{{ .Values.mirror.piecesPort }}" }
+- { name: DARNER_REGISTRY__LISTEN, value: "127.0.0.1:{{ .Values.mirror.registryPort }}" }
+- { name: DARNER_ADMIN__LISTEN, value: "[$(HOST_IP)]:{{ .Values.mirror.adminPort }}" }
+{{- if .Values.mirror.nodeTrustStore }}
+- { name: SSL_CERT_DIR, value: "/etc/ssl/certs:/var/lib/darner/node-authorities" }
+{{- end }}
+{{- with .Values.models }}
+{{- if .enabled }}
+- { name: DARNER_MODELS__LISTEN, value: "[$(HOST_IP)]:{{ .port }}" }
+{{- end }}
+{{- end }}
+{{- with (.Values.pods).networks }}
+- { name: DARNER_PODS__LISTEN, value: "[$(HOST_IP)]:{{ include "darner.podsPort" $ }}" }
+- { name: DARNER_PODS__NETWORKS, value: {{ join "," . | quote }} }
+{{- end }}
+{{- end }}

@@ -20,9 +20,7 @@ metadata:
 spec:
   {{- with pick .Values.scheduler "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.scheduler.replicas }}
-  {{- with .Values.scheduler.updateStrategy }}
-  strategy: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  strategy: {{- include "darner.deploymentStrategy" .Values.scheduler.updateStrategy | nindent 4 }}
   selector:
     matchLabels: {{- include "darner.selector" (list . "scheduler") | nindent 6 }}
   template:
@@ -31,11 +29,7 @@ spec:
       {{- include "darner.podSpec" (list . "scheduler") | nindent 6 }}
       containers:
         - {{- include "darner.container" (list . "scheduler") | nindent 10 }}
-          env:
-            - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-            - { name: DARNER_SCHEDULER__ADVERTISE, value: "[$(POD_IP)]:7422" }
-            {{- include "darner.environment" (list . "scheduler") | nindent 12 }}
+          env: {{- include "darner.environment" (list . "scheduler" (include "darner.schedulerVariables" .)) | nindent 12 }}
           ports:
             - { name: scheduler, containerPort: 7422 }
             - { name: metrics, containerPort: 7431 }
@@ -44,4 +38,10 @@ spec:
         # A scheduler needs no persistent state: nodes announce their content again.
         - name: data
           emptyDir: {}
+{{- end }}
+
+{{- define "darner.schedulerVariables" }}
+- { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+- { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+- { name: DARNER_SCHEDULER__ADVERTISE, value: "[$(POD_IP)]:7422" }
 {{- end }}

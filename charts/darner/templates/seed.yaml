@@ -26,9 +26,7 @@ spec:
   {{- with pick .Values.seed "revisionHistoryLimit" "minReadySeconds" }}{{ toYaml . | nindent 2 }}{{ end }}
   replicas: {{ .Values.seed.replicas }}
   podManagementPolicy: Parallel
-  {{- with .Values.seed.updateStrategy }}
-  updateStrategy: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  updateStrategy: {{- include "darner.strategy" (list .Values.seed.updateStrategy (dict "partition" 0)) | nindent 4 }}
   serviceName: {{ $name }}
   selector:
     matchLabels: {{- include "darner.selector" (list . "seed") | nindent 6 }}
@@ -39,15 +37,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - {{- include "darner.container" (list . "seed") | nindent 10 }}
-          env:
-            - { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-            - { name: DARNER_PIECES__ADVERTISE, value: "[$(POD_IP)]:7421" }
-            {{- if not $hasVolume }}
-            # Its copies of imported images do not count.
-            - { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
-            {{- end }}
-            {{- include "darner.environment" (list . "seed") | nindent 12 }}
+          env: {{- include "darner.environment" (list . "seed" (include "darner.seedVariables" .)) | nindent 12 }}
           ports:
             - { name: pieces, containerPort: 7421 }
             - { name: metrics, containerPort: 7430 }
@@ -77,4 +67,14 @@ spec:
       status: { phase: Pending }
     {{- end }}
   {{- end }}
+{{- end }}
+
+{{- define "darner.seedVariables" }}
+- { name: DARNER_NODE__ID, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+- { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+- { name: DARNER_PIECES__ADVERTISE, value: "[$(POD_IP)]:7421" }
+{{- if ne (include "darner.storage" (list . "seed")) "volume" }}
+# Its copies of imported images do not count.
+- { name: DARNER_NODE__LABELS__VOLUME, value: ephemeral }
+{{- end }}
 {{- end }}

@@ -24,7 +24,7 @@ spec:
   restartPolicy: Never
   automountServiceAccountToken: false
   {{- with $.Values.imagePullSecrets }}
-  imagePullSecrets: {{- toYaml . | nindent 4 }}
+  imagePullSecrets: {{- include "darner.pullSecrets" . | nindent 4 }}
   {{- end }}
   tolerations: [{ operator: Exists }]
   {{- range $key, $name := dict "initContainers" "first" "containers" "second" }}
