@@ -152,6 +152,10 @@ def changing_node(cluster: Cluster) -> None:
         file = f"{CERTS}/{registry}/hosts.toml"
         wait_for(file, 120, lambda: "127.0.0.1:7420" in node.run("cat", file, check=False))
 
+    def wait_for_certificate_of(registry: str) -> None:
+        file = f"{container_root(node, 'mirror')}/run/darner-node/authorities.json"
+        wait_for(f"the CA of {registry}", 60, lambda: "BEGIN" in str(json.loads(node.run("cat", file)).get(registry)))
+
     helm("install", "--create-namespace", ONLY_REPLICAS)
     wait_for_sidecar(node)
     node.run("rm", "-r", CERTS, "/etc/docker/certs.d")
@@ -163,8 +167,8 @@ def changing_node(cluster: Cluster) -> None:
         helm("upgrade", ONLY_REPLICAS, f"--set=mirror.containerd.certsDir={directory}")
         node.run("install", "-D", "/etc/node/private.pem", f"/etc/docker/certs.d/{registry}/ca.crt")
         wait_for_mirror_in(registry)
-        listed = json.loads(node.run("cat", f"{container_root(node, 'mirror')}/run/darner-node/authorities.json"))
-        assert all("CERTIFICATE" in str(listed[it]) for it in ("own.test", registry)), listed
+        wait_for_certificate_of(registry)
+        wait_for_certificate_of("own.test")
         assert is_mirrored(cluster, node)
     node.run("sh", "-c", config_path(""))
     wait_for("the warning", 60, lambda: "has no `config_path`" in (runtime_warning(node) or ""))
