@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use darner_api::jobs::{Job, JobPhase, JobSummary};
 use darner_api::members::NodePresence;
-use darner_proto::id::{Host, Role};
+use darner_proto::id::{Host, HostId, Role};
 use darner_proto::invalid::Invalid;
 use darner_proto::name::Repository;
 use darner_proto::preheat::{MAX_ORDERS, Order, OrderReport};
@@ -56,6 +56,8 @@ pub const MAX_RUNNING: usize = 64;
 pub const MAX_IMAGES: usize = 256;
 /// Maximum number of items (images times nodes) of one job: its document has a few megabytes then.
 pub const MAX_ITEMS: usize = 20_000;
+/// Starts the actor of a job for a Kubernetes workload, whose author need not be an operator.
+pub(crate) const WORKLOAD_ACTOR: &str = "kubernetes/";
 
 /// The manager's jobs. Clones share them.
 #[derive(Debug, Clone)]
@@ -99,6 +101,10 @@ pub enum JobError {
         "to: no node has the label {0}, and nodes that join later would not be part of this job; use `seeds` to load the content for them"
     )]
     Unlabelled(TargetNodes),
+    #[error(
+        "to: no node is named {0}; give names that `darner nodes` lists, labels such as zone=a, `seeds` or `nodes`"
+    )]
+    UnknownNode(HostId),
     /// A limit is exceeded.
     #[error("{what}: there are {count}, more than {max}")]
     TooMany {
@@ -258,6 +264,11 @@ impl Jobs {
             MAX_RUNNING,
         )?;
         let nodes = self.nodes(&job_request.to);
+        if let TargetNodes::Names(names) = &job_request.to
+            && let Some(unknown) = names.iter().find(|it| !nodes.contains_key(it.as_str()))
+        {
+            return Err(JobError::UnknownNode(unknown.clone()));
+        }
         if nodes.is_empty() || count == 0 {
             return Err(JobError::NoTargets);
         }
@@ -280,6 +291,7 @@ impl Jobs {
             items: (0..).take(count).flat_map(of_image).collect(),
             images: job_request.images.iter().map(ToString::to_string).collect(),
             digests: job_request.digests().collect(),
+            manifests: Vec::new(),
             files: job_request.urls().collect(),
             platform: job_request.platform.as_ref().map(ToString::to_string),
             to: job_request.to.to_string(),

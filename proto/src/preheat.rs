@@ -61,6 +61,10 @@ pub struct Order {
     pub bytes_per_second: Option<NonZeroU64>,
     /// After the download, the host's container runtime pulls the image.
     pub unpack: bool,
+    /// An operator has named the image, so a seed may contact its registry in a private network.
+    pub by_operator: bool,
+    /// When the job or pin began, as Unix time in ms. Earlier downloads were not for it.
+    pub since_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +87,8 @@ pub struct OrderProgress {
     /// The digest of the image's manifest; `None` until it is known, for files, and from nodes of
     /// earlier versions.
     pub manifest: Option<Digest>,
+    /// The manifest that lists the host's layers. It differs from `manifest` if that is an index. `None` also for models.
+    pub platform_manifest: Option<Digest>,
     pub stage: OrderStage,
 }
 
@@ -164,6 +170,8 @@ impl From<&Order> for wire::Order {
             id: Some((&order.id).into()),
             bytes_per_second: order.bytes_per_second.map_or(0, NonZeroU64::get),
             unpack: order.unpack,
+            by_operator: order.by_operator,
+            since_ms: order.since_ms.unwrap_or(0),
             ..Self::default()
         };
         match &order.target {
@@ -206,6 +214,8 @@ impl TryFrom<wire::Order> for Order {
             target,
             bytes_per_second: NonZeroU64::new(order.bytes_per_second),
             unpack: order.unpack,
+            by_operator: order.by_operator,
+            since_ms: Some(order.since_ms).filter(|ms| *ms > 0),
         })
     }
 }
@@ -226,10 +236,11 @@ impl From<&OrderReport> for wire::OrderReport {
         };
         let progress = &report.progress;
         let coming = progress.in_transfer.iter().take(MAX_IN_TRANSFER);
-        let manifest = progress.manifest.as_ref().map(Digest::to_wire);
+        let digest = |it: Option<Digest>| it.as_ref().map(Digest::to_wire).unwrap_or_default();
         Self {
             coming: coming.map(Into::into).collect(),
-            manifest: manifest.unwrap_or_default().into(),
+            manifest: digest(progress.manifest).into(),
+            platform_manifest: digest(progress.platform_manifest).into(),
             id: Some((&report.id).into()),
             bytes: progress.bytes,
             total_bytes: progress.total_bytes,
@@ -261,8 +272,7 @@ impl TryFrom<wire::OrderReport> for OrderReport {
         };
         let stage = report.stage();
         let coming = report.coming.into_iter().take(MAX_IN_TRANSFER);
-        let manifest = Some(report.manifest).filter(|digest| !digest.is_empty());
-        let manifest = manifest.map(|digest| Digest::from_wire(&digest));
+        let digest = |it: &[u8]| (!it.is_empty()).then(|| Digest::from_wire(it)).transpose();
         Ok(Self {
             progress: OrderProgress {
                 bytes: report.bytes.min(report.total_bytes),
@@ -270,7 +280,8 @@ impl TryFrom<wire::OrderReport> for OrderReport {
                 blobs: report.blobs.min(report.total_blobs),
                 total_blobs: report.total_blobs,
                 in_transfer: coming.map(TryInto::try_into).collect::<Result<_, _>>()?,
-                manifest: manifest.transpose()?,
+                manifest: digest(&report.manifest)?,
+                platform_manifest: digest(&report.platform_manifest)?,
                 stage,
             },
             id: report.id.try_into()?,
@@ -330,6 +341,8 @@ mod tests {
                 target,
                 bytes_per_second: NonZeroU64::new(1 << 20),
                 unpack: true,
+                by_operator: true,
+                since_ms: Some(5),
             };
             assert_eq!(Order::try_from(wire::Order::from(&order)), Ok(order));
         }
@@ -347,6 +360,7 @@ mod tests {
                     total_bytes: 4,
                 }],
                 manifest: Some(Digest::sha256(b"m")),
+                platform_manifest: Some(Digest::sha256(b"p")),
                 stage: OrderStage::Unpack,
             },
             outcome: OrderOutcome::Failed {

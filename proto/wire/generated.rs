@@ -1683,6 +1683,12 @@ pub struct Order {
     /// the manifest. An order that is done without a manifest says that the registry has no such tag.
     #[prost(string, tag = "8")]
     pub check_tag: ::prost::alloc::string::String,
+    /// An operator has named the image, so a seed may contact its registry in a private network.
+    #[prost(bool, tag = "9")]
+    pub by_operator: bool,
+    /// When the job or pin began, as Unix time in ms; 0 from managers up to 0.3.0.
+    #[prost(uint64, tag = "10")]
+    pub since_ms: u64,
 }
 /// The state of an order; bytes and blobs are those held and verified.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1709,6 +1715,9 @@ pub struct OrderReport {
     pub manifest: ::prost::bytes::Bytes,
     #[prost(enumeration = "OrderStage", tag = "10")]
     pub stage: i32,
+    /// The manifest that lists the host's layers. It differs from `manifest` if that is an index.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub platform_manifest: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Coming {
@@ -3684,6 +3693,8 @@ pub struct TrafficTotal {
     pub served: ::core::option::Option<SourceBytes>,
     #[prost(message, optional, tag = "6")]
     pub fetched: ::core::option::Option<SourceBytes>,
+    #[prost(message, optional, tag = "7")]
+    pub preheated: ::core::option::Option<SourceBytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProblemTotal {

@@ -106,7 +106,7 @@ pub struct RegistrySettings {
     /// Registry for requests that do not name one. Default: `"docker.io"`.
     pub default_upstream: RegistryName,
     /// Also mirrors registries that are neither built in nor have an `[[upstream]]`, if `listen` is a loopback address.
-    /// They may be in a private network; a seed then leaves them to the mirrors. Default: `true`.
+    /// They may be in a private network; a seed then leaves them to the mirrors, until an operator preheats from them. Default: `true`.
     pub unnamed_registries: bool,
     /// A client gets headers or an error within this time. Default: `"10s"`.
     pub first_byte_timeout: Duration,

@@ -8,6 +8,7 @@ use super::collection::{ApiCollection, ApiSession};
 use super::paths;
 use super::table::ColumnFit::{Below, Keep, Omit, Shorten};
 use super::table::{CliTable, column};
+use crate::run::say;
 
 pub(super) const JOBS: ApiCollection<JobSummary> = ApiCollection {
     path: paths::JOBS,
@@ -38,7 +39,9 @@ const JOB_ITEMS: CliTable<JobItemRow> = CliTable {
         column("NODE", Shorten, |it| it.item.node().text()),
         column("STATE", Keep, |it| item_state(&it.item)),
         column("BYTES", Keep, |it| {
-            cells::fraction(&it.item.bytes(), &it.item.total_bytes())
+            let [held, total] =
+                [it.item.bytes(), it.item.total_bytes()].map(|it| cells::bytes(it.get()));
+            format!("{held}/{total}")
         }),
         column("BLOBS", Omit, |it| {
             cells::fraction(&it.item.blobs(), &it.item.total_blobs())
@@ -54,9 +57,29 @@ const JOB_ITEMS: CliTable<JobItemRow> = CliTable {
 
 pub(super) fn print_job(api: &ApiSession, job: &ApiJson<ShownJob>) {
     let names = content_names(&job.images(), &job.files());
+    let digests = job.digests().texts();
     api.output.custom(job, &job.id().text(), || {
-        print_items(&job.items(), &names, &job.digests().texts())
+        print_items(&job.items(), &names, &digests);
+        for ((name, digest), manifests) in
+            names.iter().zip(&digests).zip(job.manifests().elements())
+        {
+            if let Some(kinds) = digest_kinds(digest, &manifests.texts()) {
+                say(format_args!("{name}: {kinds}"));
+            }
+        }
     });
+}
+
+/// Says whether an image's digest is that of an index, since `darner images` lists manifests.
+fn digest_kinds(digest: &str, manifests: &[String]) -> Option<String> {
+    let index = short_digest(digest);
+    let listed = Vec::from_iter(manifests.iter().map(|it| short_digest(it))).join(", ");
+    Some(match manifests {
+        [] => return None,
+        [only] if only == digest => format!("manifest {listed}"),
+        [_] => format!("index {index}, manifest {listed}"),
+        _ => format!("index {index}, manifests {listed}"),
+    })
 }
 
 /// Prints the items of a job or pin, which index `names` and `digests`.

@@ -4,9 +4,8 @@ use clap::Args;
 use darner_api::ApiJson;
 use darner_api::pulls::query::{DEFAULT_SINCE, PeriodQuery};
 use darner_api::pulls::totals::{RepositorySavings, TrafficSums};
-use darner_api::pulls::views::signed_size_text;
-use serde::Serialize;
-use serde_json::json;
+use darner_api::pulls::views::{signed_size_text, size_text};
+use serde::{Deserialize as _, Serialize};
 
 use super::ClusterFlags;
 use super::cells::{self, printable};
@@ -25,23 +24,34 @@ const REPOSITORIES: ApiTable<RepositorySavings> = CliTable {
                 .unwrap_or_else(|| "(files and others)".to_owned())
         }),
         column("SAVED", Keep, |it| {
-            it.saved_bytes()
-                .get()
-                .map(signed_size_text)
-                .unwrap_or_default()
+            signed_size_text(sums(it).without_preheats().saved_bytes)
         }),
         column("PULLS", Omit, |it| it.pulls().text()),
         column("TO CLIENTS", Omit, |it| {
             cells::bytes(it.served_bytes().get())
         }),
         column("UPSTREAM", Omit, |it| {
-            cells::bytes(it.upstream_bytes().get())
+            size_text(sums(it).without_preheats().upstream_bytes)
         }),
         column("ACROSS ZONES", Omit, |it| {
             cells::bytes(it.cross_zone_bytes().get())
         }),
+        column("PREHEATED", Keep, |it| {
+            if_preheated(it, sums(it).preheated_bytes)
+        }),
+        column("PREHEATS READ", Omit, |it| {
+            if_preheated(it, sums(it).preheat_upstream_bytes)
+        }),
     ],
 };
+
+fn sums(row: &ApiJson<RepositorySavings>) -> TrafficSums {
+    TrafficSums::deserialize(row.raw()).unwrap_or_default()
+}
+
+fn if_preheated(row: &ApiJson<RepositorySavings>, bytes: u64) -> String {
+    cells::text_if(sums(row).preheated_bytes > 0, &size_text(bytes))
+}
 
 #[derive(Debug, Args)]
 pub(super) struct PeriodArgs {
@@ -79,7 +89,7 @@ impl SavingsArgs {
         let source = self.source.open(flags.login_file.as_deref())?;
         let savings = source.savings(&self.period.query()).await?;
         let mut rows = savings.items().elements();
-        if flags.output.is_text() && *savings.others().raw() != json!(TrafficSums::default()) {
+        if flags.output.is_text() && !savings.others().is(TrafficSums::default()) {
             // A row without a name.
             rows.push(ApiJson::new(savings.others().raw().clone()));
         }

@@ -64,12 +64,15 @@ const STATUS: CliTable<ClusterStatus> = CliTable {
         column("SEEDS", Keep, |it| it.overview.seeds().text()),
         column("SCHEDULERS", Keep, |it| it.overview.schedulers().text()),
         column("SAVED", Keep, |it| {
-            it.savings.saved_bytes().get().map_or_else(
+            it.savings.get().map_or_else(
                 || "-".to_owned(),
-                |saved| size_text(saved.max(0).unsigned_abs()),
+                |sums| size_text(sums.without_preheats().saved_or_zero()),
             )
         }),
-        column("HIT RATIO", Keep, |it| it.hits.clone().unwrap_or_default()),
+        column("HIT RATIO", Keep, |it| {
+            let pulls = it.savings.get().map(TrafficSums::without_preheats);
+            pulls.and_then(hit_ratio).unwrap_or_default()
+        }),
         column("DISK SHARED", Keep, |it| {
             cells::bytes(it.overview.shared_bytes().get())
         }),
@@ -175,7 +178,7 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     let status = ClusterStatus {
         overview: overview.clone(),
         healthy: is_healthy,
-        hits: hit_ratio(&savings),
+        hits: savings.get().and_then(hit_ratio),
         savings,
         bypasses: bypasses.unwrap_or_default(),
     };
@@ -183,6 +186,9 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     if api.output.is_text() {
         if let Some(line) = versions(&overview) {
             print_line(&line);
+        }
+        if let Some(preheats) = status.savings.get().and_then(TrafficSums::preheats_text) {
+            print_line(&format!("preheats, counted apart: {preheats}"));
         }
         if let Some(line) = sites(&overview) {
             print_line(&line);
@@ -216,16 +222,8 @@ async fn of_cluster(api: &ApiSession) -> Result<ExitCode, ClientError> {
     })
 }
 
-fn hit_ratio(savings: &ApiJson<TrafficSums>) -> Option<String> {
-    let served = savings
-        .served_bytes()
-        .raw()
-        .as_f64()
-        .filter(|served| *served > 0.0)?;
-    Some(format!(
-        "{:.1} %",
-        savings.saved_bytes().raw().as_f64()?.max(0.0) / served * 100.0
-    ))
+fn hit_ratio(sums: TrafficSums) -> Option<String> {
+    Some(format!("{:.1} %", sums.hit_ratio()? * 100.0))
 }
 
 /// The cluster's version, or how far an upgrade is. Managers before 0.2.0 do not say.

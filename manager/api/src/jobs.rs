@@ -6,6 +6,8 @@
 //! more bytes win over fewer. So two copies can be [merged](Job::merge) item by item, in any order,
 //! without a leader.
 
+use std::collections::BTreeMap;
+
 use darner_proto::digest::Digest;
 use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
@@ -25,6 +27,8 @@ pub const MIN_RATE: u64 = 1 << 20;
 pub const ATTEMPTS: u32 = 3;
 /// Back-off after the first failed attempt; later ones take twice as long.
 pub const BACKOFF_MS: u64 = 1000;
+/// Manifests that a job lists for one image: more platforms than a cluster has.
+const MAX_MANIFESTS: usize = 16;
 
 /// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,12 +46,16 @@ pub struct Job {
     /// all nodes get that one. `null` before that.
     #[serde(default)]
     pub digests: Vec<Option<String>>,
+    /// For each image, the digests of the manifests that nodes load: one for each of their platforms. They differ from the
+    /// image's digest if that is an index. Models have none, and nodes up to 0.3.0 report none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub manifests: Vec<Vec<String>>,
     /// The URLs of files, without queries where they are shown.
     #[serde(default)]
     pub files: Vec<String>,
     /// The platform to pick from an index; without it each node's own.
     pub platform: Option<String>,
-    /// `seeds`, `nodes` or a label.
+    /// `seeds`, `nodes`, labels, or names of nodes.
     pub to: String,
     /// Its limits.
     #[serde(flatten)]
@@ -83,7 +91,7 @@ pub struct JobItem {
     pub image: u32,
     /// The node.
     pub node: String,
-    /// Whether the node is a seed; seeds load first.
+    /// Whether the node is a seed; seeds begin first.
     pub seed: bool,
     /// The current attempt, from 1.
     pub attempt: u32,
@@ -193,7 +201,7 @@ pub struct JobSummary {
     /// The URLs of files, without queries.
     #[serde(default)]
     pub files: Vec<String>,
-    /// `seeds`, `nodes` or a label.
+    /// `seeds`, `nodes`, labels, or names of nodes.
     pub to: String,
     /// Its state.
     pub phase: JobPhase,
@@ -211,8 +219,11 @@ pub struct JobSummary {
     pub failed: usize,
     /// Bytes that all nodes hold.
     pub bytes: u64,
-    /// Total bytes, as far as they are known.
+    /// Total bytes, as far as they are known. A node that has not begun counts with the size that another has found.
     pub total_bytes: u64,
+    /// `total_bytes` lacks an image or file whose size no node has found yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub total_is_partial: bool,
     /// The error of one failed item.
     pub why: Option<String>,
 }
@@ -378,6 +389,21 @@ impl JobItem {
         self.state == ItemState::Done || self.unpack > Some(UnpackStage::Pending)
     }
 
+    /// Whether the node's own download is still to come, or running.
+    pub fn needs_download(&self) -> bool {
+        !self.state.is_ended() && !self.is_past_download()
+    }
+
+    /// Whether the node has found the blobs and their sizes.
+    pub fn is_resolved(&self) -> bool {
+        self.held.total_blobs > 0
+    }
+
+    /// Whether an attempt has failed since the job was created or retried.
+    pub fn is_retrying(&self) -> bool {
+        self.last_attempt.saturating_sub(self.attempt) < ATTEMPTS - 1
+    }
+
     /// Whether the node's store or its runtime has all of the content.
     pub fn is_downloaded(&self) -> bool {
         match self.unpack {
@@ -446,6 +472,17 @@ impl Job {
         *self.digests[at].get_or_insert_with(|| reported.clone()) == reported
     }
 
+    /// Notes the manifest that a node loads for an image.
+    pub fn record_manifest(&mut self, image: usize, digest: String) {
+        self.manifests.resize(self.images.len(), Vec::new());
+        if let Some(known) = self.manifests.get_mut(image)
+            && let Err(at) = known.binary_search(&digest)
+        {
+            known.insert(at, digest);
+            known.truncate(MAX_MANIFESTS);
+        }
+    }
+
     /// The name of an item's image or file, without secrets.
     pub fn name(&self, image: u32) -> &str {
         let at = usize::try_from(image).unwrap_or(usize::MAX);
@@ -472,7 +509,8 @@ impl Job {
 
     /// Merges `other`, a copy of the same job, into this one. Returns whether anything changed.
     pub fn merge(&mut self, other: &Self) -> bool {
-        let mut changed = self.merge_digests(&other.digests);
+        let mut changed =
+            self.merge_digests(&other.digests) | self.merge_manifests(&other.manifests);
         for (mine, theirs) in self.items.iter_mut().zip(&other.items) {
             if theirs.progress() > mine.progress() {
                 mine.clone_from(theirs);
@@ -491,6 +529,16 @@ impl Job {
             *mine = mine.take().into_iter().chain(theirs.clone()).min();
         }
         self.digests != before
+    }
+
+    fn merge_manifests(&mut self, others: &[Vec<String>]) -> bool {
+        let before = self.manifests.clone();
+        for (image, digests) in others.iter().enumerate() {
+            for digest in digests {
+                self.record_manifest(image, digest.clone());
+            }
+        }
+        self.manifests != before
     }
 
     /// Cancels all items that have not ended.
@@ -539,6 +587,23 @@ impl Job {
         }
     }
 
+    /// The total bytes of each item; `None` while no node has resolved its image.
+    fn expected_sizes(&self) -> Vec<Option<u64>> {
+        let resolved = self.items.iter().filter(|item| item.is_resolved());
+        let mut sizes = BTreeMap::new();
+        for item in resolved {
+            sizes.entry(item.image).or_insert(item.held.total_bytes);
+        }
+        let size = |item: &JobItem| {
+            if item.needs_download() && !item.is_resolved() {
+                sizes.get(&item.image).copied()
+            } else {
+                Some(item.held.total_bytes)
+            }
+        };
+        self.items.iter().map(size).collect()
+    }
+
     pub fn summary(&self) -> JobSummary {
         let count = |is: fn(&ItemState) -> bool| {
             let items = self.items.iter();
@@ -549,6 +614,7 @@ impl Job {
                 .then(|| self.items.iter().filter(|item| is(item)).count())
         };
         let why = self.items.iter().find_map(JobItem::failure);
+        let sizes = self.expected_sizes();
         JobSummary {
             id: self.id.clone(),
             created_ms: self.created_ms,
@@ -564,7 +630,8 @@ impl Job {
             unpacked: if_unpacking(|item| item.unpack == Some(UnpackStage::Unpacked)),
             failed: count(|state| matches!(state, ItemState::Failed { .. })),
             bytes: self.items.iter().map(|item| item.held.bytes).sum(),
-            total_bytes: self.items.iter().map(|item| item.held.total_bytes).sum(),
+            total_bytes: sizes.iter().flatten().copied().fold(0, u64::saturating_add),
+            total_is_partial: sizes.contains(&None),
             why,
         }
     }

@@ -28,6 +28,7 @@ pub struct JobPlan {
     pub platform: Option<String>,
     /// `seeds`; `nodes` for every seed and mirror; or a label as `label=KEY=VALUE` or `KEY=VALUE` for
     /// every seed and the mirrors that have it. With several labels, separated by commas, a mirror needs all.
+    /// `POST /api/v1/jobs` also takes names of nodes, separated by commas, for every seed and these nodes.
     pub to: String,
     /// Mirrors that load at the same time; by default 64.
     #[cfg_attr(feature = "schema", schema(minimum = 1, maximum = 1000))]

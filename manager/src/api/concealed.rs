@@ -48,6 +48,9 @@ impl Conceal for Job {
         conceal_images(catalog, &mut self.images, &mut self.digests);
         self.files.iter_mut().for_each(hide);
         conceal_items(&self.images, &mut self.items);
+        for (image, manifests) in self.images.iter().zip(&mut self.manifests) {
+            manifests.retain(|_| image != HIDDEN);
+        }
     }
 }
 

@@ -71,7 +71,7 @@ pub(crate) async fn begin(
     headers: &HeaderMap,
     new: JobPlan,
 ) -> Result<CreatedJob, Problem> {
-    let wanted = JobRequest::of(&new);
+    let wanted = JobRequest::of_single_job(&new);
     let wanted = wanted.map_err(|error| Problem::bad_request(error.to_string()))?;
     let request = request_key(headers, caller)?;
     let by = Requester {
@@ -173,6 +173,7 @@ impl From<JobError> for Problem {
             JobError::TooMany { .. }
             | JobError::NoTargets
             | JobError::Unlabelled(_)
+            | JobError::UnknownNode(_)
             | JobError::Busy => Self::conflict(error.to_string()),
         }
     }

@@ -460,6 +460,9 @@ fn progress(job: &JobSummary) -> Markup {
         JobPhase::Failed | JobPhase::Cancelled => {
             return html! { span.progress { "stopped at " (text::bytes(job.bytes)) } };
         }
+        JobPhase::Running if job.total_is_partial => {
+            return html! { span.progress { (text::bytes(job.bytes)) " so far" } };
+        }
         JobPhase::Running => text::hundredths(job.bytes, job.total_bytes),
     };
     html! {

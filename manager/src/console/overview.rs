@@ -62,7 +62,8 @@ impl PullDigest {
         Ok(Self {
             saving: api_pulls::savings(State(api.clone()), visit.extension(), week())
                 .await?
-                .total,
+                .total
+                .without_preheats(),
             recent: pulls::latest(api, visit, None, PULLS).await?,
             bypasses: api_pulls::bypasses(State(api.clone()), week()).await?.0,
             read_at: Instant::now(),

@@ -27,11 +27,20 @@ const MAX_LABELS: usize = 8;
 
 const SORTS: SortKeys<RepositorySavings> = &[
     ("Image", |it| it.name.as_str().into()),
-    ("Saved", |it| it.sums.saved_bytes.abs_diff(i64::MIN).into()),
+    ("Saved", |it| {
+        it.sums
+            .without_preheats()
+            .saved_bytes
+            .abs_diff(i64::MIN)
+            .into()
+    }),
     ("Pulls", |it| it.sums.pulls.into()),
     ("To clients", |it| it.sums.served_bytes.into()),
-    ("From registries", |it| it.sums.upstream_bytes.into()),
+    ("From registries", |it| {
+        it.sums.without_preheats().upstream_bytes.into()
+    }),
     ("Across zones", |it| it.sums.cross_zone_bytes.into()),
+    ("Preheated", |it| it.sums.preheated_bytes.into()),
 ];
 
 pub(super) async fn show(
@@ -48,9 +57,12 @@ async fn page(
     visit: &PageVisit,
     listing: ListQuery<PeriodQuery>,
 ) -> Result<ConsolePage, Problem> {
-    let savings = pulls::savings(State(api), visit.extension(), Query(listing.query.clone()))
+    let mut savings = pulls::savings(State(api), visit.extension(), Query(listing.query.clone()))
         .await?
         .0;
+    for step in &mut savings.steps {
+        step.sums = step.sums.without_preheats();
+    }
     let items = listing.page(SORTS, savings.items.clone())?.items;
     let columns = [
         Text("Image"),
@@ -59,6 +71,7 @@ async fn page(
         Number("To clients"),
         Number("From registries"),
         Number("Across zones"),
+        Number("Preheated"),
     ];
     let rows = items.iter().map(|item| {
         let name =
@@ -73,9 +86,11 @@ async fn page(
         filters: periods("/savings", &listing.query),
         main: html! {
             (layout::answer(BadgeTone::Calm, &savings.summary))
-            @if savings.total != TrafficSums::default() { (headline(savings.total)) (chart(&savings)) }
+            @let of_pulls = savings.total.without_preheats();
+            @if of_pulls != TrafficSums::default() { (headline(of_pulls)) (chart(&savings)) }
+            @if savings.total.preheated_bytes > 0 { (preheats(savings.total)) }
             (listing.table("Images and models that saved most", columns, SORTS, rows.chain(others), &empty))
-            p.note { "A saving is what clients got, less what any node read from a registry. A preheat is negative until clients pull it." }
+            p.note { "A saving is what clients got, less what any node read from a registry for them. What preheats read is counted apart." }
         },
         ..ConsolePage::default()
     })
@@ -93,7 +108,8 @@ pub(super) fn periods(path: &str, query: &PeriodQuery) -> Markup {
     }
 }
 
-fn row(name: Markup, sums: TrafficSums) -> [Markup; 6] {
+fn row(name: Markup, all: TrafficSums) -> [Markup; 7] {
+    let sums = all.without_preheats();
     [
         name,
         html! { (signed_size_text(sums.saved_bytes)) },
@@ -101,7 +117,23 @@ fn row(name: Markup, sums: TrafficSums) -> [Markup; 6] {
         html! { (text::bytes(sums.served_bytes)) },
         html! { (text::bytes(sums.upstream_bytes)) },
         html! { (text::bytes(sums.cross_zone_bytes)) },
+        html! { (text::bytes(all.preheated_bytes)) },
     ]
+}
+
+fn preheats(total: TrafficSums) -> Markup {
+    layout::figures([
+        (
+            "Preheated",
+            text::bytes(total.preheated_bytes),
+            "brought to nodes ahead of pulls".to_owned(),
+        ),
+        (
+            "Read for preheats",
+            text::bytes(total.preheat_upstream_bytes),
+            "from registries".to_owned(),
+        ),
+    ])
 }
 
 fn headline(total: TrafficSums) -> Markup {
@@ -114,7 +146,7 @@ fn headline(total: TrafficSums) -> Markup {
         (
             "From registries",
             text::bytes(total.upstream_bytes),
-            "also by seeds and preheats".to_owned(),
+            "for pulls, also by seeds".to_owned(),
         ),
         (
             "Saved",

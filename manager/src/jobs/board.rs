@@ -1,7 +1,11 @@
 //! The state machine of all unfinished jobs. Pure.
 //!
-//! A node receives its orders in the response to a keep-alive. For each image the seeds go first:
-//! they read upstream once for all, and the other nodes fetch from them and from each other. An
+//! The seeds resolve each image first, which fixes its digest. The mirrors begin as soon as one has, and get the pieces while
+//! they arrive. With a rate limit they wait for the seeds' whole download, since that limit does not slow what a seed reads for
+//! other nodes. If no seed can resolve the image, the mirrors try before the seeds retry: a seed that cannot reach the registry
+//! can then get the image from them.
+//!
+//! A node receives its orders in the response to a keep-alive. An
 //! order is repeated until the node has reported its end and the database has stored it, whatever
 //! restarts meanwhile; content that the node holds already is not downloaded again. A node reports
 //! on an order as long as it receives it, so if a manager dies the next one learns everything from
@@ -20,7 +24,7 @@ use darner_proto::preheat::{MAX_ORDERS, Order, OrderId, OrderReport};
 
 use super::kubelet::{ImageOnNodes, KubeletOutcome, KubeletPull};
 use super::unpack::WithoutUnpacker;
-use super::{TargetNodes, unpack};
+use super::{TargetNodes, WORKLOAD_ACTOR, unpack};
 use index::ItemIndex;
 
 /// Default number of mirrors that load a job at the same time: enough to fill every seed's upload
@@ -234,6 +238,11 @@ impl JobBoard {
         let manifest = report.progress.manifest.as_ref();
         let digest_matches =
             manifest.is_none_or(|digest| known.job.record_digest(before.image, digest));
+        if let Some(digest) = report.progress.platform_manifest.filter(|_| digest_matches) {
+            known
+                .job
+                .record_manifest(before.image as usize, digest.to_string());
+        }
         let without = WithoutUnpacker::of(before.seed, known.is_for_mirrors(), self.has_kubelets);
         let item = &mut known.job.items[at];
         let id = report.id.job.clone();
@@ -374,9 +383,10 @@ impl BoardJob {
         let (at_once, mut started) = (at_once(&self.job), 0);
         for at in self.index.positions_of(node).to_vec() {
             let item = &mut self.job.items[at];
-            let may_start = item.seed
-                || (self.index.running_on_mirrors() < at_once
-                    && !self.index.is_seeding(item.image));
+            let may_start = (item.seed || self.index.running_on_mirrors() < at_once)
+                && !self
+                    .index
+                    .must_wait(item, self.job.limits.bytes_per_second.is_some());
             if started < capacity
                 && may_start
                 && item.is_due(now)
@@ -427,5 +437,7 @@ fn order(job: &Job, item: &JobItem) -> Option<Order> {
         target,
         bytes_per_second: job.limits.bytes_per_second.and_then(NonZeroU64::new),
         unpack: item.unpack.is_some(),
+        by_operator: !job.by.starts_with(WORKLOAD_ACTOR),
+        since_ms: Some(job.created_ms),
     })
 }

@@ -6,7 +6,7 @@ use darner_proto::file::without_query;
 use darner_proto::invalid::Invalid;
 use darner_proto::oci::ImageName;
 
-use super::JobRequest;
+use super::{JobRequest, TargetNodes};
 
 fn check_unpack(plan: &JobPlan) -> Result<(), Invalid> {
     if plan.unpack && plan.platform.is_some() {
@@ -28,6 +28,22 @@ impl JobRequest {
     /// # Errors
     /// A part of the plan is invalid.
     pub fn of(plan: &JobPlan) -> Result<JobRequest, Invalid> {
+        Self::with_targets(plan, plan.to.parse()?)
+    }
+
+    /// Also takes names of nodes. Pins, schedules and webhooks do not: they outlive nodes, so a mistyped word would go unnoticed.
+    ///
+    /// # Errors
+    /// A part of the plan is invalid.
+    pub fn of_single_job(plan: &JobPlan) -> Result<JobRequest, Invalid> {
+        let to = plan
+            .to
+            .parse()
+            .or_else(|error| TargetNodes::named(&plan.to).ok_or(error));
+        Self::with_targets(plan, to?)
+    }
+
+    fn with_targets(plan: &JobPlan, to: TargetNodes) -> Result<JobRequest, Invalid> {
         if plan.images.is_empty() && plan.files.is_empty() {
             return Err(Invalid::new(
                 "images",
@@ -58,7 +74,7 @@ impl JobRequest {
             images: images.collect::<Result<_, _>>()?,
             files: files.collect::<Result<_, _>>()?,
             platform: platform.transpose()?,
-            to: plan.to.parse()?,
+            to,
             limits,
             unpack: plan.unpack,
             pod: plan.pod.clone(),

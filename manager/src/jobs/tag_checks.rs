@@ -162,6 +162,9 @@ impl TagCheck {
             target: OrderTarget::TagCheck(self.image.clone()),
             bytes_per_second: None,
             unpack: false,
+            // Viewers can have tags checked too.
+            by_operator: false,
+            since_ms: None,
         }
     }
 }

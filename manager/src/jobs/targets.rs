@@ -1,10 +1,10 @@
 //! The target nodes of a job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-use darner_proto::id::{Host, Role};
+use darner_proto::id::{Host, HostId, Role};
 use darner_proto::invalid::Invalid;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,21 +14,31 @@ pub enum TargetNodes {
     Nodes,
     /// Every seed, and the mirrors with all of these labels.
     Labels(Vec<(String, String)>),
+    /// Every seed, and these nodes.
+    Names(BTreeSet<HostId>),
 }
 
 /// The labels of Kubernetes' Node objects, by node.
 pub(super) type NodeObjectLabels = BTreeMap<String, BTreeMap<String, String>>;
 
 impl TargetNodes {
+    /// Parses names that are separated by commas.
+    pub(super) fn named(text: &str) -> Option<Self> {
+        let names = text.split(',').map(|name| name.trim().parse().ok());
+        names.collect::<Option<_>>().map(Self::Names)
+    }
+
     /// Whether this host is a target.
     pub(super) fn includes(&self, host: &Host, objects: &NodeObjectLabels) -> bool {
         host.role == Role::Seed || (*self != Self::Seeds && self.matches(host, objects))
     }
 
-    /// Whether the host has all labels. Its own take precedence over those of its Node object.
+    /// Whether the host is named, or has all labels. Its own take precedence over those of its Node object.
     pub(super) fn matches(&self, host: &Host, objects: &NodeObjectLabels) -> bool {
-        let Self::Labels(labels) = self else {
-            return true;
+        let labels = match self {
+            Self::Seeds | Self::Nodes => return true,
+            Self::Names(names) => return names.contains(&host.id),
+            Self::Labels(labels) => labels,
         };
         let object = objects.get(host.id.as_str());
         labels
@@ -61,7 +71,7 @@ impl FromStr for TargetNodes {
             }
             _ => Err(Self::Err::new(
                 "to",
-                "is not seeds, nodes or labels such as zone=a",
+                "is not seeds, nodes or labels such as zone=a; a single preheat also takes names of nodes",
             )),
         }
     }
@@ -75,6 +85,9 @@ impl fmt::Display for TargetNodes {
         match self {
             Self::Seeds => f.write_str("seeds"),
             Self::Nodes => f.write_str("nodes"),
+            Self::Names(names) => {
+                f.write_str(&Vec::from_iter(names.iter().map(HostId::as_str)).join(","))
+            }
             Self::Labels(labels) => {
                 let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
                 f.write_str(&pairs.collect::<Vec<_>>().join(","))

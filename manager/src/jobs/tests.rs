@@ -24,6 +24,7 @@ mod earlier;
 mod managers;
 mod pins;
 mod schedules;
+mod sequence;
 mod unpacking;
 
 use managers::*;
@@ -37,6 +38,7 @@ fn job(nodes: &[(&str, bool)]) -> Job {
         files: Vec::new(),
         images: vec!["r.test/a:b".to_owned()],
         digests: vec![None],
+        manifests: Vec::new(),
         platform: None,
         to: "nodes".to_owned(),
         limits: JobLimits::default(),
@@ -79,6 +81,7 @@ fn report(id: &OrderId, bytes: u64, outcome: OrderOutcome) -> OrderReport {
             total_bytes: 10,
         }],
         manifest: None,
+        platform_manifest: None,
         stage: OrderStage::Download,
     };
     OrderReport {
@@ -122,7 +125,6 @@ fn seeds_go_first_and_an_order_is_repeated_until_it_ends() {
     send_keep_alive(&mut board, 3, "seed", vec![less]);
     assert_eq!(board.get("1a").unwrap().items[0].held.bytes, 4);
     assert_eq!(board.get("1a").unwrap().items[0].coming[0].bytes, 4);
-    assert_eq!(send_keep_alive(&mut board, 4, "mirror", vec![]), []);
     let done = report(&given[0], 10, OrderOutcome::Done);
     assert_eq!(
         send_keep_alive(&mut board, 5, "seed", vec![done.clone()]),
@@ -402,6 +404,7 @@ proptest! {
     ) {
         let copies = items.into_iter().map(|(item, digest)| Job {
             items: vec![item],
+manifests: vec![Vec::from_iter(digest.clone())],
             digests: vec![digest],
             ..job(&[])
         });

@@ -8,7 +8,7 @@ use darner_service::telemetry::with_causes;
 
 use super::rollouts::{AwaitedImage, SeedProgress};
 use crate::images::ImageCatalogHandle;
-use crate::jobs::{JobError, Jobs, MAX_RUNNING};
+use crate::jobs::{JobError, Jobs, MAX_RUNNING, WORKLOAD_ACTOR};
 
 /// No job is started while so many run, so that they cannot crowd out the jobs of people.
 const MAX_JOBS: usize = MAX_RUNNING / 4;
@@ -125,5 +125,5 @@ impl ImageSeeder {
 }
 
 fn actor(image: &AwaitedImage) -> String {
-    format!("kubernetes/{}", image.namespace)
+    format!("{WORKLOAD_ACTOR}{}", image.namespace)
 }

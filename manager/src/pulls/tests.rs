@@ -63,6 +63,7 @@ fn report(node: &str, sequence: u64, ended: Vec<PullRecord>) -> MemberReport {
         pulls: 1,
         served: record.bytes,
         fetched: record.bytes,
+        preheated: SourceBytes::default(),
     });
     let items = ended.iter().map(|record| DiskItem {
         kind: DiskItemKind::Image,
@@ -478,6 +479,47 @@ async fn sums_name_the_nodes_that_send_no_reports() {
                 .ends_with("earlier version (old)."),
             "{sums}"
         );
+    }
+}
+
+#[tokio::test]
+async fn preheats_are_summed_apart_also_beyond_the_limit_of_names() {
+    const PREHEATS: u64 = total_rows::MAX_REPOSITORIES + 12;
+    for test_db in TestDatabase::each() {
+        let (mut writer, history) = manager(&test_db.open().await);
+        let mut report = report("a", 1, vec![record(1, "r.test/app")]);
+        let traffic = &mut report.1.traffic;
+        let bytes = SourceBytes {
+            registry: 2 * MIB,
+            seed: 4 * MIB,
+            ..SourceBytes::default()
+        };
+        traffic[0].fetched = bytes;
+        let hour = traffic[0].hour;
+        traffic.extend((0..PREHEATS).map(|number| TrafficTotal {
+            hour,
+            repository: Some(record(1, &format!("r.test/new-{number}")).repository),
+            fetched: bytes,
+            preheated: bytes,
+            ..TrafficTotal::default()
+        }));
+        writer.store(&[report], now_ms()).await.unwrap();
+        let Savings {
+            summary,
+            total,
+            items,
+            others,
+            ..
+        } = savings(&history).await;
+        assert!(summary.starts_with("Saved 6.0 MiB (75.0 %)"), "{summary}");
+        assert!(
+            summary.contains("3.0 GiB to nodes and read 1.0 GiB"),
+            "{summary}"
+        );
+        assert_eq!(total.saved_bytes >> 20, 6 - 1024);
+        assert_eq!(items[0].sums.preheated_bytes, 0);
+        assert_eq!(items[1].sums.preheated_bytes, 6 * MIB);
+        assert_eq!(others.preheated_bytes, (PREHEATS - 9) * 6 * MIB);
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Their number does not depend on the number of nodes. Beyond a limit of names, the smallest rows of an hour or day are
 //! merged into one without a name, so the sums stay exact.
+//!
+//! A row of traffic with preheats has a second row of the kind [`PREHEAT`]. Its `served_bytes` reached nodes, and its
+//! `upstream_bytes` are a part of the first row's. Managers up to 0.3.0 ignore these rows, so they can still open the database.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +26,7 @@ pub const MAX_REPOSITORIES: u64 = 500;
 const MAX_REGISTRIES: u64 = 25;
 /// Rows stop at 8 PiB, as [`UPSERT`] says too, so that no report can make a sum of them overflow.
 const MAX_COUNT: u64 = 1 << 53;
+const PREHEAT: &str = "preheat";
 
 macro_rules! capped_sum {
     ($column:literal) => {
@@ -55,8 +59,13 @@ const UPSERT: &str = concat!(
 );
 /// What follows the hour, the name and `private` in a query for a period.
 const SUMS: &str = "CAST(SUM(pulls) AS BIGINT), CAST(SUM(served_bytes) AS BIGINT),
-    CAST(SUM(upstream_bytes) AS BIGINT), CAST(SUM(cross_zone_bytes) AS BIGINT), CAST(SUM(patched_bytes) AS BIGINT)
-    FROM pull_total WHERE kind = $1 AND hours = $2 AND first_hour >= $3 AND first_hour < $4";
+    CAST(SUM(upstream_bytes) AS BIGINT), CAST(SUM(cross_zone_bytes) AS BIGINT), CAST(SUM(patched_bytes) AS BIGINT),
+    CAST(COALESCE(SUM(preheated), 0) AS BIGINT), CAST(COALESCE(SUM(preheat_upstream), 0) AS BIGINT)
+    FROM pull_total LEFT JOIN (
+        SELECT hours, first_hour, name, served_bytes AS preheated, upstream_bytes AS preheat_upstream
+        FROM pull_total WHERE kind = 'preheat'
+    ) AS preheat USING (hours, first_hour, name)
+    WHERE kind = $1 AND hours = $2 AND first_hour >= $3 AND first_hour < $4";
 
 pub(super) async fn add(
     tx: &mut AnyConnection,
@@ -87,20 +96,28 @@ async fn upsert(
 ) -> Result<(), sqlx::Error> {
     let mut rows = Vec::new();
     for total in totals {
-        let mut row: Vec<SqlValue> = vec![
-            total.kind.as_str().into(),
-            hours.into(),
-            total.hour.into(),
-            total.name.as_str().into(),
-            i64::from(total.private).into(),
-        ];
-        row.extend(
-            total
-                .sums
-                .counts()
-                .map(|count| SqlValue::from(count.min(MAX_COUNT))),
-        );
-        rows.push(row);
+        let row = |kind: &str, sums: TrafficSums| {
+            let mut row: Vec<SqlValue> = vec![
+                kind.into(),
+                hours.into(),
+                total.hour.into(),
+                total.name.as_str().into(),
+                i64::from(total.private).into(),
+            ];
+            row.extend(
+                sums.counts()
+                    .map(|count| SqlValue::from(count.min(MAX_COUNT))),
+            );
+            row
+        };
+        let sums = total.sums;
+        rows.push(row(total.kind.as_str(), sums));
+        if sums.preheated_bytes > 0 {
+            rows.push(row(
+                PREHEAT,
+                TrafficSums::of_bytes(sums.preheated_bytes, sums.preheat_upstream_bytes),
+            ));
+        }
     }
     for_rows(tx, UPSERT, rows).await.map(drop)
 }
@@ -115,11 +132,13 @@ async fn merge_smallest(
         TotalKind::Traffic => MAX_REPOSITORIES,
         TotalKind::Bypass(_) => MAX_REGISTRIES,
     };
+    let zero = "CAST(0 AS BIGINT)";
     let named = "FROM pull_total WHERE kind = $1 AND hours = $2 AND first_hour = $3 AND name <> ''";
     let sql = format!(
         "DELETE {named} AND name NOT IN
             (SELECT name {named} ORDER BY served_bytes + upstream_bytes + pulls DESC, name LIMIT $4)
-        RETURNING first_hour, '', private, pulls, served_bytes, upstream_bytes, cross_zone_bytes, patched_bytes"
+        RETURNING first_hour, '', private, pulls, served_bytes, upstream_bytes, cross_zone_bytes, patched_bytes,
+            {zero}, {zero}"
     );
     let values = vec![
         kind.as_str().into(),
@@ -127,13 +146,27 @@ async fn merge_smallest(
         first_hour.into(),
         limit.into(),
     ];
-    let removed = parse(kind, &fetch(tx, sql, values).await?)?;
+    let mut removed = parse(kind, &fetch(tx, sql, values).await?)?;
+    if kind == TotalKind::Traffic && !removed.is_empty() {
+        let sql = format!(
+            "DELETE {named} AND name NOT IN
+                (SELECT name FROM pull_total WHERE kind = $4 AND hours = $2 AND first_hour = $3)
+            RETURNING first_hour, '', private, {zero}, {zero}, {zero}, {zero}, {zero}, served_bytes, upstream_bytes"
+        );
+        let values = vec![
+            PREHEAT.into(),
+            hours.into(),
+            first_hour.into(),
+            kind.as_str().into(),
+        ];
+        removed.extend(parse(kind, &fetch(tx, sql, values).await?)?);
+    }
     upsert(tx, hours, &summed(&removed, |hour| hour)).await
 }
 
 pub(super) async fn expire(tx: &mut AnyConnection, now_ms: u64) -> Result<(), sqlx::Error> {
-    let mut kinds = TotalKind::bypasses();
-    kinds.push(TotalKind::Traffic);
+    let mut kinds = Vec::from_iter(TotalKind::bypasses().into_iter().map(TotalKind::as_str));
+    kinds.extend([TotalKind::Traffic.as_str(), PREHEAT]);
     // Kind by kind, so that the primary key finds the rows.
     let sql = "DELETE FROM pull_total WHERE kind = $1 AND hours = $2 AND first_hour <= $3";
     for kind in kinds {
@@ -142,12 +175,7 @@ pub(super) async fn expire(tx: &mut AnyConnection, now_ms: u64) -> Result<(), sq
             (DAY_HOURS, DAILY_RETENTION_HOURS),
         ] {
             let expired = (now_ms / HOUR_MS).saturating_sub(retention + hours);
-            fetch(
-                tx,
-                sql,
-                vec![kind.as_str().into(), hours.into(), expired.into()],
-            )
-            .await?;
+            fetch(tx, sql, vec![kind.into(), hours.into(), expired.into()]).await?;
         }
     }
     Ok(())
@@ -200,7 +228,8 @@ fn parse(kind: TotalKind, rows: &[AnyRow]) -> Result<Vec<NamedTotal>, sqlx::Erro
             hour: number(0)?,
             name: row.try_get(1)?,
             private: number(2)? != 0,
-            sums: TrafficSums::new([number(3)?, number(4)?, number(5)?, number(6)?, number(7)?]),
+            sums: TrafficSums::new([number(3)?, number(4)?, number(5)?, number(6)?, number(7)?])
+                .with_preheats(number(8)?, number(9)?),
         })
     };
     rows.iter().map(total).collect()

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 pub(crate) use grouping::PullTarget;
 use grouping::{EndedPull, ManifestListing, PullGrouping};
 use meter::RecentMeters;
-pub(crate) use meter::{DownloadMeter, MeteredDownload};
+pub(crate) use meter::{DownloadMeter, MeteredDownload, PreheatedContent};
 use metrics::PullMetrics;
 use request::OpenRequest;
 pub(crate) use request::{PullClient, PullRequest};

@@ -208,6 +208,10 @@ impl Preheater {
                 tag,
             } => {
                 let platform = platform.as_ref();
+                let registry = &image.repository.registry;
+                let _admitted = order
+                    .by_operator
+                    .then(|| self.upstreams.admit_for_operator(registry));
                 let resolving = Box::pin(self.image(image, platform, tag.as_ref()));
                 pull.resolving(resolving).await?
             }
@@ -217,6 +221,7 @@ impl Preheater {
         let all = wanted.manifests.iter().chain(wanted.blobs.values());
         let digests = all.map(|content| content.digest).collect();
         self.change_pins(|pinned| pinned.resolved(&order.id, digests));
+        let _counted = pull.count_downloads(&wanted);
         let blobs = wanted.blobs.clone().into_values();
         let blobs = blobs.map(|blob| {
             pull.fetching(blob.clone(), Box::pin(self.fetch_blob(blob, limit.clone())))
@@ -318,6 +323,8 @@ mod tests {
             },
             bytes_per_second: None,
             unpack: false,
+            by_operator: true,
+            since_ms: None,
         };
         let mut board = OrderBoard::default();
         assert_eq!(board.retain_orders(&[order(1)]), [order(1)]);

@@ -2,7 +2,7 @@
 //!
 //! They are never at a loopback, link-local or metadata address. A mirror may find them in a private network, as the runtime
 //! beside it would. A seed has another place in the network and serves the whole cluster. So it contacts a private address only
-//! for a registry that a program of its own machine has named, as with `darner up`.
+//! for a registry that a program of its own machine has named, as with `darner up`, or that an operator's job or pin has named.
 //!
 //! Only the clients of a loopback listener may name such a registry.
 
@@ -25,13 +25,37 @@ pub(super) struct UnnamedRegistries {
     role: Role,
     public: Wildcard,
     private: Wildcard,
-    /// What programs of this machine have named, the latest last.
+    /// What operators and programs of this machine have named, the latest last.
     local: Mutex<VecDeque<RegistryName>>,
+    /// One entry for each [`OperatorAdmission`].
+    on_trial: Mutex<Vec<RegistryName>>,
+}
+
+struct OperatorAdmission<'a> {
+    upstreams: &'a Upstreams,
+    unnamed: Arc<UnnamedRegistries>,
+    name: &'a RegistryName,
+}
+
+impl Drop for OperatorAdmission<'_> {
+    fn drop(&mut self) {
+        let upstream = self.upstreams.get(self.name);
+        if upstream.is_some_and(|it| !it.is_out_of_reach()) {
+            self.upstreams.admit_local(self.name);
+        }
+        let mut on_trial = self.unnamed.on_trial.lock();
+        if let Some(at) = on_trial.iter().position(|it| it == self.name) {
+            on_trial.swap_remove(at);
+        }
+    }
 }
 
 impl UnnamedRegistries {
     pub(super) fn wildcard(&self, name: &RegistryName) -> &Wildcard {
-        if self.role == Role::Seed && !self.local.lock().contains(name) {
+        if self.role == Role::Seed
+            && !self.on_trial.lock().contains(name)
+            && !self.local.lock().contains(name)
+        {
             &self.public
         } else {
             &self.private
@@ -53,6 +77,7 @@ impl Upstreams {
             public: wildcard(false)?,
             private: wildcard(true)?,
             local: Mutex::default(),
+            on_trial: Mutex::default(),
         }));
         self.put(table);
         Ok(self)
@@ -62,6 +87,20 @@ impl Upstreams {
     pub fn is_named(&self, name: &RegistryName) -> bool {
         let table = self.table();
         table.registries.contains_key(name) || table.wildcard(name).is_some()
+    }
+
+    /// Admits a registry that an operator has named until the result is dropped, and from then on if it has answered. A seed
+    /// that cannot reach it thus declines it again, and leaves it to the mirrors.
+    #[must_use]
+    pub fn admit_for_operator<'a>(&'a self, name: &'a RegistryName) -> impl Send + 'a {
+        self.table().unnamed.clone().map(|unnamed| {
+            unnamed.on_trial.lock().push(name.clone());
+            OperatorAdmission {
+                upstreams: self,
+                unnamed,
+                name,
+            }
+        })
     }
 
     /// Notes that a program of this machine has asked for this registry.
@@ -87,7 +126,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_seed_contacts_private_addresses_only_for_its_own_machine() {
+    async fn a_seed_contacts_private_addresses_only_for_operators_and_its_own_machine() {
         let name = "registry.corp.example".parse().unwrap();
         let admits = |upstreams: &Upstreams, host: &str| {
             let upstream = upstreams.get(&name).unwrap();
@@ -105,11 +144,19 @@ mod tests {
             let all = all.unwrap().with_unnamed(role).unwrap();
             assert!(all.has(&name) && !all.is_named(&name) && admits(&all, "203.0.113.1"));
             assert_eq!(admits(&all, "10.0.0.1"), role == Role::Mirror);
+            let check_admitted = || {
+                assert!(admits(&all, "10.0.0.1"));
+                for host in ["127.0.0.1", "[::1]", "169.254.169.254", "100.100.100.200"] {
+                    assert!(!admits(&all, host), "{host}");
+                }
+            };
+            let (one, other) = (all.admit_for_operator(&name), all.admit_for_operator(&name));
+            drop(one);
+            check_admitted();
+            drop(other);
+            assert_eq!(admits(&all, "10.0.0.1"), role == Role::Mirror);
             all.admit_local(&name);
-            assert!(admits(&all, "10.0.0.1"));
-            for host in ["127.0.0.1", "[::1]", "169.254.169.254", "100.100.100.200"] {
-                assert!(!admits(&all, host), "{host}");
-            }
+            check_admitted();
         }
     }
 }

@@ -43,6 +43,9 @@ pub struct TrafficTotal {
     pub served: SourceBytes,
     /// Bytes that reached the node over the network, also for preheats and for other nodes.
     pub fetched: SourceBytes,
+    /// The part of `fetched` that was for preheats and pins. Nodes up to 0.3.0 report none.
+    #[serde(default)]
+    pub preheated: SourceBytes,
 }
 
 /// Clients' pulls from one registry that a node did not serve in one hour.

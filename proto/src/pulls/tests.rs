@@ -37,6 +37,7 @@ fn report() -> PullsReport {
             pulls: 5,
             served: record.bytes,
             fetched: SourceBytes::of(ByteSource::Seed, 6),
+            preheated: SourceBytes::of(ByteSource::Seed, 2),
         }],
         problems: vec![ProblemTotal {
             hour: 7,

@@ -183,6 +183,7 @@ impl From<&TrafficTotal> for wire::TrafficTotal {
             pulls: total.pulls,
             served: total.served.into(),
             fetched: total.fetched.into(),
+            preheated: total.preheated.into(),
         }
     }
 }
@@ -196,6 +197,7 @@ impl From<wire::TrafficTotal> for TrafficTotal {
             pulls: total.pulls.min(MAX_NUMBER),
             served: total.served.into(),
             fetched: total.fetched.into(),
+            preheated: total.preheated.into(),
         }
     }
 }

@@ -6,8 +6,10 @@ use std::process::{Command, Output};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, join_with, manager_settings, mirror_settings, seeds};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::operator::{PASSWORD, run_darner, run_json, setup_link};
+use darner_e2e::environments::{Environment, NodeFiles, RegistryKind, Sides, site};
+use darner_e2e::operator::{self, PASSWORD, run_darner, run_json, setup_link};
 use darner_e2e::scene::{self, Scene};
+use darner_e2e::system::Release;
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{machine, process};
 use serde_json::{Value, json};
@@ -47,6 +49,58 @@ fn log_in_and_create_token(scene: &Scene, manager: &Darner, role: &str) -> Resul
     expect(run_darner(scene, &create, PASSWORD)?, 0, "valid for")
 }
 
+async fn run_script(scene: &Scene, manager: &Darner, image: &str, token: &str) -> Result<Output> {
+    let script = PAGE.split("```").find_map(|it| it.strip_prefix("sh\n"));
+    let script = write(scene, "script", script.context("the page has no script")?)?;
+    let bin = scene.path("bin");
+    if !bin.exists() {
+        fs::create_dir(&bin)?;
+        std::os::unix::fs::symlink(machine::darner()?, bin.join("darner"))?;
+    }
+    let mut shell = Command::new("/bin/sh");
+    shell.arg(&script).current_dir(scene.path(""));
+    shell.env_clear().env("PATH", &bin).env("IMAGE", image);
+    shell.env("DARNER_API_URL", manager.url("api")?);
+    shell.env("DARNER_API_TOKEN", token);
+    process::finish(shell).await
+}
+
+/// Runs the script on a fresh cluster without settings for the registry, which has a private address.
+fn check_script_with_company_registry(name: &str, authority: Sides, files: NodeFiles) {
+    let environment = Environment {
+        registry: RegistryKind::Internal,
+        authority,
+        files,
+        ..Environment::PLAIN
+    };
+    site::run(name, environment, async |site| {
+        let (scene, nodes) = (site.scene, site.nodes(Release::Bookworm, 2).await?);
+        let cluster = site.install(&nodes).await?;
+        operator::set_up(scene, &cluster.manager)?;
+        let create = ["token", "create", "deploy", "--role", "operator"];
+        let token = expect(run_darner(scene, &create, PASSWORD)?, 0, "")?;
+        let image = site.registry.push("team/app", &[1 << 20, 2 << 20]);
+        let output = run_script(scene, &cluster.manager, &image.reference, &token).await?;
+        let digest = format!(":v1: manifest {}", &image.content.digest.hex()[..12]);
+        let table = expect(output, 0, &digest)?;
+        ensure!(table.matches("3.0 MiB/3.0 MiB").count() == 4, "{table}");
+        nodes[0].containerd.pull(&image.reference).await?;
+        let copies = site.registry.copies(&image);
+        ensure!(copies < 2.0, "the registry has sent {copies} copies");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_script_needs_no_settings_for_a_registry_in_a_private_network() {
+    check_script_with_company_registry("script", Sides::Both, NodeFiles::Nothing);
+}
+
+#[test]
+fn seeds_without_the_registrys_ca_get_a_preheated_image_from_mirrors() {
+    check_script_with_company_registry("script_ca", Sides::Neither, NodeFiles::DefaultAuthority);
+}
+
 #[test]
 fn the_script_of_the_manual_preheats_a_private_image() {
     scene::run("pipeline_script", async |scene| {
@@ -64,21 +118,11 @@ fn the_script_of_the_manual_preheats_a_private_image() {
         let token = log_in_and_create_token(scene, manager, "operator")?;
         prints(scene, "nodes -q", 0, &["one", "two"]).await?;
 
-        let script = PAGE.split("```").find_map(|it| it.strip_prefix("sh\n"));
-        let script = write(scene, "script", script.context("the page has no script")?)?;
-        let bin = scene.make_directory("bin")?;
-        std::os::unix::fs::symlink(machine::darner()?, bin.join("darner"))?;
-        let run = async |image: &str, token: &str| {
-            let mut shell = Command::new("/bin/sh");
-            shell.arg(&script).current_dir(scene.path(""));
-            shell.env_clear().env("PATH", &bin).env("IMAGE", image);
-            shell.env("DARNER_API_URL", manager.url("api")?);
-            shell.env("DARNER_API_TOKEN", token);
-            process::finish(shell).await
-        };
+        let run = async |image: &str, token: &str| run_script(scene, manager, image, token).await;
         let image = &upstream.images.multi;
         let name = image.reference(NAME);
-        expect(run(&name, &token).await?, 0, "")?;
+        let digests = format!("index {}, manifest ", &image.digest.hex()[..12]);
+        expect(run(&name, &token).await?, 0, &digests)?;
         let rollout: Value = serde_json::from_slice(&fs::read(scene.path("rollout.json"))?)?;
         ensure!(
             rollout["answer"] == "done" && rollout["complete"] == 2,

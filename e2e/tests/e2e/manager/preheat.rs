@@ -16,6 +16,8 @@ use darner_e2e::web::Web;
 use darner_proto::digest::Digest;
 use serde_json::{Value, json};
 
+use crate::manager::absent_nodes::prints;
+
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 async fn cluster(scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> {
@@ -62,12 +64,18 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
         let cluster = cluster(scene, &upstream).await?;
         let image = &upstream.images.middle;
         let name = name(image);
-        upstream.throttle(Some(SLOW));
+        upstream.throttle(Some(SLOW / 4));
         let id = begin(scene, &name)?;
         let total_bytes = 5 * image.bytes();
-        until(scene, &id, "progress", |job| {
-            (1..total_bytes).contains(&sum(job, "bytes")) && job["phase"] == "running"
-        })
+        until(
+            scene,
+            &id,
+            "all nodes to download at the same time",
+            |job| {
+                let is_midway = |it: &Value| it["state"] == "running" && it["bytes"] != 0;
+                preheating::items(job).is_ok_and(|items| items.iter().all(is_midway))
+            },
+        )
         .await?;
         upstream.throttle(None);
         let awaited_job = run_json(scene, &["job", "wait", &id])?;
@@ -92,6 +100,38 @@ fn an_image_is_on_every_node_and_upstream_was_read_once() {
         let invalid_name = run_darner(scene, &["preheat", "r.test/A", "--wait"], "")?;
         ensure!(invalid_name.status.code() == Some(1), "{invalid_name:?}");
         Ok(())
+    });
+}
+
+#[test]
+fn a_preheat_reaches_named_nodes_and_leaves_the_saving_of_pulls_as_it_was() {
+    scene::run("preheat_named", async |scene| {
+        let upstream = TestUpstream::start(scene).await?;
+        let cluster = cluster(scene, &upstream).await?;
+        let (pulled, image) = (&upstream.images.tiny, &upstream.images.middle);
+        cluster.pull_everywhere(pulled).await?;
+        let names = [pulled, image].map(name);
+        let mistyped = format!("preheat {} --to mirror-1,seed", names[1]);
+        prints(scene, &mistyped, 1, &["no node is named seed;"]).await?;
+        let job = run_json(
+            scene,
+            &[
+                "preheat", &names[0], &names[1], "--to", "mirror-1", "--wait",
+            ],
+        )?;
+        let mirrors = preheating::items(&job)?
+            .iter()
+            .filter(|it| it["seed"] == false);
+        ensure!(mirrors.map(|it| &it["node"]).eq(["mirror-1"; 2]), "{job}");
+
+        let total = wait::until("the preheat in the savings", async || {
+            let total = run_json(scene, &["savings"]).ok()?["total"].take();
+            (total["preheated_bytes"].as_u64()? >= 3 * image.bytes()).then_some(total)
+        });
+        let total = total.await?;
+        ensure!(total["saved_bytes"].as_i64() < Some(0), "{total}");
+        prints(scene, "savings", 0, &["(66.7 %)", "preheats brought"]).await?;
+        prints(scene, "status", 0, &["66.7 %", "preheats, counted apart"]).await
     });
 }
 

@@ -204,6 +204,7 @@ fields! {
         id in job: String,
         images in job: Vec<String>,
         digests in job: Vec<Option<String>>,
+        manifests in job: Vec<Vec<String>>,
         files in job: Vec<String>,
         unpack in job: bool,
         items in job: Vec<JobItem>,
@@ -372,17 +373,11 @@ fields! {
         items: Vec<RepositorySavings>,
         others: TrafficSums,
     }
-    TrafficSums {
-        served_bytes: u64,
-        saved_bytes: i64,
-    }
     RepositorySavings {
         name: String,
         pulls in sums: u64,
         served_bytes in sums: u64,
-        upstream_bytes in sums: u64,
         cross_zone_bytes in sums: u64,
-        saved_bytes in sums: i64,
     }
     BypassList {
         summary: String,

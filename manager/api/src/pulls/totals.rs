@@ -1,7 +1,8 @@
 //! Sums over a period: the traffic that was saved, and the pulls that bypassed the mirror. Pure.
 //!
 //! Without Darner, every byte that a client gets leaves a registry and enters the client's zone. The saving is that
-//! amount less what nodes did read, for whatever reason. So a preheat that no client has used is a negative saving.
+//! amount less what nodes did read, for whatever reason. A preheat that no client has used would cancel what pulls have saved,
+//! so people are shown [the sums without preheats](TrafficSums::without_preheats), and the preheats beside them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 use darner_proto::pulls::{
     HOUR_MS, ProblemTotal, PullOutcome, PullProblem, SettingsPlace, TrafficTotal, display_name,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::query::{DAY_HOURS, TotalsPeriod};
 use super::views::{count_text, problem_text, size_text, utc_text};
@@ -36,7 +37,7 @@ pub struct NamedTotal {
 }
 
 /// Traffic of layers and files, summed over nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct TrafficSums {
     /// Clients' pulls that got bytes of a layer.
@@ -48,11 +49,19 @@ pub struct TrafficSums {
     /// Bytes that nodes got from nodes in other zones.
     pub cross_zone_bytes: u64,
     /// Bytes that patches from a relay have saved. They are a part of `saved_bytes`.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schema(required))]
     pub patched_bytes: u64,
     /// `served_bytes` less `upstream_bytes`; negative if nodes read more than clients pulled.
     pub saved_bytes: i64,
     /// `saved_bytes` less `cross_zone_bytes`: how much less traffic entered zones.
     pub zone_saved_bytes: i64,
+    /// Bytes that preheats and pins brought to nodes, seeds included.
+    #[serde(default)]
+    pub preheated_bytes: u64,
+    /// The part of `upstream_bytes` that was read for them. Add it to `saved_bytes` for the saving of pulls alone.
+    #[serde(default)]
+    pub preheat_upstream_bytes: u64,
 }
 
 /// The traffic that was saved in a period.
@@ -166,7 +175,8 @@ impl NamedTotal {
                 fetched.registry,
                 fetched.across_zones(),
                 fetched.patch,
-            ]),
+            ])
+            .with_preheats(total.preheated.total(), total.preheated.registry),
         }
     }
 
@@ -223,7 +233,32 @@ impl TrafficSums {
             patched_bytes,
             saved_bytes,
             zone_saved_bytes: saved_bytes.saturating_sub_unsigned(cross_zone_bytes),
+            ..Self::default()
         }
+    }
+
+    pub fn with_preheats(self, preheated_bytes: u64, preheat_upstream_bytes: u64) -> Self {
+        Self {
+            preheated_bytes,
+            preheat_upstream_bytes,
+            ..self
+        }
+    }
+
+    /// The sums without what was read upstream for preheats: a pull of preheated content is a cache hit.
+    pub fn without_preheats(self) -> Self {
+        self.minus(Self::of_bytes(0, self.preheat_upstream_bytes))
+            .with_preheats(0, 0)
+    }
+
+    /// What preheats did, as the rest of a sentence about them; `None` if there were none.
+    pub fn preheats_text(self) -> Option<String> {
+        let (brought, read) = (
+            size_text(self.preheated_bytes),
+            size_text(self.preheat_upstream_bytes),
+        );
+        (self.preheated_bytes > 0)
+            .then(|| format!("brought {brought} to nodes and read {read} from registries"))
     }
 
     /// The saving by the nodes' counters, which know neither pulls nor zones.
@@ -262,8 +297,11 @@ impl TrafficSums {
     }
 
     fn combined(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
-        let (own, other) = (self.counts(), other.counts());
-        Self::new(std::array::from_fn(|at| combine(own[at], other[at])))
+        let (own, others) = (self.counts(), other.counts());
+        Self::new(std::array::from_fn(|at| combine(own[at], others[at]))).with_preheats(
+            combine(self.preheated_bytes, other.preheated_bytes),
+            combine(self.preheat_upstream_bytes, other.preheat_upstream_bytes),
+        )
     }
 }
 
@@ -337,6 +375,20 @@ fn sum<'a>(totals: impl IntoIterator<Item = &'a NamedTotal>) -> TrafficSums {
 }
 
 fn savings_text(total: TrafficSums, period: &str) -> String {
+    let pulls = total.without_preheats();
+    match total.preheats_text() {
+        None => pulls_text(pulls, period),
+        Some(preheats) if pulls.served_bytes == 0 && pulls.upstream_bytes == 0 => {
+            format!("Preheats {preheats} {period}. No client has pulled in that time.")
+        }
+        Some(preheats) => format!(
+            "{} Apart from that, preheats {preheats}.",
+            pulls_text(pulls, period)
+        ),
+    }
+}
+
+fn pulls_text(total: TrafficSums, period: &str) -> String {
     let (served, upstream) = (
         size_text(total.served_bytes),
         size_text(total.upstream_bytes),

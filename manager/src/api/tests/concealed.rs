@@ -164,6 +164,7 @@ async fn digests_layers_and_errors_are_hidden_with_their_image() {
         digests: ["mine", "open"]
             .map(|name| Some(digest(name).to_string()))
             .into(),
+        manifests: vec![vec![CANARY.to_owned()]],
         items: vec![item(0, CANARY), item(1, "open"), item(2, CANARY)],
         ..fixture.api.jobs.get(&id).await.unwrap().unwrap()
     };

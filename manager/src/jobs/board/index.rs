@@ -11,16 +11,19 @@ pub(super) struct ItemIndex {
     has_mirrors: bool,
     running_on_mirrors: isize,
     /// By the index of the image.
-    seeds: BTreeMap<u32, SeedCounts>,
+    images: BTreeMap<u32, ImageCounts>,
 }
 
-/// The seeds' items of one image.
+/// The items of one image. An *untried* one has yet to end its first attempt to resolve the image.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct SeedCounts {
-    downloading: isize,
-    not_failed_for_good: isize,
-    /// The position of the first one.
-    first: usize,
+struct ImageCounts {
+    resolved: isize,
+    untried_seeds: isize,
+    untried_mirrors: isize,
+    downloading_seeds: isize,
+    seeds_not_failed_for_good: isize,
+    /// The position of the first seed's item.
+    first_seed: Option<usize>,
 }
 
 impl ItemIndex {
@@ -34,11 +37,12 @@ impl ItemIndex {
                 .push(at);
             index.has_mirrors |= !item.seed;
             if item.seed {
-                let counts = SeedCounts {
-                    first: at,
-                    ..SeedCounts::default()
-                };
-                index.seeds.entry(item.image).or_insert(counts);
+                index
+                    .images
+                    .entry(item.image)
+                    .or_default()
+                    .first_seed
+                    .get_or_insert(at);
             }
             index.count(item, 1);
         }
@@ -59,14 +63,19 @@ impl ItemIndex {
 
     fn count(&mut self, item: &JobItem, step: isize) {
         let step_if = |applies: bool| step * isize::from(applies);
-        if !item.seed {
-            self.running_on_mirrors += step_if(item.state == ItemState::Running);
-        } else if let Some(seeds) = self.seeds.get_mut(&item.image) {
-            seeds.downloading += step_if(!item.state.is_ended() && !item.is_past_download());
-            seeds.not_failed_for_good += step_if(!matches!(
+        let counts = self.images.entry(item.image).or_default();
+        let untried = step_if(item.needs_download() && !item.is_resolved() && !item.is_retrying());
+        counts.resolved += step_if(item.is_resolved());
+        if item.seed {
+            counts.untried_seeds += untried;
+            counts.downloading_seeds += step_if(item.needs_download() && item.is_resolved());
+            counts.seeds_not_failed_for_good += step_if(!matches!(
                 item.state,
                 ItemState::Failed { for_good: true, .. }
             ));
+        } else {
+            counts.untried_mirrors += untried;
+            self.running_on_mirrors += step_if(item.state == ItemState::Running);
         }
     }
 
@@ -89,15 +98,24 @@ impl ItemIndex {
         self.running_on_mirrors.unsigned_abs()
     }
 
-    pub(super) fn is_seeding(&self, image: u32) -> bool {
-        self.seeds
-            .get(&image)
-            .is_some_and(|seeds| seeds.downloading > 0)
+    /// Whether an item waits for nodes of the other role; [`super`] has the rules.
+    pub(super) fn must_wait(&self, item: &JobItem, is_rate_limited: bool) -> bool {
+        self.images.get(&item.image).is_some_and(|counts| {
+            if item.seed {
+                item.is_retrying() && counts.resolved == 0 && counts.untried_mirrors > 0
+            } else if is_rate_limited {
+                counts.untried_seeds + counts.downloading_seeds > 0
+            } else {
+                counts.resolved == 0 && counts.untried_seeds > 0
+            }
+        })
     }
 
     /// The position of a seed's item, if the image has failed for good on all seeds.
     pub(super) fn failure_of_seeds(&self, image: u32) -> Option<usize> {
-        let seeds = self.seeds.get(&image)?;
-        (seeds.not_failed_for_good == 0).then_some(seeds.first)
+        let counts = self.images.get(&image)?;
+        counts
+            .first_seed
+            .filter(|_| counts.seeds_not_failed_for_good == 0)
     }
 }

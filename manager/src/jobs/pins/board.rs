@@ -33,6 +33,8 @@ pub(crate) struct PinBoard {
 pub(crate) struct BoardPin {
     request: JobRequest,
     interval_ms: u64,
+    /// When it first selected a node.
+    since_ms: Option<u64>,
     /// One for each image.
     tags: Vec<WatchedTag>,
     nodes: BTreeMap<MemberKey, PinnedNode>,
@@ -125,7 +127,7 @@ impl PinBoard {
                     busy += 1;
                 }
                 if item.is_with_node() {
-                    orders.extend(order(id, &pin.request, item));
+                    orders.extend(order(id, &pin.request, pin.since_ms, item));
                 }
             }
         }
@@ -158,7 +160,7 @@ impl PinBoard {
             let on_nodes = ImageOnNodes::of(pin.images().map(|image| &image.item));
             let images = pin.images().filter(|image| image.item.is_with_kubelet());
             pulls.extend(images.filter_map(|image| {
-                let order = order(id, &pin.request, &image.item)?;
+                let order = order(id, &pin.request, pin.since_ms, &image.item)?;
                 // Only a check must ask the registry, through the kubelet.
                 let tag = pin.tags.get(usize::try_from(image.item.image).ok()?)?;
                 let known = tag.digest.as_deref().filter(|_| !image.is_check);
@@ -196,6 +198,7 @@ impl BoardPin {
             tags: tags.collect(),
             request,
             interval_ms,
+            since_ms: None,
             nodes: BTreeMap::new(),
         }
     }
@@ -229,6 +232,7 @@ impl BoardPin {
             }
         });
         node.heard_ms = now;
+        self.since_ms.get_or_insert(now);
         for (image, tag) in node.images.iter_mut().zip(&mut self.tags) {
             image.begin_if_due(now, tag, self.interval_ms);
         }
@@ -323,7 +327,7 @@ impl PinnedImage {
     }
 }
 
-fn order(pin: &str, request: &JobRequest, item: &JobItem) -> Option<Order> {
+fn order(pin: &str, request: &JobRequest, since_ms: Option<u64>, item: &JobItem) -> Option<Order> {
     Some(Order {
         id: OrderId {
             job: pin.to_owned(),
@@ -333,5 +337,7 @@ fn order(pin: &str, request: &JobRequest, item: &JobItem) -> Option<Order> {
         target: request.image_target(item.image)?,
         bytes_per_second: request.limits.bytes_per_second.and_then(NonZeroU64::new),
         unpack: item.unpack.is_some(),
+        by_operator: true,
+        since_ms,
     })
 }

@@ -2,10 +2,10 @@
 //!
 //! A meter outlasts its download, so that a layer that was prefetched for a pull does not count as one from the store.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Deref;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -34,13 +34,18 @@ pub(super) struct RecentMeters {
     ended: VecDeque<Arc<DownloadMeter>>,
     /// The store keeps no URLs.
     file_names: VecDeque<(Digest, String)>,
+    preheats: Vec<Weak<HashSet<ContentKey>>>,
 }
+
+/// While this exists, new downloads of its content count as preheated, also those for other nodes.
+pub(crate) type PreheatedContent = Arc<HashSet<ContentKey>>;
 
 #[derive(Debug)]
 pub(crate) struct DownloadMeter {
     key: ContentKey,
     repository: Option<Repository>,
     epoch: Instant,
+    began_at: u64,
     state: Mutex<DownloadMeterState>,
 }
 
@@ -50,6 +55,7 @@ struct DownloadMeterState {
     bytes: SourceBytes,
     /// Concurrent pass-throughs of one content share a meter.
     users: usize,
+    is_preheat: bool,
     /// When it had all pieces. Storing them may outlast the pull.
     complete_at: Option<u64>,
     ended_at: Option<u64>,
@@ -79,8 +85,14 @@ impl PullRecorder {
                 key,
                 repository: origin.and_then(ContentOrigin::repository).cloned(),
                 epoch: self.0.epoch,
+                began_at: self.now(),
                 state: Mutex::new(DownloadMeterState {
                     clock: DownloadClock::new(self.now()),
+                    is_preheat: meters
+                        .preheats
+                        .iter()
+                        .filter_map(Weak::upgrade)
+                        .any(|it| it.contains(&key)),
                     ..DownloadMeterState::default()
                 }),
             })
@@ -98,6 +110,43 @@ impl PullRecorder {
             meter,
             recorder: self.clone(),
         }
+    }
+
+    /// Counts downloads of `content` as preheated, also those that have begun within the last `head_start`.
+    pub(crate) fn preheat(
+        &self,
+        content: HashSet<ContentKey>,
+        head_start: Duration,
+    ) -> PreheatedContent {
+        let (content, since) = (
+            Arc::new(content),
+            self.now().saturating_sub(micros(head_start)),
+        );
+        let (mut meters, mut ended) = (self.0.meters.lock(), Vec::new());
+        meters.preheats.retain(|it| it.strong_count() > 0);
+        meters.preheats.push(Arc::downgrade(&content));
+        let latest = content.iter().filter_map(|key| meters.by_content.get(key));
+        for meter in latest.filter(|meter| meter.began_at >= since) {
+            let mut state = meter.state.lock();
+            if !std::mem::replace(&mut state.is_preheat, true) && state.ended_at.is_some() {
+                ended.push((meter.clone(), state.bytes));
+            }
+        }
+        drop(meters);
+        for (meter, bytes) in ended {
+            self.add_download(&meter, SourceBytes::default(), bytes);
+        }
+        content
+    }
+
+    fn add_download(&self, meter: &DownloadMeter, fetched: SourceBytes, preheated: SourceBytes) {
+        let name = meter.repository.clone().map(|name| (name, meter.key.1));
+        let [fetched, preheated] = [fetched, preheated].map(|it| SourceBytes { store: 0, ..it });
+        self.0.metrics.preheated(preheated);
+        let mut state = self.0.state.lock();
+        state.add_to_totals(|totals, hour| {
+            totals.add_fetched(hour, name.clone(), fetched, preheated)
+        });
     }
 
     /// Host and path of the files that this process has downloaded last.
@@ -144,19 +193,16 @@ impl Deref for MeteredDownload {
 
 impl Drop for MeteredDownload {
     fn drop(&mut self) {
-        let Some(bytes) = self.recorder.0.meters.lock().release(&self.meter) else {
+        let Some((bytes, preheated)) = self.recorder.0.meters.lock().release(&self.meter) else {
             return;
         };
-        let name = self.repository.clone().map(|name| (name, self.key.1));
-        let fetched = SourceBytes { store: 0, ..bytes };
-        let mut state = self.recorder.0.state.lock();
-        state.add_to_totals(|totals, hour| totals.add_fetched(hour, name.clone(), fetched));
+        self.recorder.add_download(&self.meter, bytes, preheated);
     }
 }
 
 impl RecentMeters {
-    /// Returns the meter's bytes if its last user has left.
-    fn release(&mut self, meter: &Arc<DownloadMeter>) -> Option<SourceBytes> {
+    /// Returns the meter's bytes and their preheated part if its last user has left.
+    fn release(&mut self, meter: &Arc<DownloadMeter>) -> Option<(SourceBytes, SourceBytes)> {
         let mut state = meter.state.lock();
         state.users -= 1;
         if state.users > 0 {
@@ -171,7 +217,8 @@ impl RecentMeters {
         {
             self.by_content.remove(&oldest.key);
         }
-        Some(state.bytes)
+        let preheated = state.is_preheat.then_some(state.bytes);
+        Some((state.bytes, preheated.unwrap_or_default()))
     }
 }
 
@@ -247,5 +294,44 @@ impl DownloadMeter {
 impl Drop for BlockedTransfer<'_> {
     fn drop(&mut self) {
         self.0.state.lock().clock.unblock(self.0.now(), self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use darner_service::metrics::MetricsRegistry;
+
+    use super::*;
+
+    #[test]
+    fn a_download_counts_as_preheated_once_and_only_within_its_job() {
+        let recorder = PullRecorder::new(&MetricsRegistry::default());
+        let digest = Digest::sha256(b"a");
+        let download = |bytes| {
+            recorder
+                .begin_download(digest, false, None)
+                .received(ByteSource::Registry, bytes)
+        };
+        let preheat = |head_start| recorder.preheat([(digest, false)].into(), head_start);
+        let preheated = || -> u64 {
+            recorder
+                .list()
+                .traffic
+                .iter()
+                .map(|it| it.preheated.registry)
+                .sum()
+        };
+        download(1);
+        let downloaded_at = recorder.now();
+        while recorder.now() == downloaded_at {}
+        let running = preheat(Duration::ZERO);
+        download(2);
+        drop(running);
+        download(4);
+        assert_eq!(preheated(), 2);
+        for _ in 0..2 {
+            preheat(Duration::from_secs(3600));
+            assert_eq!(preheated(), 6);
+        }
     }
 }

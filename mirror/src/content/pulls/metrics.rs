@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use darner_proto::pulls::{ByteSource, WaitCause};
+use darner_proto::pulls::{ByteSource, SourceBytes, WaitCause};
 use darner_service::metrics::MetricsRegistry;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -34,6 +34,8 @@ pub(super) struct PullMetrics {
     received: Family<ByteSourceLabel, Counter>,
     savings_served: Counter,
     savings_upstream: Counter,
+    savings_preheated: Counter,
+    savings_preheat_upstream: Counter,
 }
 
 impl PullMetrics {
@@ -70,6 +72,16 @@ impl PullMetrics {
                 "Bytes of layers and files read upstream, as `darner savings` counts them",
                 new.savings_upstream.clone(),
             );
+            registry.register(
+                "savings_preheated_bytes",
+                "Bytes of layers and files that preheats and pins brought to the node",
+                new.savings_preheated.clone(),
+            );
+            registry.register(
+                "savings_preheat_upstream_bytes",
+                "The part of `darner_savings_upstream_bytes_total` that was read for preheats and pins",
+                new.savings_preheat_upstream.clone(),
+            );
         });
         // A query for one source has a result before the first pull.
         for source in ByteSource::ALL {
@@ -102,6 +114,11 @@ impl PullMetrics {
 
     pub(super) fn served(&self, bytes: u64) {
         self.savings_served.inc_by(bytes);
+    }
+
+    pub(super) fn preheated(&self, bytes: SourceBytes) {
+        self.savings_preheated.inc_by(bytes.total());
+        self.savings_preheat_upstream.inc_by(bytes.registry);
     }
 
     pub(super) fn received(&self, source: ByteSource, bytes: u64) {

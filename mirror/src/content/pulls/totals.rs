@@ -24,6 +24,7 @@ struct TrafficAmounts {
     pulls: u64,
     served: SourceBytes,
     fetched: SourceBytes,
+    preheated: SourceBytes,
 }
 
 #[derive(Debug, Clone)]
@@ -69,12 +70,14 @@ impl NodeTotals {
         hour: u64,
         name: Option<TrafficName>,
         fetched: SourceBytes,
+        preheated: SourceBytes,
     ) {
         self.traffic.add(
             hour,
             name,
             TrafficAmounts {
                 fetched,
+                preheated,
                 ..TrafficAmounts::default()
             },
         );
@@ -92,6 +95,7 @@ impl NodeTotals {
                 pulls: amounts.pulls,
                 served: amounts.served,
                 fetched: amounts.fetched,
+                preheated: amounts.preheated,
             });
         let problems = self.problems.iter_mut().flat_map(|(&problem, totals)| {
             totals
@@ -115,6 +119,7 @@ impl AddAssign for TrafficAmounts {
         self.pulls += other.pulls;
         self.served += other.served;
         self.fetched += other.fetched;
+        self.preheated += other.preheated;
     }
 }
 

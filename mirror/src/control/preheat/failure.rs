@@ -16,9 +16,8 @@ use crate::content::service::{ContentBlocked, FetchError, ResolveError};
 pub(super) enum PreheatError {
     #[error("the registry {0} is not configured on this node")]
     Unknown(String),
-    #[error(
-        "no setting names the registry {0}, and this node cannot reach it; give it an [[upstream]]"
-    )]
+    /// No setting names the registry, and it has never answered this node. The text is the cause.
+    #[error("{0}")]
     OutOfReach(String),
     #[error("the rules of this cluster block it")]
     Blocked,

@@ -1,15 +1,22 @@
-//! Records an order for an image or model as a pull.
+//! Records an order for an image or model as a pull, and any order's downloads as preheated traffic.
+
+use std::time::Duration;
 
 use darner_proto::name::{Reference, Repository};
 use darner_proto::preheat::{Order, OrderTarget};
 use darner_proto::pulls::{PullKind, PullProblem};
+use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use tokio::time::Instant;
 
 use super::failure::PreheatError;
 use super::resolve::PreheatContent;
-use crate::content::pulls::{PullClient, PullRecorder, PullRequest, PullTarget};
+use crate::content::pulls::{PreheatedContent, PullClient, PullRecorder, PullRequest, PullTarget};
 use crate::content::service::{Descriptor, FetchError};
+
+/// A seed may read for other nodes before it gets its own order. This bounds how much earlier, since a pin or a retried job
+/// may be days old.
+const MAX_HEAD_START: Duration = Duration::from_secs(30);
 
 pub(super) struct PreheatRecord<'a> {
     pulls: &'a PullRecorder,
@@ -41,6 +48,17 @@ impl<'a> PreheatRecord<'a> {
             request.answered();
         }
         Ok(wanted)
+    }
+
+    pub(super) fn count_downloads(&self, wanted: &PreheatContent) -> PreheatedContent {
+        let age_ms = self
+            .order
+            .since_ms
+            .map_or(0, |since| now_ms().saturating_sub(since));
+        let head_start = Duration::from_millis(age_ms).min(MAX_HEAD_START);
+        let blobs = wanted.blobs.values().map(|it| (it.digest, it.is_private()));
+        self.pulls
+            .preheat(blobs.collect(), head_start.max(self.began_at.elapsed()))
     }
 
     pub(super) async fn fetching<T>(

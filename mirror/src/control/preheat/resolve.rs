@@ -25,6 +25,7 @@ use crate::content::service::{Caller, ContentService, Descriptor, Freshness};
 pub(super) struct PreheatContent {
     /// The manifest of a branch on the hub.
     branch: Option<Digest>,
+    platform_manifest: Option<Digest>,
     pub(super) manifests: Vec<Descriptor>,
     pub(super) blobs: BTreeMap<Digest, Descriptor>,
 }
@@ -79,8 +80,8 @@ impl Preheater {
             .await;
         let upstream = self.upstreams.get(&repository.registry);
         let mut found = found.map_err(|error| match error.into() {
-            PreheatError::Unavailable(_) if upstream.is_some_and(|it| it.is_out_of_reach()) => {
-                PreheatError::OutOfReach(repository.registry.to_string())
+            PreheatError::Unavailable(why) if upstream.is_some_and(|it| it.is_out_of_reach()) => {
+                PreheatError::OutOfReach(why)
             }
             error => error,
         })?;
@@ -128,6 +129,9 @@ impl Preheater {
         }
         Ok(PreheatContent {
             branch: None,
+            platform_manifest: Revision::of_repository(repository)
+                .is_none()
+                .then_some(found.digest),
             manifests,
             blobs,
         })
@@ -243,6 +247,7 @@ impl PreheatContent {
             total_blobs: count(self.blobs.len()),
             in_transfer,
             stage: OrderStage::Download,
+            platform_manifest: self.platform_manifest,
             manifest: self
                 .branch
                 .or(self.manifests.first().map(|manifest| manifest.digest)),
