@@ -1,16 +1,18 @@
-//! `darner demo`: a whole cluster on this machine, for as long as one pull takes. No root, no
+//! `darner demo`: a whole cluster on this machine, for as long as one pull takes or until it is stopped. No root, no
 //! network, nothing left behind.
 //!
 //! All parts are real: a small upstream registry, a manager, a scheduler, a seed and the mirrors. Each has its own data
 //! directory and ports, and they communicate over loopback. The clients are those of `darner pull`. The upstream
 //! registry itself counts the upstream bytes that the table shows.
 
+use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use darner_service::secret::Secret;
 use darner_service::settings::LogSettings;
 use darner_service::telemetry;
 use futures_util::future::try_join_all;
@@ -27,7 +29,7 @@ mod report;
 mod upstream;
 
 use bars::{DemoBars, NodeBar};
-use cluster::{DemoBaseSettings, DemoCluster, DemoNode};
+use cluster::{DemoBaseSettings, DemoCluster, DemoNode, KeptDemo};
 use image::DemoImage;
 use report::{DemoRound, NodeRow};
 use upstream::DemoUpstream;
@@ -46,7 +48,11 @@ const MIN_RATE: u64 = 1_000_000;
 /// The maximum of upstream bytes over image bytes. More means that Darner broke its promise to read once.
 const MAX_RATIO: f64 = 1.01;
 /// A cluster that takes longer than this to find itself has failed.
-const START_TIMEOUT: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause between the rollouts of `--keep`.
+const ROLLOUT_PAUSE: Duration = Duration::from_secs(15);
+/// With `--keep`, each store has room for this many versions of the image.
+const KEPT_VERSIONS: u64 = 4;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DemoArgs {
@@ -57,11 +63,14 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = parse_size)]
     size: u64,
     /// Bytes per second that the upstream registry sends, over all connections; 0 for no limit
-    #[arg(long, value_name = "BYTES", default_value = "50MB", value_parser = parse_rate)]
+    #[arg(long, value_name = "BYTES", default_value = "50MB", default_value_if("keep", "true", "3MB"), value_parser = parse_rate)]
     upstream_rate: u64,
     /// Bytes per second that each node sends to others; 0 for no limit
-    #[arg(long, value_name = "BYTES", default_value = "100MB", value_parser = parse_rate)]
+    #[arg(long, value_name = "BYTES", default_value = "100MB", default_value_if("keep", "true", "4MB"), value_parser = parse_rate)]
     link_rate: u64,
+    /// Keep the cluster and its console running, and roll out new versions until Ctrl-C. The two rates then default to 3MB and 4MB
+    #[arg(long)]
+    keep: bool,
     /// Show the log of every process
     #[arg(long, short)]
     verbose: bool,
@@ -91,11 +100,13 @@ async fn in_directory(args: &DemoArgs) -> anyhow::Result<ExitCode> {
         signal(SignalKind::interrupt()).context("signal handlers cannot be installed")?;
     let mut terminate =
         signal(SignalKind::terminate()).context("signal handlers cannot be installed")?;
+    let mut hangup = signal(SignalKind::hangup()).context("signal handlers cannot be installed")?;
     let dir = make_directory()?;
     let mut cluster = DemoCluster::default();
     let outcome = tokio::select! {
         outcome = run_demo(args, dir.path(), &mut cluster) => outcome,
         _ = interrupt.recv() => Ok(ExitCode::from(INTERRUPTED)),
+        _ = hangup.recv() => Ok(ExitCode::from(INTERRUPTED)),
         _ = terminate.recv() => Ok(ExitCode::from(INTERRUPTED)),
     };
     cluster.stop().await;
@@ -121,13 +132,17 @@ async fn run_demo(
 ) -> anyhow::Result<ExitCode> {
     let start_time = Instant::now();
     let size = args.size;
-    let image = tokio::task::spawn_blocking(move || DemoImage::generate(size)).await?;
+    let image = tokio::task::spawn_blocking(move || DemoImage::generate(size, 1)).await?;
     let shutdown = cluster.add().shutdown;
     let upstream = DemoUpstream::start(image.clone(), args.upstream_rate, &shutdown);
     let upstream = upstream
         .await
         .context("the upstream registry cannot listen on loopback")?;
-    let base = DemoBaseSettings::new(dir, upstream.address(), args.link_rate);
+    let kept = args.keep.then(|| KeptDemo {
+        admin_password: Secret::new(darner_manager::random::hexadecimal::<8>()),
+        store_capacity: KEPT_VERSIONS * image.size(),
+    });
+    let base = DemoBaseSettings::new(dir, upstream.address(), args.link_rate, kept.clone());
     let started = cluster.start(base, args.nodes);
     let started = tokio::time::timeout(START_TIMEOUT, started).await;
     started
@@ -141,25 +156,32 @@ async fn run_demo(
     ));
     let demo = DemoContext {
         dir,
-        image: &image,
+        image,
         cluster,
         upstream: &upstream,
         bars: !args.verbose && io::stderr().is_terminal(),
     };
+    if let Some(kept) = kept {
+        match demo.keep_rolling_out(args, &kept).await? {}
+    }
     let cold = demo.round("cold").await?;
     show(format_args!("\n{}\n", cold.table()))?;
     let again = demo.round("again").await?;
     show(format_args!("{}\n", again.sentence()))?;
+    show(format_args!("\n{}\n", cold.comparison(args.upstream_rate)))?;
     let ratio = cold.ratio() + again.ratio();
     if ratio > MAX_RATIO {
         bail!("upstream had to send the image {ratio:.2} times; that is a fault of Darner's");
     }
+    say(format_args!(
+        "To watch such a rollout in the console: darner demo --keep"
+    ));
     Ok(ExitCode::SUCCESS)
 }
 
 struct DemoContext<'a> {
     dir: &'a Path,
-    image: &'a DemoImage,
+    image: DemoImage,
     cluster: &'a DemoCluster,
     upstream: &'a DemoUpstream,
     /// Whether there is a terminal to draw on.
@@ -167,6 +189,30 @@ struct DemoContext<'a> {
 }
 
 impl DemoContext<'_> {
+    async fn keep_rolling_out(
+        mut self,
+        args: &DemoArgs,
+        kept: &KeptDemo,
+    ) -> anyhow::Result<Infallible> {
+        let (port, size) = (self.cluster.console()?.port(), args.size);
+        let mut version = 1;
+        loop {
+            // Cookies ignore ports, so a login at 127.0.0.1 would replace the one for `darner up`.
+            show(format_args!(
+                "\nRolling out {}; Ctrl-C stops the cluster and removes its data.\nWatch at http://localhost:{port} as admin, with the password {}\n",
+                self.image.name(),
+                kept.admin_password.reveal(),
+            ))?;
+            let round = self.round("kept").await?;
+            show(format_args!("{}\n", round.comparison(args.upstream_rate)))?;
+            tokio::time::sleep(ROLLOUT_PAUSE).await;
+            version += 1;
+            self.image =
+                tokio::task::spawn_blocking(move || DemoImage::generate(size, version)).await?;
+            self.upstream.push(self.image.clone());
+        }
+    }
+
     /// Pulls on all nodes at once, as clients that hold nothing.
     async fn round(&self, name: &str) -> anyhow::Result<DemoRound> {
         let (seed, nodes) = (self.cluster.seed()?, self.cluster.mirrors());
@@ -204,7 +250,7 @@ impl DemoContext<'_> {
         let before = node.fetched()?;
         let start_time = Instant::now();
         let request = pull::ImagePullRequest {
-            image: &image::NAME.parse()?,
+            image: &self.image.name().parse()?,
             via: &format!("http://{}", node.address).parse()?,
             ca: None,
             output: &output,

@@ -10,11 +10,13 @@ use darner_manager::authority::Authority;
 use darner_manager::server::ManagerInstance;
 use darner_mirror::server::MirrorServer;
 use darner_proto::id::Role;
+use darner_proto::name::RegistryName;
 use darner_scheduler::server::BoundScheduler;
 use darner_service::config::{self, Flag, ProcessCommand, Sources};
 use darner_service::health::ProcessHealth;
 use darner_service::identity::{IdentityMetrics, ProcessIdentity};
 use darner_service::metrics::MetricsRegistry;
+use darner_service::secret::Secret;
 use darner_service::settings::{Settings, UpstreamSettings};
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::join_all;
@@ -26,6 +28,8 @@ use super::link::DemoThrottledLink;
 /// Short, because no requests are running when the cluster stops.
 const GRACE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The zones of a cluster that keeps running.
+const ZONES: [&str; 2] = ["east", "west"];
 /// The kernel picks free ports, because other demos may run on this machine.
 const ANY_PORT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -33,6 +37,7 @@ const ANY_PORT: SocketAddr =
 #[derive(Debug, Default)]
 pub(super) struct DemoCluster {
     parts: Vec<DemoProcess>,
+    console: Option<SocketAddr>,
     seed: Option<DemoNode>,
     mirrors: Vec<DemoNode>,
 }
@@ -66,6 +71,10 @@ impl DemoCluster {
         self.seed.as_ref().context("the seed has not been started")
     }
 
+    pub(super) fn console(&self) -> anyhow::Result<SocketAddr> {
+        self.console.context("the manager has not been started")
+    }
+
     /// The mirrors, in order.
     pub(super) fn mirrors(&self) -> &[DemoNode] {
         &self.mirrors
@@ -90,6 +99,7 @@ impl DemoCluster {
         let address = address_of("manager", manager.addresses())?;
         base.manager = Some(manager.url(address));
         base.authority = manager.authority().cloned();
+        self.console = Some(address_of("api", manager.addresses())?);
         manager.serve();
         let (settings, scheduler) = (base.settings("scheduler", Role::Scheduler)?, self.add());
         let DemoProcess {
@@ -124,6 +134,13 @@ impl DemoCluster {
         role: Role,
     ) -> anyhow::Result<DemoNode> {
         let (mut settings, part) = (base.settings(name, role)?, self.add());
+        if base.kept.is_some() && role == Role::Mirror {
+            let zone = ZONES[self.mirrors.len() % ZONES.len()];
+            settings
+                .node
+                .labels
+                .insert("zone".to_owned(), zone.to_owned());
+        }
         let link = DemoThrottledLink::bind(base.link_rate).await?;
         settings.pieces.advertise = Some(link.address().to_string());
         let identity = base.identity(&settings, role, &part.shutdown).await?;
@@ -160,6 +177,13 @@ impl DemoNode {
     }
 }
 
+/// What a cluster needs that keeps running.
+#[derive(Debug, Clone)]
+pub(super) struct KeptDemo {
+    pub(super) admin_password: Secret,
+    pub(super) store_capacity: u64,
+}
+
 /// What the parts have in common.
 #[derive(Debug)]
 pub(super) struct DemoBaseSettings<'a> {
@@ -170,17 +194,24 @@ pub(super) struct DemoBaseSettings<'a> {
     /// The manager's URL; `None` until it has started.
     manager: Option<String>,
     authority: Option<Authority>,
+    kept: Option<KeptDemo>,
 }
 
 impl DemoBaseSettings<'_> {
     /// Parts with their data below `dir`.
-    pub(super) fn new(dir: &Path, upstream: SocketAddr, link_rate: u64) -> DemoBaseSettings<'_> {
+    pub(super) fn new(
+        dir: &Path,
+        upstream: SocketAddr,
+        link_rate: u64,
+        kept: Option<KeptDemo>,
+    ) -> DemoBaseSettings<'_> {
         DemoBaseSettings {
             dir,
             upstream,
             link_rate,
             manager: None,
             authority: None,
+            kept,
         }
     }
 
@@ -199,7 +230,7 @@ impl DemoBaseSettings<'_> {
         };
         let mut settings = config::load(ProcessCommand::Up, &sources)?;
         settings.mirror.role = role;
-        let registry = name_of_registry()?;
+        let registry: RegistryName = image::REGISTRY.parse()?;
         settings.registry.listen = ANY_PORT;
         settings.registry.default_upstream = registry.clone();
         let url = format!("http://{}", self.upstream);
@@ -210,6 +241,10 @@ impl DemoBaseSettings<'_> {
         settings.manager.api_listen = ANY_PORT;
         settings.manager.address.clone_from(&self.manager);
         settings.admin.listen = ANY_PORT;
+        if let Some(kept) = &self.kept {
+            settings.manager.admin_password = Some(kept.admin_password.clone());
+            settings.store.capacity = Some(kept.store_capacity);
+        }
         Ok(settings)
     }
 
@@ -224,11 +259,6 @@ impl DemoBaseSettings<'_> {
         let issuer = authority.issuer(role.into(), settings.node.id.clone());
         Ok(ProcessIdentity::issued(issuer, &IdentityMetrics::default(), shutdown).await?)
     }
-}
-
-fn name_of_registry() -> anyhow::Result<darner_proto::name::RegistryName> {
-    let image: darner_proto::oci::ImageName = image::NAME.parse()?;
-    Ok(image.repository.registry)
 }
 
 /// The address of the named listener.

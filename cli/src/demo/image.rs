@@ -1,5 +1,5 @@
 //! A valid generated image with layers of random bytes, so that it is neither cached nor compressible. The same size
-//! gives the same image.
+//! and version give the same image.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,10 @@ use oci_distribution::manifest::{
 };
 use serde_json::json;
 
-/// The image's full name. The registry's domain is reserved (RFC 2606).
-pub(super) const NAME: &str = "registry.example/demo/noise:1";
+/// The registry's domain is reserved (RFC 2606).
+pub(super) const REGISTRY: &str = "registry.example";
 /// The repository within the registry.
 pub(super) const REPOSITORY: &str = "demo/noise";
-pub(super) const TAG: &str = "1";
 
 /// Shares of the whole, in sixteenths: real images have a large base and smaller layers on it.
 const LAYERS: [u64; 4] = [8, 4, 3, 1];
@@ -28,6 +27,7 @@ pub(super) struct DemoImage(Arc<DemoImageData>);
 
 #[derive(Debug)]
 struct DemoImageData {
+    version: u64,
     manifest: Bytes,
     digest: Digest,
     /// The configuration and the layers.
@@ -36,11 +36,11 @@ struct DemoImageData {
 
 impl DemoImage {
     /// Makes one of about `size` bytes. Takes a second or so for a GiB in a release build.
-    pub(super) fn generate(size: u64) -> Self {
+    pub(super) fn generate(size: u64, version: u64) -> Self {
         let shares: u64 = LAYERS.iter().sum();
         let layers: Vec<_> = LAYERS
             .iter()
-            .zip(1..)
+            .zip(version * LAYERS.len() as u64..)
             .map(|(share, seed)| blob(layer(size * share / shares, seed)))
             .collect();
         let diff_ids: Vec<_> = layers
@@ -64,9 +64,18 @@ impl DemoImage {
         let blobs = std::iter::once(config).chain(layers);
         Self(Arc::new(DemoImageData {
             digest: Digest::sha256(&manifest),
+            version,
             manifest,
             blobs: blobs.map(|blob| (blob.0.to_string(), blob)).collect(),
         }))
+    }
+
+    pub(super) fn tag(&self) -> String {
+        self.0.version.to_string()
+    }
+
+    pub(super) fn name(&self) -> String {
+        format!("{REGISTRY}/{REPOSITORY}:{}", self.tag())
     }
 
     /// The manifest's digest.
@@ -169,14 +178,22 @@ mod tests {
 
     #[test]
     fn the_same_size_gives_the_same_image() {
-        let (one, other) = (DemoImage::generate(1 << 20), DemoImage::generate(1 << 20));
+        let (one, other) = (
+            DemoImage::generate(1 << 20, 1),
+            DemoImage::generate(1 << 20, 1),
+        );
         assert_eq!(one.digest(), other.digest());
-        assert_ne!(one.digest(), DemoImage::generate(2 << 20).digest());
+        assert_ne!(one.digest(), DemoImage::generate(2 << 20, 1).digest());
+        let next = DemoImage::generate(1 << 20, 2);
+        assert!(
+            next.blobs()
+                .all(|(digest, _)| one.blob(&digest.to_string()).is_none())
+        );
     }
 
     #[test]
     fn every_descriptor_is_right() {
-        let image = DemoImage::generate((1 << 20) + 3);
+        let image = DemoImage::generate((1 << 20) + 3, 1);
         let manifest: serde_json::Value = serde_json::from_slice(image.manifest()).unwrap();
         let layers = manifest["layers"].as_array().unwrap();
         assert_eq!(layers.len(), image.layers());

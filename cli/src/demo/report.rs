@@ -80,6 +80,28 @@ impl DemoRound {
         text
     }
 
+    /// What the same pulls would have cost without Darner, from a registry that sends `upstream_rate` bytes a second.
+    pub(super) fn comparison(&self, upstream_rate: u64) -> String {
+        let (direct, sent) = (
+            self.image_bytes * self.nodes.len() as u64,
+            self.upstream.blob_bytes,
+        );
+        let time = (direct * 1000).checked_div(upstream_rate).map(|ms| {
+            format!(
+                ", which takes {} at its rate",
+                seconds(Duration::from_millis(ms))
+            )
+        });
+        format!(
+            "Direct pulls would have cost the registry {}{}.\nWith Darner it sent {} ({:.0} % less), and the pulls took {}.",
+            bytes(direct),
+            time.unwrap_or_default(),
+            bytes(sent),
+            direct.saturating_sub(sent) as f64 * 100.0 / direct as f64,
+            seconds(self.took),
+        )
+    }
+
     /// The round in a sentence, for pulls that found everything there.
     pub(super) fn sentence(&self) -> String {
         let sum = |of: fn(&NodeRow) -> u64| bytes(self.nodes.iter().map(of).sum());
@@ -175,6 +197,14 @@ The upstream registry sent 4.00 MiB in 5 requests for blobs (and answered 2 for 
 upstream bytes / image bytes = 1.00 for 2 nodes. Every image is the same, byte for byte.
 ";
         assert_eq!(round().table(), expected);
+    }
+
+    #[test]
+    fn direct_pulls_cost_one_image_for_each_node() {
+        let expected = "Direct pulls would have cost the registry 8.00 MiB, which takes 4.0 s at its rate.\n\
+                        With Darner it sent 4.00 MiB (50 % less), and the pulls took 1.6 s.";
+        assert_eq!(round().comparison(2 << 20), expected);
+        assert!(round().comparison(0).contains("8.00 MiB.\n"));
     }
 
     #[test]

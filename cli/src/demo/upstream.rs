@@ -17,9 +17,10 @@ use bytes::Bytes;
 use darner_service::shutdown::ProcessShutdown;
 use futures_util::stream::{self, Stream};
 use oci_distribution::manifest::OCI_IMAGE_MEDIA_TYPE;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use super::image::{DemoImage, REPOSITORY, TAG};
+use super::image::{DemoImage, REPOSITORY};
 use super::rate_limiter::DemoRateLimiter;
 
 /// Bytes sent at a time; small enough for the rate to be even.
@@ -43,7 +44,7 @@ pub(super) struct DemoUpstreamCounts {
 
 #[derive(Debug)]
 struct DemoRegistryState {
-    image: DemoImage,
+    image: Mutex<DemoImage>,
     limiter: DemoRateLimiter,
     blob_bytes: AtomicU64,
     blob_requests: AtomicU64,
@@ -60,7 +61,7 @@ impl DemoUpstream {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let registry = Arc::new(DemoRegistryState {
-            image,
+            image: Mutex::new(image),
             limiter: DemoRateLimiter::new(rate),
             blob_bytes: AtomicU64::new(0),
             blob_requests: AtomicU64::new(0),
@@ -92,6 +93,11 @@ impl DemoUpstream {
         self.address
     }
 
+    /// Replaces the image.
+    pub(super) fn push(&self, image: DemoImage) {
+        *self.registry.image.lock() = image;
+    }
+
     /// What it has sent so far.
     pub(super) fn sent(&self) -> DemoUpstreamCounts {
         DemoUpstreamCounts {
@@ -119,15 +125,16 @@ async fn manifest(
     Path(reference): Path<String>,
 ) -> Response {
     registry.manifest_requests.fetch_add(1, Ordering::Relaxed);
-    let digest = registry.image.digest().to_string();
-    if reference != TAG && reference != digest {
+    let image = registry.image.lock().clone();
+    let digest = image.digest().to_string();
+    if reference != image.tag() && reference != digest {
         return not_found("MANIFEST_UNKNOWN");
     }
     let headers = [
         (header::CONTENT_TYPE.as_str(), OCI_IMAGE_MEDIA_TYPE),
         ("docker-content-digest", digest.as_str()),
     ];
-    (headers, registry.image.manifest().clone()).into_response()
+    (headers, image.manifest().clone()).into_response()
 }
 
 async fn blob(
@@ -136,7 +143,7 @@ async fn blob(
     method: Method,
     headers: HeaderMap,
 ) -> Response {
-    let Some(bytes) = registry.image.blob(&digest).cloned() else {
+    let Some(bytes) = registry.image.lock().blob(&digest).cloned() else {
         return not_found("BLOB_UNKNOWN");
     };
     let size = bytes.len();
@@ -236,15 +243,13 @@ mod tests {
 
     #[tokio::test]
     async fn sent_bytes_are_counted() {
-        let image = DemoImage::generate(1 << 20);
+        let image = DemoImage::generate(1 << 20, 1);
         let shutdown = ProcessShutdown::default();
         let upstream = DemoUpstream::start(image.clone(), 0, &shutdown)
             .await
             .unwrap();
         let base = format!("http://{}/v2/{REPOSITORY}", upstream.address());
-        let manifest = reqwest::get(format!("{base}/manifests/{TAG}"))
-            .await
-            .unwrap();
+        let manifest = reqwest::get(format!("{base}/manifests/1")).await.unwrap();
         assert_eq!(manifest.bytes().await.unwrap(), image.manifest());
         let client = reqwest::Client::new();
         for (digest, bytes) in image.blobs() {

@@ -334,6 +334,10 @@ mod timed {
             check_time(took, Duration::from_secs(60))?;
             let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
             ensure!(stdout.contains("1.00"), "{stdout}");
+            ensure!(
+                stdout.contains("would have cost the registry 64.0"),
+                "{stdout}"
+            );
             for directory in [&temporary, &home] {
                 let left: Vec<_> = fs::read_dir(directory)?.collect();
                 ensure!(left.is_empty(), "left behind: {left:?}");
