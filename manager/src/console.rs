@@ -28,6 +28,7 @@ mod disk;
 mod find;
 mod form;
 mod gate;
+mod icons;
 mod images;
 mod jobs;
 mod layout;
@@ -43,6 +44,7 @@ mod removals;
 mod rollout;
 mod savings;
 mod search;
+mod swarm;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -185,7 +187,8 @@ async fn style() -> impl IntoResponse {
     let kind = [(header::CONTENT_TYPE, "text/css; charset=utf-8")];
     let sheets = concat!(
         include_str!("console/console.css"),
-        include_str!("console/pulls.css")
+        include_str!("console/pulls.css"),
+        include_str!("console/swarm.css")
     );
     (kind, sheets)
 }

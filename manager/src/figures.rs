@@ -26,6 +26,7 @@ use crate::membership::{MAX_MIRRORS, MemberKey};
 use crate::users::now;
 
 pub mod history;
+pub(crate) mod history_file;
 mod reads;
 
 use history::{ChartSpan, History, Point};
@@ -33,6 +34,8 @@ use reads::RegistryReads;
 
 /// Interval between checks for nodes that have left, and between points of the history.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of totals in [`CounterBoard::history`].
+pub const CLUSTER_TOTALS: usize = 7;
 /// Steps of a chart of the whole cluster.
 const CLUSTER_STEPS: i64 = 360;
 /// Steps of a chart of one node or registry, of which there may be ten thousand.
@@ -62,7 +65,9 @@ pub struct CounterBoard {
     restored: BTreeSet<MemberKey>,
     /// The part of `totals` from the first reports of such members.
     totals_before_start: CounterTotals,
-    series: History<6>,
+    series: History<CLUSTER_TOTALS>,
+    /// The last totals of the history before this manager's start.
+    series_at_start: [u64; CLUSTER_TOTALS],
     /// Bytes read from each registry.
     registries: BTreeMap<RegistryPattern, History<1>>,
     reads: BTreeMap<RegistryPattern, RegistryReads>,
@@ -156,6 +161,7 @@ impl Default for CounterBoard {
             restored: BTreeSet::new(),
             totals_before_start: CounterTotals::default(),
             series: History::new(CLUSTER_STEPS),
+            series_at_start: [0; CLUSTER_TOTALS],
             registries: BTreeMap::new(),
             reads: BTreeMap::new(),
             last_errors: BTreeMap::new(),
@@ -295,7 +301,9 @@ impl CounterBoard {
             self.totals_since_first_report.upstream_bytes(),
             self.totals_since_first_report.upstream_requests(),
         ];
-        let point = [store, peer, seed, upstream, read[0], read[1]];
+        let uploaded = self.totals_since_first_report.uploaded_bytes;
+        let added = [store, peer, seed, upstream, read[0], read[1], uploaded];
+        let point = std::array::from_fn(|at| self.series_at_start[at].saturating_add(added[at]));
         self.series.push(now, point);
         for (registry, totals) in &self.totals_since_first_report.upstreams {
             let history = self.registries.entry(registry.clone());
@@ -367,13 +375,13 @@ impl CounterBoard {
     }
 
     /// The cluster's history, oldest first: bytes sent to clients from the store, peers, seeds and registries,
-    /// and bytes and requests from registries, all since the first report of each node.
-    pub fn history(&self, span: ChartSpan) -> Vec<Point<6>> {
+    /// bytes and requests from registries, and bytes sent to other nodes, all since the first report of each node.
+    pub fn history(&self, span: ChartSpan) -> Vec<Point<CLUSTER_TOTALS>> {
         self.series.points(span).collect()
     }
 
     /// The current rates per second of the values in [`Self::history`].
-    pub fn rates(&self) -> [u64; 6] {
+    pub fn rates(&self) -> [u64; CLUSTER_TOTALS] {
         self.series.rate(RATE_WINDOW_MS)
     }
 

@@ -21,6 +21,7 @@ use crate::membership::MemberKey;
 
 mod disk_rows;
 pub(crate) mod metrics;
+pub(crate) mod progress;
 mod record_rows;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -52,8 +53,21 @@ impl PullHistory {
         filter: &PullFilter,
         limit: usize,
     ) -> Result<Vec<PullView>, DatabaseError> {
+        self.list_as(visibility, filter, limit, PullView::without_layers)
+            .await
+    }
+
+    /// Pulls as `shape` makes them from their whole records.
+    pub(crate) async fn list_as(
+        &self,
+        visibility: Visibility,
+        filter: &PullFilter,
+        limit: usize,
+        shape: fn(PullView) -> PullView,
+    ) -> Result<Vec<PullView>, DatabaseError> {
         let mut connection = self.database.read().await?;
-        let found = record_rows::list(&mut connection, visibility, filter, limit, now_ms()).await;
+        let found =
+            record_rows::list(&mut connection, visibility, filter, limit, shape, now_ms()).await;
         found.map_err(|error| self.database.failed(error))
     }
 

@@ -29,6 +29,7 @@ use crate::database::members::{StoredMembers, departures};
 use crate::database::members_writer::MembersWriter;
 use crate::database::{DatabaseError, DatabaseLocation, ManagerDatabase};
 use crate::figures::NodeCounterTracker;
+use crate::figures::history_file::HistoryFile;
 use crate::hooks::Hooks;
 use crate::images::ImageCatalogHandle;
 use crate::jobs::Jobs;
@@ -65,6 +66,7 @@ pub struct ManagerInstance {
     invitation: Option<Secret>,
     /// The API's certificate; `None` for plain HTTP.
     tls: Option<Tls>,
+    history_file: Option<HistoryFile>,
     pulls_writer: PullReportWriter,
     members_writer: MembersWriter,
     rpc: Listener,
@@ -208,6 +210,7 @@ impl ManagerInstance {
         let tls = tls(manager)?;
         kubernetes::start_in_manager(settings, &members, &jobs, &images, health, shutdown)?;
         Ok(Self {
+            history_file: HistoryFile::restore(&settings.data_dir, &counters, crate::users::now()),
             served,
             invitation,
             tls,
@@ -265,6 +268,7 @@ impl ManagerInstance {
             served,
             invitation: _,
             tls,
+            history_file,
             pulls_writer,
             members_writer,
             rpc,
@@ -310,6 +314,9 @@ impl ManagerInstance {
         shutdown.spawn(members.clone().run_ticks(shutdown.clone()));
         shutdown.spawn(jobs.run(shutdown.clone()));
         shutdown.spawn(counters.run(members.clone(), shutdown.clone()));
+        if let Some(file) = history_file {
+            shutdown.spawn(file.run(shutdown.clone()));
+        }
         shutdown.spawn(images.run(members.clone(), shutdown.clone()));
         shutdown.spawn(removals.run(shutdown.clone()));
         shutdown.spawn(pulls_writer.run(served_all.clone()));

@@ -19,8 +19,8 @@ use super::images::visibility_of;
 use super::live::LiveState;
 use super::members::member_info;
 use super::problem::Problem;
-use crate::figures::CounterBoard;
 use crate::figures::history::{ChartSpan, Point};
+use crate::figures::{CLUSTER_TOTALS, CounterBoard};
 use crate::images::Visibility;
 use crate::membership::MemberKey;
 use crate::users::credentials::ApiCaller;
@@ -272,7 +272,7 @@ fn build_overview(api: &Api, visibility: Visibility) -> Overview {
     api.counters.with_state(|board| {
         let (totals, gauges) = (board.totals(), board.gauges());
         let saving = board.saving();
-        let [store, peer, seed, upstream, upstream_per_second, _] = board.rates();
+        let [store, peer, seed, upstream, upstream_per_second, ..] = board.rates();
         let gone = board.former_members().into_iter().take(MAX_FORMER_MEMBERS);
         let gone = gone.map(|gone| FormerNode {
             id: gone.key.id.to_string(),
@@ -381,8 +381,8 @@ impl From<PastSpan> for ChartSpan {
     }
 }
 
-impl From<Point<6>> for PastPoint {
-    fn from((at_ms, totals): Point<6>) -> Self {
+impl From<Point<CLUSTER_TOTALS>> for PastPoint {
+    fn from((at_ms, totals): Point<CLUSTER_TOTALS>) -> Self {
         let [
             store,
             peer,
@@ -390,6 +390,7 @@ impl From<Point<6>> for PastPoint {
             upstream,
             upstream_bytes,
             upstream_requests,
+            _,
         ] = totals;
         Self {
             at_ms,

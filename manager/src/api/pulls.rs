@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use darner_api::members::NodePresence;
 use darner_api::page::List;
-use darner_api::pulls::query::{PeriodQuery, PullQuery};
+use darner_api::pulls::query::{PeriodQuery, PullFilter, PullQuery};
 use darner_api::pulls::totals::{BypassList, Savings};
 use darner_api::pulls::views::{DiskView, PullView};
 use darner_service::clock::now_ms;
@@ -19,6 +19,7 @@ use super::page::Page;
 use super::problem::Problem;
 use crate::membership::MemberKey;
 use crate::membership::unheard::summarise;
+use crate::pulls::progress::SizedPull;
 use crate::users::credentials::ApiCaller;
 
 /// Pulls of images and models, without their layers
@@ -38,6 +39,25 @@ pub(crate) async fn list(
     Ok(Json(List::of(found, limit, |pull| {
         filter.cursor(&pull.record)
     })))
+}
+
+/// The pulls that the caller may see, with their layers and sizes.
+pub(crate) async fn sized(
+    api: &Api,
+    caller: &ApiCaller,
+    filter: &PullFilter,
+    limit: usize,
+) -> Result<Vec<SizedPull>, Problem> {
+    let found = api
+        .pulls
+        .list_as(visibility_of(caller), filter, limit, std::convert::identity)
+        .await?;
+    Ok(api.images.with_state(|catalog| {
+        found
+            .into_iter()
+            .map(|it| SizedPull::new(it, catalog))
+            .collect()
+    }))
 }
 
 /// A pull, with the timeline of its layers

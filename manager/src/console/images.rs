@@ -9,6 +9,7 @@ use darner_api::images::{
 };
 use darner_api::page::List;
 use darner_api::users::UserRole;
+use darner_proto::hub::Revision;
 use maud::{Markup, html};
 
 use super::layout::{
@@ -120,9 +121,17 @@ fn image_row(image: &ImageSummary) -> [Markup; 6] {
     ]
 }
 
-/// `repository:tag`, followed by other tags.
+/// `hf://team/model@revision`; `None` unless the repository stands for a model.
+fn model_name(repository: &str) -> Option<String> {
+    let name: darner_proto::oci::ImageName = repository.parse().ok()?;
+    Revision::of_repository(&name.repository).map(|it| it.to_string())
+}
+
+/// The name of a model, or `repository:tag` followed by other tags.
 pub(super) fn display_name(repository: &str, tags: &[String]) -> String {
-    if tags.is_empty() {
+    if let Some(model) = model_name(repository) {
+        model
+    } else if tags.is_empty() {
         format!("{repository} (no tag)")
     } else {
         format!("{repository}:{}", tags.join(", "))
@@ -159,7 +168,7 @@ pub(super) async fn show(
             Ok(ConsolePage {
                 title: title(&image),
                 actions: html! {
-                    @if let Some(first) = image.names.first() { (secondary_action(&link("/pulls", "name", &first.repository), "Pulls")) }
+                    @if let Some(first) = image.names.first() { (secondary_action(&link("/pulls", "name", &model_name(&first.repository).unwrap_or_else(|| first.repository.clone())), "Pulls")) }
                     (super::removals::remove_button(&visit, &image.digest, &title(&image)))
                     (jobs::preheat_button(&visit, &name))
                 },
@@ -184,7 +193,11 @@ fn pulled_name(image: &ShownImage) -> String {
         .names
         .first()
         .map(|it| format!("{}@{}", it.repository, image.digest));
-    tagged.or(by_digest).unwrap_or_else(|| image.digest.clone())
+    let model = image.names.iter().find_map(|it| model_name(&it.repository));
+    model
+        .or(tagged)
+        .or(by_digest)
+        .unwrap_or_else(|| image.digest.clone())
 }
 
 fn title(image: &ShownImage) -> String {

@@ -7,6 +7,7 @@ use axum::response::{IntoResponse as _, Response};
 use darner_api::users::UserRole;
 use maud::{DOCTYPE, Markup, html};
 
+use super::icons::Icon;
 use super::menu;
 use super::search::ListQuery;
 use crate::api::Api;
@@ -203,7 +204,7 @@ fn document(
                 a.skip href="#main" { "Skip to content" }
                 header {
                     @if visit.is_some() { button.menu type="button" popovertarget="menu" { "Menu" } }
-                    a.brand href="/" { "Darner" }
+                    a.brand href="/" { img src="/icon.svg" alt="" width="28" height="28"; span { "Darner" } }
                     @if let Some(visit) = visit { (search_field()) (account(visit)) }
                 }
                 @if let Some(visit) = visit { (menu::sidebar(visit)) }
@@ -229,6 +230,7 @@ fn search_field() -> Markup {
     html! {
         form.find role="search" aria-label="The whole cluster" action="/search" {
             label.unseen for="q" { "Find a name, a digest or an id" }
+            (Icon::Search)
             input #q type="search" name="q" maxlength="512" placeholder="Find a name, digest or id";
         }
     }
@@ -352,6 +354,15 @@ pub(super) enum BadgeTone {
 }
 
 impl BadgeTone {
+    fn icon(self) -> Icon {
+        match self {
+            Self::Good => Icon::Check,
+            Self::Busy => Icon::Pull,
+            Self::Warning | Self::Bad => Icon::Alert,
+            Self::Calm => Icon::Info,
+        }
+    }
+
     fn class(self) -> &'static str {
         match self {
             Self::Good => "good",
@@ -370,12 +381,12 @@ pub(super) fn badge(tone: BadgeTone, words: &str) -> Markup {
 
 /// The answer of a page in one line, at its top.
 pub(super) fn banner(tone: BadgeTone, word: &str, rest: &Markup) -> Markup {
-    html! { p class={ "health " (tone.class()) } { strong { (word) } span { (rest) } } }
+    html! { p class={ "health " (tone.class()) } { (tone.icon()) strong { (word) } span { (rest) } } }
 }
 
 /// A [`banner`] that is one sentence.
 pub(super) fn answer(tone: BadgeTone, sentence: &str) -> Markup {
-    html! { p class={ "answer health " (tone.class()) } { (sentence) } }
+    html! { p class={ "answer health " (tone.class()) } { (tone.icon()) (sentence) } }
 }
 
 /// The nodes whose progress this manager does not know.

@@ -1,12 +1,13 @@
 //! The navigation: the menu has an entry for each kind of work, and pages about the same work are its tabs.
 
 use darner_api::users::UserRole;
-use maud::{Markup, html};
+use maud::{Markup, Render, html};
 
+use super::icons::Icon;
 use super::layout::PageVisit;
 
-/// Path and name of a page, and the role that it needs.
-type MenuEntry = (&'static str, &'static str, UserRole);
+/// Path, name and icon of a page, and the role that it needs.
+type MenuEntry = (&'static str, &'static str, Icon, UserRole);
 /// Paths and names of pages. The first one is in the menu.
 type MenuTabs = &'static [(&'static str, &'static str)];
 
@@ -15,30 +16,30 @@ const MENU: &[(&str, &[MenuEntry])] = &[
     (
         "",
         &[
-            ("/", "Overview", UserRole::Viewer),
-            ("/nodes", "Nodes", UserRole::Viewer),
-            ("/images", "Images", UserRole::Viewer),
-            ("/pulls", "Pulls", UserRole::Viewer),
-            ("/savings", "Savings", UserRole::Viewer),
-            ("/jobs", "Preheating", UserRole::Viewer),
+            ("/", "Overview", Icon::Swarm, UserRole::Viewer),
+            ("/nodes", "Nodes", Icon::Node, UserRole::Viewer),
+            ("/images", "Images", Icon::Image, UserRole::Viewer),
+            ("/pulls", "Pulls", Icon::Pull, UserRole::Viewer),
+            ("/savings", "Savings", Icon::Savings, UserRole::Viewer),
+            ("/jobs", "Preheating", Icon::Preheat, UserRole::Viewer),
         ],
     ),
     (
         "Configuration",
         &[
-            ("/upstreams", "Registries", UserRole::Viewer),
-            ("/clusters", "Clusters", UserRole::Viewer),
-            ("/settings", "About", UserRole::Viewer),
+            ("/upstreams", "Registries", Icon::Registry, UserRole::Viewer),
+            ("/clusters", "Clusters", Icon::Cluster, UserRole::Viewer),
+            ("/settings", "About", Icon::Info, UserRole::Viewer),
         ],
     ),
     (
         "Access",
         &[
-            ("/account", "Your account", UserRole::Viewer),
-            ("/tokens", "Tokens", UserRole::Viewer),
-            ("/join-tokens", "Join tokens", UserRole::Admin),
-            ("/users", "Users", UserRole::Admin),
-            ("/audit", "Audit log", UserRole::Admin),
+            ("/account", "Your account", Icon::Account, UserRole::Viewer),
+            ("/tokens", "Tokens", Icon::Token, UserRole::Viewer),
+            ("/join-tokens", "Join tokens", Icon::Join, UserRole::Admin),
+            ("/users", "Users", Icon::Users, UserRole::Admin),
+            ("/audit", "Audit log", Icon::Log, UserRole::Admin),
         ],
     ),
 ];
@@ -69,8 +70,8 @@ pub(super) fn sidebar(visit: &PageVisit) -> Markup {
             @for (group, pages) in MENU {
                 @if !group.is_empty() { p.group { (group) } }
                 ul {
-                    @for (path, name, role) in *pages {
-                        @if visit.has_role(*role) { li { (page_link(path, name, current)) } }
+                    @for (path, name, icon, role) in *pages {
+                        @if visit.has_role(*role) { li { (page_link(path, html! { (icon) (name) }, current)) } }
                     }
                 }
             }
@@ -86,6 +87,6 @@ pub(super) fn tabs(visit: &PageVisit) -> Markup {
     }
 }
 
-fn page_link(path: &str, name: &str, current: &str) -> Markup {
+fn page_link(path: &str, name: impl Render, current: &str) -> Markup {
     html! { a href=(path) aria-current=[(path == current).then_some("page")] { (name) } }
 }

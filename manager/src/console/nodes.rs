@@ -5,6 +5,7 @@ use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::members::{Degraded, MemberInfo, MemberQuery, NodePresence, NodeQuery};
+use darner_api::pulls::views::count_text;
 use darner_api::users::UserRole;
 use darner_proto::id::Role as MemberRole;
 use maud::{Markup, html};
@@ -15,16 +16,16 @@ use super::gate::SubmittedForm;
 use super::layout::{
     self, BadgeTone, ConsoleColumn, ConsolePage, PageVisit, action, badge, figures, next_page_link,
 };
+use super::picture::chart::{ChartQuery, ChartSteps};
 use super::search::{Filter, ListQuery, SortKeys};
 use super::{overview, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::join::{self, RevokedNode};
 use crate::api::members;
-use crate::api::overview::{self as api_overview, NodeCounters, NodeDetails, PastQuery, PastSpan};
+use crate::api::overview::{self as api_overview, NodeCounters, NodeDetails, PastSpan};
 use crate::api::problem::Problem;
 use crate::clusters::assignment::DEFAULT;
-use crate::figures::history::Point;
 use crate::membership::MemberKey;
 use crate::users::credentials::ApiCaller;
 
@@ -201,7 +202,7 @@ pub(super) async fn show(
     Extension(caller): Extension<ApiCaller>,
     Path(id): Path<String>,
     headers: HeaderMap,
-    query: Result<Query<PastQuery>, Problem>,
+    query: Result<Query<ChartQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/nodes", &headers);
     let span = match query {
@@ -230,11 +231,14 @@ pub(super) async fn show(
         .await
 }
 
-fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
+fn node_details(api: &Api, node: &NodeDetails, span: Option<PastSpan>) -> Markup {
     let member = &node.member;
-    let history = key(member).map(|key| {
-        api.counters
-            .with_state(|board| board.node_history(&key, span.into()))
+    let history = ChartSteps::read(span, |span| {
+        let points = key(member).map(|key| {
+            api.counters
+                .with_state(|board| board.node_history(&key, span))
+        });
+        points.unwrap_or_default()
     });
     html! {
         p { (state(member)) }
@@ -243,7 +247,7 @@ fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
             p { "It does not report to the manager. Check its host and its mirror's log, or remove it if it has left for good." }
         }
         @match &node.counted {
-            Some(counted) => { (counters(&member.id, counted, span, &history.unwrap_or_default())) }
+            Some(counted) => { (counters(&member.id, counted, span, &history)) }
             None => { p { "It has not reported counters to this manager yet." } }
         }
         h2 { "About this node" }
@@ -259,16 +263,20 @@ fn node_details(api: &Api, node: &NodeDetails, span: PastSpan) -> Markup {
     }
 }
 
-fn counters(id: &str, counted: &NodeCounters, span: PastSpan, history: &[Point<3>]) -> Markup {
+fn counters(
+    id: &str,
+    counted: &NodeCounters,
+    span: Option<PastSpan>,
+    history: &ChartSteps<3>,
+) -> Markup {
     html! {
         (figures([
-            ("Sent to clients", text::bytes(counted.served_bytes.total()), format!("{} requests, {} failed", text::number(counted.requests), text::number(counted.errors))),
+            ("Sent to clients", text::bytes(counted.served_bytes.total()), format!("{}, {} failed", count_text(counted.requests, "request"), text::number(counted.errors))),
             ("Sent to other nodes", text::bytes(counted.uploaded_bytes), String::new()),
-            ("Read from registries", text::bytes(counted.upstream_bytes), format!("{} requests", text::number(counted.upstream_requests))),
+            ("Read from registries", text::bytes(counted.upstream_bytes), count_text(counted.upstream_requests, "request")),
             ("Tasks running", text::number(counted.running), String::new()),
         ]))
-        (overview::spans(&format!("/nodes/{id}"), span))
-        (overview::of_node(history, span.into()))
+        (overview::throughput(&format!("/nodes/{id}"), span, history))
         (overview::served("Sources of the bytes sent to clients", counted.served_bytes))
         (layout::usage_meter("Store", counted.held_bytes, counted.capacity_bytes))
         @if counted.shared_bytes > 0 {

@@ -1,4 +1,4 @@
-//! The first page. Its first screen has the health, four figures, the problems and the chart; the latest pulls follow.
+//! The first page. Its first screen has the health, four figures, the problems and the rollout; the chart and the latest pulls follow.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,23 +12,26 @@ use darner_api::overview::{ClusterHealth, HealthProblem, Overview, ServedBytes, 
 use darner_api::page::List;
 use darner_api::pulls::query::PeriodQuery;
 use darner_api::pulls::totals::{BypassList, TrafficSums};
-use darner_api::pulls::views::{PullView, count_text};
+use darner_api::pulls::views::count_text;
 use darner_api::tasks::{TaskList, TaskQuery};
 use darner_api::users::UserRole;
 use maud::{Markup, html};
 use tokio::sync::Mutex;
 
 use super::layout::{self, BadgeTone, ConsolePage, PageVisit, action, badge, figures};
+use super::picture::chart::{ChartQuery, ChartSteps, chart, spans};
 use super::picture::{self, BarPart, Traffic};
+use super::swarm::SwarmActivity;
 use super::{pulls, tasks, text};
 use crate::api::Api;
 use crate::api::body::Query;
 use crate::api::jobs as api_jobs;
-use crate::api::overview::{self, PastQuery, PastSpan};
+use crate::api::overview::{self, PastSpan};
 use crate::api::problem::Problem;
 use crate::api::pulls as api_pulls;
 use crate::api::tasks as api_tasks;
 use crate::figures::history::{ChartSpan, Point};
+use crate::pulls::progress::SizedPull;
 use crate::users::credentials::ApiCaller;
 
 /// Further problems are folded.
@@ -37,8 +40,8 @@ const PROBLEMS: usize = 3;
 const JOBS: usize = 8;
 /// Rows in the table of pulls.
 const PULLS: usize = 6;
-/// The page is updated twice a second, which is too often to sum a week of pulls.
-const HISTORY_INTERVAL: Duration = Duration::from_secs(3);
+/// The page is updated twice a second, which is too often to sum a week of pulls. Nodes report at this interval.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(2);
 const SENT: (&str, Traffic) = ("Sent to clients", Traffic::Client);
 pub(super) const READ: (&str, Traffic) = ("Read from registries", Traffic::Registry);
 
@@ -47,12 +50,13 @@ pub(super) const READ: (&str, Traffic) = ("Read from registries", Traffic::Regis
 struct PullDigest {
     read_at: Instant,
     saving: TrafficSums,
-    recent: Vec<PullView>,
+    recent: Vec<SizedPull>,
+    swarm: SwarmActivity,
     bypasses: BypassList,
 }
 
 impl PullDigest {
-    async fn read(api: &Api, visit: &PageVisit) -> Result<Self, Problem> {
+    async fn read(api: &Api, visit: &PageVisit, before: Option<&Self>) -> Result<Self, Problem> {
         let week = || {
             Query(PeriodQuery {
                 limit: Some(PULLS),
@@ -66,6 +70,8 @@ impl PullDigest {
                 .without_preheats(),
             recent: pulls::latest(api, visit, None, PULLS).await?,
             bypasses: api_pulls::bypasses(State(api.clone()), week()).await?.0,
+            // After the totals, so that a pull that ends meanwhile does not count twice.
+            swarm: SwarmActivity::read(api, visit, before.map(|it| &it.swarm)).await?,
             read_at: Instant::now(),
         })
     }
@@ -75,7 +81,7 @@ pub(super) async fn show(
     State(api): State<Api>,
     Extension(caller): Extension<ApiCaller>,
     headers: HeaderMap,
-    query: Result<Query<PastQuery>, Problem>,
+    query: Result<Query<ChartQuery>, Problem>,
 ) -> Response {
     let visit = PageVisit::new(caller, "/", &headers);
     let span = match query {
@@ -86,11 +92,12 @@ pub(super) async fn show(
     visit
         .live(&api, (span, last), move |api, visit, (span, last)| async move {
             let mut last = last.lock().await;
-            let pulled = match last.take().filter(|it| it.read_at.elapsed() < HISTORY_INTERVAL) {
-                Some(fresh) => fresh,
-                None => PullDigest::read(&api, &visit).await?,
+            let pulled = match last.take() {
+                Some(fresh) if fresh.read_at.elapsed() < HISTORY_INTERVAL => fresh,
+                before => PullDigest::read(&api, &visit, before.as_ref()).await?,
             };
             let pulled = &*last.insert(pulled);
+            let saving = pulled.saving.plus(pulled.swarm.uncounted);
             let now = overview::overview(State(api.clone()), visit.extension()).await.0;
             let wanted = TaskQuery {
                 limit: Some(1),
@@ -103,20 +110,19 @@ pub(super) async fn show(
                 ..JobQuery::default()
             };
             let jobs = api_jobs::list(State(api.clone()), visit.extension(), Query(wanted)).await?.0;
-            let history = api.counters.with_state(|board| board.history(span.into()));
+            let history = ChartSteps::read(span, |span| cluster_history(&api, span));
             Ok(ConsolePage {
                 title: "Overview".to_owned(),
                 actions: html! { @if visit.has_role(UserRole::Operator) { (action("/new/job", "Preheat images")) } },
                 main: html! {
                     (health(&now))
-                    (headline(&now, pulled.saving))
+                    div.overview { (headline(&now, saving)) }
+                    (attention(&now.problems, &pulled.bypasses))
+                    (pulled.swarm.draw())
                     div.glance {
-                        (attention(&now.problems, &pulled.bypasses))
-                        (throughput(&history, span))
-                    }
-                    div.halves {
-                        (saving_bar(pulled.saving))
-                        div {
+                        (throughput("/", span, &history))
+                        div.card {
+                            (saving_bar(saving))
                             (running(&tasks, &jobs))
                             (layout::usage_meter("Stores", now.held_bytes, now.capacity_bytes))
                         }
@@ -186,7 +192,7 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
 
 fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Markup {
     html! {
-        p.running {
+        p.activity {
             strong { "Running now" }
             a href="/jobs?phase=running" { @if jobs.next.is_some() { "more than " } (text::count(jobs.items.len(), "job", "jobs")) }
             @match tasks::why_unknown(tasks) {
@@ -197,7 +203,7 @@ fn running(tasks: &TaskList, jobs: &List<JobSummary>) -> Markup {
     }
 }
 
-fn recent_pulls(recent: &[PullView]) -> Markup {
+fn recent_pulls(recent: &[SizedPull]) -> Markup {
     let none = html! { "No node has reported a pull. Run " code { "sudo darner setup" } " on a node, and pull an image there." };
     html! {
         (pulls::pull_table("Recent pulls", recent, &none, |_| None))
@@ -211,7 +217,7 @@ fn recent_pulls(recent: &[PullView]) -> Markup {
     }
 }
 
-/// The problems, the worst first. The element is always there, so that updates keep the chart beside it as it is.
+/// The problems, the worst first. The element is always there, so that updates keep the elements after it as they are.
 fn attention(problems: &[HealthProblem], bypasses: &BypassList) -> Markup {
     let problems = problems.iter().map(|it| {
         problem_item(
@@ -260,18 +266,27 @@ fn problem_item(
     }
 }
 
-fn throughput(history: &[Point<6>], span: PastSpan) -> Markup {
-    let points = history.iter().map(|(at, totals)| {
-        let [store, peer, seed, upstream, read, _] = *totals;
-        (*at, [store + peer + seed + upstream, read])
-    });
-    let points: Vec<_> = points.collect();
-    html! {
-        div.throughput {
-            (spans("/", span))
-            (picture::chart("Throughput", [SENT, READ], span.into(), &points))
-        }
-    }
+fn cluster_history(api: &Api, span: ChartSpan) -> Vec<Point<3>> {
+    let history = api.counters.with_state(|board| board.history(span));
+    let points = history
+        .into_iter()
+        .map(|(at, [served @ .., read, _, uploaded])| {
+            (
+                at,
+                [
+                    served.into_iter().fold(0, u64::saturating_add),
+                    uploaded,
+                    read,
+                ],
+            )
+        });
+    points.collect()
+}
+
+/// The chart of the cluster or of a node, on the page at `path`.
+pub(super) fn throughput(path: &str, span: Option<PastSpan>, steps: &ChartSteps<3>) -> Markup {
+    let lines = [SENT, ("Sent to peers", Traffic::Peer), READ];
+    html! { div.card.throughput { (spans(path, span)) (chart("Throughput", lines, steps)) } }
 }
 
 fn saving_bar(saving: TrafficSums) -> Markup {
@@ -289,22 +304,6 @@ fn saving_bar(saving: TrafficSums) -> Markup {
         ),
     ];
     picture::bar("Saved and read in the last week", &sources)
-}
-
-/// Links to the same page with charts of other spans.
-pub(super) fn spans(path: &str, chosen: PastSpan) -> Markup {
-    let spans = [
-        (PastSpan::HalfHour, "30m", "30 minutes"),
-        (PastSpan::SixHours, "6h", "6 hours"),
-        (PastSpan::Day, "24h", "24 hours"),
-    ];
-    html! {
-        nav.spans aria-label="Time range" {
-            @for (span, value, words) in spans {
-                a href={ (path) "?span=" (value) } aria-current=[(span == chosen).then_some("true")] { (words) }
-            }
-        }
-    }
 }
 
 fn part(name: &'static str, value: u64, traffic: Traffic) -> BarPart {
@@ -326,10 +325,4 @@ pub(super) fn served(name: &str, bytes: ServedBytes) -> Markup {
             part("Registries, directly", bytes.upstream, Traffic::Registry),
         ],
     )
-}
-
-/// The chart of one node.
-pub(super) fn of_node(points: &[Point<3>], span: ChartSpan) -> Markup {
-    let lines = [SENT, ("Sent to other nodes", Traffic::Peer), READ];
-    picture::chart("Throughput", lines, span, points)
 }

@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use darner_api::page::List;
 use darner_api::pulls::query::{PeriodQuery, PullOrder, PullQuery};
 use darner_api::pulls::totals::BypassList;
 use darner_api::pulls::views::{
@@ -11,6 +12,7 @@ use darner_api::pulls::views::{
 };
 use darner_api::users::UserRole;
 use darner_proto::pulls::{ByteSource, PullKind, PullOutcome, SourceBytes, WaitCause, WaitTimes};
+use darner_service::clock::now_ms;
 use maud::{Markup, html};
 
 use super::layout::ConsoleColumn::{Number, Text};
@@ -23,9 +25,12 @@ use super::{savings, text};
 use crate::api::body::Query;
 use crate::api::problem::Problem;
 use crate::api::{Api, pulls};
+use crate::pulls::progress::SizedPull;
 use crate::users::credentials::ApiCaller;
 
 const TIMELINE_WIDTH: u64 = 200;
+/// Pulls on one page of the list.
+const PAGE_ROWS: usize = 25;
 
 const FILTERS: &[Filter] = &[
     Filter::text("name", "Image or model", "redis:7"),
@@ -69,9 +74,9 @@ async fn list_page(
 ) -> Result<ConsolePage, Problem> {
     let mut query = listing.query.clone();
     let omits_checks = !*query.checks.get_or_insert(false) && query.outcome.is_none();
-    let found = pulls::list(State(api), visit.extension(), Query(query))
-        .await?
-        .0;
+    let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
+    let found = pulls::sized(&api, &visit.caller, &filter, PAGE_ROWS + 1).await?;
+    let found = List::of(found, PAGE_ROWS, |pull| filter.cursor(&pull.view.record));
     let empty = if listing.is_filtered() {
         html! { "No pull matches." }
     } else {
@@ -102,24 +107,19 @@ pub(super) async fn latest(
     visit: &PageVisit,
     name: Option<&str>,
     limit: usize,
-) -> Result<Vec<PullView>, Problem> {
+) -> Result<Vec<SizedPull>, Problem> {
     let query = PullQuery {
-        limit: Some(limit),
         name: name.map(str::to_owned),
         checks: Some(false),
         ..PullQuery::default()
     };
-    Ok(
-        pulls::list(State(api.clone()), visit.extension(), Query(query))
-            .await?
-            .0
-            .items,
-    )
+    let filter = query.filter(now_ms()).map_err(Problem::bad_request)?;
+    pulls::sized(api, &visit.caller, &filter, limit).await
 }
 
 pub(super) fn pull_table(
     caption: &str,
-    pulls: &[PullView],
+    pulls: &[SizedPull],
     empty: &Markup,
     link: impl Fn(ConsoleColumn) -> Option<SortLink>,
 ) -> Markup {
@@ -133,8 +133,8 @@ pub(super) fn pull_table(
         Text("Most from"),
         Number("Started"),
     ];
-    let rows = pulls.iter().map(|pull| {
-        let record = &pull.record;
+    let rows = pulls.iter().map(|sized| {
+        let (pull, record) = (&sized.view, &sized.view.record);
         [
             html! {
                 a href={ "/pulls/" (record.id) } { (text::breakable(short_name(&pull.name))) }
@@ -142,15 +142,30 @@ pub(super) fn pull_table(
                 @if let Some(problem) = record.problem { p.reason { (reason_text(problem, &record.detail)) } }
             },
             html! { (pull.node) },
-            badge(tone(record.outcome), record.outcome.as_str()),
+outcome(sized),
             html! { (duration_text(record.duration_ms)) },
             cause(pull.waited_for),
-            html! { (text::bytes(pull.total_bytes)) },
+            html! { (text::bytes(if sized.is_running() { sized.size_bytes } else { pull.total_bytes })) },
             main_source(&record.bytes),
             text::time(record.started_ms),
         ]
     });
-    layout::sortable_table(caption, columns, rows, empty, link)
+    html! { div.pulls { (layout::sortable_table(caption, columns, rows, empty, link)) } }
+}
+
+/// How a pull ended, or how far it is.
+fn outcome(pull: &SizedPull) -> Markup {
+    let (view, outcome) = (&pull.view, pull.view.record.outcome);
+    if !pull.is_running() {
+        return badge(tone(outcome), outcome.as_str());
+    }
+    let percent = text::hundredths(view.total_bytes, pull.size_bytes);
+    html! {
+        span.progress title={ (text::bytes(view.total_bytes)) " of " (text::bytes(pull.size_bytes)) } {
+            progress max="100" value=(percent) aria-label={ "Running on " (view.node) } {}
+            " " (percent) " %"
+        }
+    }
 }
 
 fn sort_link(listing: &ListQuery<PullQuery>, column: ConsoleColumn) -> Option<SortLink> {
@@ -177,10 +192,13 @@ pub(super) async fn show(
 }
 
 async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage, Problem> {
-    let pull = pulls::show(State(api), visit.extension(), Path(id))
+    let pull = pulls::show(State(api.clone()), visit.extension(), Path(id))
         .await?
         .0;
-    let record = &pull.record;
+    let sized = api
+        .images
+        .with_state(|catalog| SizedPull::new(pull, catalog));
+    let (pull, record) = (&sized.view, &sized.view.record);
     let kind = match record.kind {
         PullKind::Pull => "Pull",
         PullKind::Preheat => "Preheat",
@@ -190,11 +208,12 @@ async fn pull_page(api: Api, visit: PageVisit, id: String) -> Result<ConsolePage
         actions: secondary_action(&link("/pulls", "name", &pull.name), "Other pulls"),
         main: html! {
             (layout::answer(tone(record.outcome), &pull.summary))
+            @if sized.is_running() { p.whole { (outcome(&sized)) " of " (text::bytes(sized.size_bytes)) } }
             div.halves {
                 @if pull.waited_for.is_some() { (waits(&record.waits_ms)) }
                 @if pull.total_bytes > 0 { (picture::bar("Where the bytes came from", &sources(&record.bytes))) }
             }
-            @if !record.layers.is_empty() { (timeline(&pull)) }
+            @if !record.layers.is_empty() { (timeline(pull)) }
             h2 { "Details" }
             dl.facts {
                 div { dt { "Node" } dd { a href={ "/nodes/" (pull.node) } { (pull.node) } } }

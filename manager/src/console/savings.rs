@@ -13,6 +13,7 @@ use maud::{Markup, html};
 use super::layout::ConsoleColumn::{Number, Text};
 use super::layout::{self, BadgeTone, ConsolePage, PageVisit};
 use super::picture::Traffic;
+use super::picture::chart::hover_values;
 use super::pulls::key;
 use super::search::{ListQuery, SortKeys, link};
 use super::text;
@@ -202,6 +203,10 @@ fn chart(savings: &Savings) -> Markup {
                         }
                     }
                 }
+                (hover_values(
+                    [("Saved", Traffic::Saved), ("Read from registries", Traffic::Registry)],
+                    steps.iter().map(|it| (label(it), [signed_size_text(it.sums.saved_bytes), text::bytes(it.sums.upstream_bytes)])),
+                ))
                 ol.times.each[is_short] aria-hidden="true" {
                     @for (at, step) in steps.iter().enumerate() { @if is_labelled(at) { li { (label(step)) } } }
                 }

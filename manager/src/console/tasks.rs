@@ -11,7 +11,6 @@ use super::layout::{
     ConsoleColumn, ConsolePage, PageVisit, SortLink, next_page_link, sortable_table, table,
 };
 use super::picture::pieces::{Bar, piece_map};
-use super::picture::topology::{self, TopologyLink, topology};
 use super::search::{Filter, ListQuery, SortKeys};
 use super::{pulls, text};
 use crate::api::Api;
@@ -62,7 +61,7 @@ pub(super) async fn list(
                 let pulled = pulls::latest(&api, &visit, None, PULLS).await?;
                 html! { @if !pulled.is_empty() { (pulls::pull_table("Recent pulls", &pulled, &html! {}, |_| None)) } }
             } else {
-                topology_view(&api_tasks::swarm(State(api)).await.0)
+                link_table(&api_tasks::swarm(State(api)).await.0)
             };
             let page = listing.page(SORTS, tasks.items)?;
             (tasks.items, tasks.next) = (page.items, page.next);
@@ -219,26 +218,14 @@ fn bars(details: &ShownTask) -> Vec<Bar> {
     bars.collect()
 }
 
-fn topology_view(graph: &Topology) -> Markup {
+fn link_table(graph: &Topology) -> Markup {
     if graph.links.is_empty() {
         return html! {};
     }
-    let nodes = graph.nodes.iter().map(|node| topology::TopologyNode {
-        name: node.node.clone(),
-        seed: node.seed,
-        zone: node.zone.clone().unwrap_or_default(),
-    });
-    let links = graph.links.iter().map(|link| TopologyLink {
-        from: link.from.clone(),
-        to: link.to.clone(),
-        tasks: link.tasks,
-    });
-    let (nodes, links): (Vec<_>, Vec<_>) = (nodes.collect(), links.collect());
     let left = graph.links.len().saturating_sub(LINKS);
     html! {
-        (topology("Links between nodes", &nodes, &links))
         details {
-            summary { "Data" }
+            summary { "Links between nodes" }
             (table(
                 "Links",
                 [ConsoleColumn::Text("From"), ConsoleColumn::Text("To"), ConsoleColumn::Number("Tasks")],

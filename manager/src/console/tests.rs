@@ -788,6 +788,35 @@ async fn an_images_page_names_the_nodes_that_lack_it_and_preheats_it() {
     assert!(browser.page(&created.to).await.contains(name));
 }
 
+#[test]
+fn a_model_has_the_name_that_users_type() {
+    let typed = format!("hf://team/model@{}", "1a".repeat(20));
+    let name: darner_proto::oci::ImageName = typed.parse().unwrap();
+    let shown = super::images::display_name(&name.repository.to_string(), &["latest".to_owned()]);
+    assert_eq!(shown, typed);
+}
+
+#[tokio::test]
+async fn a_pattern_of_registries_is_not_called_reachable() {
+    use darner_proto::figures::{Figures, UpstreamFigures};
+    let fixture = ApiFixture::with(&[("m", MemberRole::Mirror)]).await;
+    let upstreams = ["*", "*.r.test", "r.test"].map(|it| UpstreamFigures::new(it.parse().unwrap()));
+    let figures = Figures {
+        upstreams: upstreams.to_vec(),
+        ..Figures::default()
+    };
+    fixture
+        .api
+        .counters
+        .report(crate::images::tests::node("m"), figures);
+    let page = Browser::of(&fixture, "viewer")
+        .await
+        .page("/upstreams")
+        .await;
+    assert_eq!(page.matches(">reachable<").count(), 1, "{page}");
+    assert_eq!(page.matches("Other hosts that match").count(), 2, "{page}");
+}
+
 #[tokio::test]
 async fn the_search_finds_what_pages_print_and_hides_private_images_from_viewers() {
     use crate::images::tests::{digest, facts, full_report, held, node};

@@ -5,13 +5,15 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use darner_api::users::UserRole;
+use darner_proto::pattern::RegistryPattern;
 use maud::{Markup, html};
 
 use super::layout::{
     BadgeTone, ConsoleColumn, ConsolePage, PageVisit, badge, next_page_link, secondary_action,
 };
+use super::picture::chart::{ChartSteps, chart, spans};
 use super::search::{ListQuery, SortKeys};
-use super::{overview as first_page, picture, text};
+use super::{overview as first_page, text};
 use crate::api::Api;
 use crate::api::overview::{self, PastSpan, UpstreamInfo};
 use crate::api::problem::Problem;
@@ -31,8 +33,7 @@ const SORTS: SortKeys<UpstreamInfo> = &[
 
 #[derive(Debug, Clone, serde::Deserialize)]
 pub(super) struct RegistriesQuery {
-    #[serde(default)]
-    span: PastSpan,
+    span: Option<PastSpan>,
 }
 
 pub(super) async fn show(
@@ -45,7 +46,7 @@ pub(super) async fn show(
     visit
         .search(&api, listing, move |api, visit, listing| async move {
             let upstreams = overview::upstreams(State(api.clone())).await.0.items;
-            let (files, upstreams): (Vec<_>, Vec<_>) = upstreams.into_iter().partition(|it| it.registry == FILE_HOSTS);
+            let (sums, upstreams): (Vec<_>, Vec<_>) = upstreams.into_iter().partition(is_sum);
             let page = listing.page(SORTS, upstreams.clone())?;
             Ok(ConsolePage {
                 title: "Registries".to_owned(),
@@ -54,7 +55,7 @@ pub(super) async fn show(
                     (registries(&page.items, &listing))
                     (next_page_link(&listing.path(), page.next.as_deref()))
                     @if !upstreams.is_empty() { (charts(&api, upstreams, listing.query.span)) }
-                    @if let Some(files) = files.first() { (file_hosts(files)) }
+                    @for sum in &sums { (summed_hosts(sum)) }
                 },
                 ..ConsolePage::default()
             })
@@ -91,7 +92,7 @@ fn registries(upstreams: &[UpstreamInfo], listing: &ListQuery<RegistriesQuery>) 
         ]
     });
     let empty = html! {
-        "No node has sent a request to a registry since this manager started. Pull an image through a mirror, or "
+        "No registry has answered a node since this manager started. Pull an image through a mirror, or "
         a href="/new/job" { "preheat one" } "."
     };
     listing.table(
@@ -103,14 +104,25 @@ fn registries(upstreams: &[UpstreamInfo], listing: &ListQuery<RegistriesQuery>) 
     )
 }
 
-/// Sums over many hosts, which have no common state or rate limit.
-fn file_hosts(files: &UpstreamInfo) -> Markup {
+/// Whether the counters are sums over many hosts, which have no common state or rate limit.
+fn is_sum(upstream: &UpstreamInfo) -> bool {
+    let pattern = upstream.registry.parse::<RegistryPattern>();
+    upstream.registry == FILE_HOSTS || pattern.is_ok_and(|it| it.single_registry().is_none())
+}
+
+fn summed_hosts(sum: &UpstreamInfo) -> Markup {
     html! {
-        h2 { "Downloads of files from other servers" }
+        @if sum.registry == FILE_HOSTS {
+            h2 { "Downloads of files from other servers" }
+        } @else {
+            h2 { "Other hosts that match " code { (sum.registry) } }
+            p.note { "A host counts here until it has answered as a registry, so these may be mistyped or unreachable names." }
+        }
         dl.facts {
-            div { dt { "Requests" } dd { (text::number(files.requests)) } }
-            div { dt { "Read" } dd { (text::bytes(files.bytes)) } }
-            div { dt { "Last error" } dd { (last_error(files)) } }
+            div { dt { "Requests" } dd { (text::number(sum.requests)) } }
+            div { dt { "Read" } dd { (text::bytes(sum.bytes)) } }
+            div { dt { "Failed reads" } dd { (text::number(sum.errors)) } }
+            div { dt { "Last error" } dd { (last_error(sum)) } }
         }
     }
 }
@@ -156,19 +168,21 @@ fn remaining_quota(upstream: &UpstreamInfo) -> String {
     }
 }
 
-fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: PastSpan) -> Markup {
+fn charts(api: &Api, mut upstreams: Vec<UpstreamInfo>, span: Option<PastSpan>) -> Markup {
     upstreams.sort_by_key(|upstream| std::cmp::Reverse(upstream.bytes));
     let charts = upstreams.iter().take(CHARTS).filter_map(|upstream| {
         let registry = upstream.registry.parse().ok()?;
-        let read_history =
-            |board: &crate::figures::CounterBoard| board.registry_history(&registry, span.into());
-        Some((&upstream.registry, api.counters.with_state(read_history)))
+        let history = |span| {
+            api.counters
+                .with_state(|board| board.registry_history(&registry, span))
+        };
+        Some((&upstream.registry, ChartSteps::read(span, history)))
     });
     html! {
         h2 { "Traffic" }
-        (first_page::spans("/upstreams", span))
+        (spans("/upstreams", span))
         div.charts {
-            @for (registry, points) in charts { (picture::chart(registry, [first_page::READ], span.into(), &points)) }
+            @for (registry, steps) in charts { (chart(registry, [first_page::READ], &steps)) }
         }
     }
 }

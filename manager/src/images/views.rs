@@ -210,6 +210,12 @@ impl Catalog {
         })
     }
 
+    /// The blobs of a public or private image, if a node has reported them.
+    pub(crate) fn blobs_of(&self, digest: &Digest) -> Option<&[HeldImageBlob]> {
+        let mut images = self.visible_entries(Visibility::All, digest).into_iter();
+        images.find_map(|image| Some(&image.facts.as_ref()?.blobs[..]))
+    }
+
     /// The images of an index that nodes hold.
     pub fn of_index(&self, visibility: Visibility, index: &Digest) -> Vec<CatalogImageView> {
         let images = self.images.values();

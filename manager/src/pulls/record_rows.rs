@@ -144,6 +144,7 @@ pub(super) async fn list(
     visibility: Visibility,
     filter: &PullFilter,
     limit: usize,
+    shape: fn(PullView) -> PullView,
     now_ms: u64,
 ) -> Result<Vec<PullView>, sqlx::Error> {
     let (after, order) = match filter.order {
@@ -179,11 +180,7 @@ pub(super) async fn list(
         .and_term(after, filter.after.map(|(value, id)| [value, id.get()]));
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     let rows = conditions.rows(connection, SELECT, order, limit).await?;
-    Ok(rows
-        .iter()
-        .filter_map(parse)
-        .map(PullView::without_layers)
-        .collect())
+    Ok(rows.iter().filter_map(parse).map(shape).collect())
 }
 
 /// The pattern of `LIKE` for texts that contain `part`.

@@ -21,7 +21,7 @@ const MIB: u64 = 1 << 20;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A pull of eight layers of 1 MiB from a seed, which waited for the registry.
-fn record(id: u64, repository: &str) -> PullRecord {
+pub(crate) fn record(id: u64, repository: &str) -> PullRecord {
     let digest = Digest::sha256(repository.as_bytes());
     let layer = |at: u64| PulledLayer {
         digest: Digest::sha256(&at.to_le_bytes()),

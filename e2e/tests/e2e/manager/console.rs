@@ -5,6 +5,7 @@
 //! `DARNER_WRITE_SCREENSHOTS=1 e2e/alone cargo test --workspace --test e2e console::`.
 
 mod pulls;
+mod timed;
 
 use std::path::Path;
 
@@ -28,10 +29,9 @@ const MIRRORS: usize = 4;
 const NODES: usize = MIRRORS + 1;
 /// Pictures in the documentation, with their heights.
 const DOCUMENTED: &[(&str, u64)] = &[
-    ("overview", 1060),
+    ("overview", 1280),
     ("image", 800),
     ("task", 720),
-    ("swarm", 1080),
     ("registries", 760),
 ];
 const PAGES: &[&str] = &[
@@ -186,7 +186,7 @@ async fn watch_a_pull(
         .until("the pulls to have saved bytes", &saved)
         .await?;
     let agree = format!(
-        "Math.abs(parseFloat({}) + parseFloat(document.querySelector('li:has(rect.of-registry) strong').textContent) - 100) <= 1",
+        "Math.abs(parseFloat({}) + parseFloat(document.querySelector('.glance .bar + ul li:has(rect.of-registry) strong').textContent) - 100) <= 1",
         figure("Cache hit ratio")
     );
     check(browser, "hits and registries add up to 100 %", &agree).await?;
@@ -202,14 +202,14 @@ async fn watch_a_pull(
     let still = format!("{} === '0 B/s'", figure("Throughput now"));
     let moving = async {
         let moves = format!(
-            "!({still}) && /[1-9] tasks?/.test(document.querySelector('.running').textContent)"
+            "!({still}) && /[1-9] tasks?/.test(document.querySelector('.activity').textContent)"
         );
         browser.until("the pull to be seen", &moves).await?;
         let name = darner_e2e::preheating::name(&upstream.images.big);
-        let named = format!("{} === 'running'", cell(&name, "Outcome"));
+        let named = format!("/ \\d+ %$/.test({})", cell(&name, "Outcome"));
         browser.until("the pull to be listed", &named).await?;
         check_first_screen(browser).await?;
-        take_screenshots(browser, "overview").await?;
+        take_screenshots(browser, "overview-busy").await?;
         upstream.throttle(None);
         anyhow::Ok(())
     };
@@ -217,13 +217,18 @@ async fn watch_a_pull(
     moved?;
     pulled?;
     browser.until("the pull to be over", &still).await?;
+    let name = darner_e2e::preheating::name(&upstream.images.big);
+    let kept = format!(
+        "document.querySelector('.swarm .heading').textContent.startsWith('Last rollout {name}{MIRRORS} of {MIRRORS} done')"
+    );
+    browser.until("the rollout to stay in view", &kept).await?;
     check_not_reloaded(browser).await
 }
 
-/// On a laptop, the overview needs no scrolling for its figures, its first problem and its chart.
+/// On a laptop, the overview needs no scrolling for its figures, and for its first problem or else the rollout.
 async fn check_first_screen(browser: &mut Browser) -> Result<()> {
     resize(browser, 1280, 720).await?;
-    let fits = "[...['.figures', '.plot'].map((one) => document.querySelector(one)), ...document.querySelectorAll('#attention > ul > :first-child')].every((one) => one.getBoundingClientRect().bottom + scrollY <= innerHeight)";
+    let fits = "['.figures', '#attention li, .stage'].map((one) => document.querySelector(one)).every((one) => one.getBoundingClientRect().bottom + scrollY <= innerHeight)";
     check(browser, "the first screen has all that matters", fits).await
 }
 
@@ -289,7 +294,7 @@ async fn check_table(browser: &mut Browser, site: &str) -> Result<()> {
     let rows = texts(browser, "tbody th a").await?;
     ensure!(rows == ["seed-1"], "{rows:?}");
     resize(browser, 375, 900).await?;
-    let cards = "getComputedStyle(document.querySelector('tbody tr')).display === 'block' && getComputedStyle(document.querySelector('td'), '::before').content === '\"State\"'";
+    let cards = "getComputedStyle(document.querySelector('tbody tr')).display === 'grid' && getComputedStyle(document.querySelector('td'), '::before').content === '\"State\"'";
     check(browser, "rows are cards with labels on a phone", cards).await
 }
 
@@ -391,13 +396,13 @@ async fn watch_a_task(
         check_accessibility(browser, &axe, "the page of a task").await?;
         browser.open(&format!("{site}/tasks")).await?;
         wait_until_live(browser).await?;
-        let fed = "document.querySelector('svg.topology .seed') && document.querySelector('svg.topology .mirror') && true";
+        let fed = "[...document.querySelectorAll('[aria-label=Links] tbody th')].some((one) => one.textContent === 'seed-1')";
         browser.until("a node that feeds another", fed).await?;
         let name = darner_e2e::preheating::name(&upstream.images.middle);
         let named = format!("{} !== undefined", cell(&name, "Layer"));
         browser.until("downloads named by image", &named).await?;
-        take_screenshots(browser, "swarm").await?;
-        check_accessibility(browser, &axe, "the swarm").await?;
+        take_screenshots(browser, "tasks").await?;
+        check_accessibility(browser, &axe, "the tasks").await?;
         upstream.throttle(None);
         anyhow::Ok(())
     };
@@ -736,7 +741,7 @@ fn the_console_shows_registries_and_nodes_that_fail() {
         cluster.seeds[0].kill()?;
         cluster.scheduler.kill()?;
         wait_for_health(&mut browser, &site, "Down", "no node is up").await?;
-        let unknown = "document.querySelector('.running').textContent.includes('Not known')";
+        let unknown = "document.querySelector('.activity').textContent.includes('Not known')";
         browser.until("downloads to be unknown", unknown).await?;
         check_accessibility(&mut browser, &axe()?, "a cluster that is down").await?;
         check_no_overflow(&mut browser, "a cluster that is down").await?;
