@@ -152,6 +152,9 @@ def changing_node(cluster: Cluster) -> None:
         file = f"{CERTS}/{registry}/hosts.toml"
         wait_for(file, 120, lambda: "127.0.0.1:7420" in node.run("cat", file, check=False))
 
+    def add_certificate(registry: str) -> None:
+        node.run("install", "-D", "/etc/node/private.pem", f"/etc/docker/certs.d/{registry}/ca.crt")
+
     def wait_for_certificate_of(registry: str) -> None:
         file = f"{container_root(node, 'mirror')}/run/darner-node/authorities.json"
         wait_for(f"the CA of {registry}", 60, lambda: "BEGIN" in str(json.loads(node.run("cat", file)).get(registry)))
@@ -163,9 +166,12 @@ def changing_node(cluster: Cluster) -> None:
     node.run(
         "sh", "-c", f"""mkdir {CERTS}/own.test; echo 'ca = "/etc/node/private.pem"' >{CERTS}/own.test/hosts.toml"""
     )
+    # With a path in certsDir, the sidecar has only a copy of Docker's directory.
+    add_certificate("first.test")
     for directory, registry in ((CERTS, "first.test"), ("auto", "second.test")):
         helm("upgrade", ONLY_REPLICAS, f"--set=mirror.containerd.certsDir={directory}")
-        node.run("install", "-D", "/etc/node/private.pem", f"/etc/docker/certs.d/{registry}/ca.crt")
+        if directory == "auto":
+            add_certificate(registry)
         wait_for_mirror_in(registry)
         wait_for_certificate_of(registry)
         wait_for_certificate_of("own.test")

@@ -200,7 +200,9 @@ spec:
             {{- range $volume, $path := $searched | default (dict "containerd" "/etc/containerd") }}
             - { name: {{ $volume }}, mountPath: /host{{ $path }}, readOnly: true }
             {{- end }}
+            {{- if $searched }}
             - { name: node-docker-certs-dir, mountPath: /host/etc/docker/certs.d, readOnly: true }
+            {{- end }}
             {{- else if hasPrefix "/etc/" .certsDir }}
             - { name: node-certs-dir, mountPath: /host{{ .certsDir }}, readOnly: true }
             {{- end }}
@@ -236,10 +238,6 @@ spec:
         {{- else }}
         - name: node-certs-dir
           hostPath: { path: {{ .Values.mirror.containerd.certsDir }}, type: DirectoryOrCreate }
-        {{- if $watches }}
-        - name: node-docker-certs-dir
-          hostPath: { path: /etc/docker/certs.d, type: DirectoryOrCreate }
-        {{- end }}
         {{- end }}
         {{- end }}
         {{- if $roots }}
