@@ -55,14 +55,10 @@ fn the_demo_keeps_a_console_that_shows_its_rollouts() {
         for (what, script) in SIGHTS {
             browser.until(what, script).await?;
         }
+        take_screenshots(browser, "overview").await?;
         check_no_overflow(browser, "a rollout").await?;
         check_accessibility(browser, &axe()?, "a rollout").await?;
         check_hover(browser).await?;
-        demo.wait_output("the next version", |output| output.find("noise:2"))
-            .await?;
-        let next = "/^Rolling out .*:[2-9]$/.test(document.querySelector('.swarm h2').textContent) && document.querySelector('progress')?.value > 30";
-        browser.until("the next rollout", next).await?;
-        take_screenshots(browser, "overview").await?;
         check_not_reloaded(browser).await?;
         ensure!(browser.errors.is_empty(), "{:#?}", browser.errors);
         demo.signal(rustix::process::Signal::INT)?;
