@@ -172,10 +172,10 @@ fn headline(now: &Overview, saving: TrafficSums) -> Markup {
         (
             "Cache hit ratio",
             saving.hit_ratio().map_or("–".to_owned(), text::percent),
-            format!("mirrors read {}", text::bytes(saving.upstream_bytes)),
+            format!("{} read for pulls", text::bytes(saving.upstream_bytes)),
         ),
         (
-            "Throughput now",
+            "Sent to clients",
             text::speed(now.served_per_second),
             format!("{} from registries", text::speed(now.upstream_per_second)),
         ),
@@ -303,7 +303,7 @@ fn saving_bar(saving: TrafficSums) -> Markup {
             Traffic::Registry,
         ),
     ];
-    picture::bar("Saved and read in the last week", &sources)
+    picture::bar("Last week, without preheats", &sources)
 }
 
 fn part(name: &'static str, value: u64, traffic: Traffic) -> BarPart {

@@ -194,12 +194,12 @@ async fn watch_a_pull(
     let expected = [
         "Bytes saved",
         "Cache hit ratio",
-        "Throughput now",
+        "Sent to clients",
         "Nodes up",
     ];
     ensure!(figures == expected, "{figures:?}");
     upstream.throttle(Some(2 * SLOW));
-    let still = format!("{} === '0 B/s'", figure("Throughput now"));
+    let still = format!("{} === '0 B/s'", figure("Sent to clients"));
     let moving = async {
         let moves = format!(
             "!({still}) && /[1-9] tasks?/.test(document.querySelector('.activity').textContent)"
