@@ -65,7 +65,11 @@ impl ApiSession {
     ) -> Result<(), ClientError> {
         let items = self.client.list(collection.path, NO_FILTER).await?;
         let item = items.iter().find(|it| (collection.table.id)(it) == id);
-        let item = item.ok_or_else(|| ClientError::Failed(format!("there is no {kind} {id}")))?;
+        let item = item.ok_or_else(|| {
+            ClientError::Failed(format!(
+                "there is no {kind} with the ID {id}; the list shows the IDs"
+            ))
+        })?;
         self.output.details(&collection.table, item);
         Ok(())
     }
