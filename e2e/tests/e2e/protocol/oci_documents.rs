@@ -168,7 +168,11 @@ fn preheat_pull_and_removal_agree_on_the_image_in_nested_indexes() {
         ensure!(listed[0]["platform"] == "linux/amd64", "{listed}");
         let pulled = pull(scene, &node, "nested").await?;
         ensure!(file_commands::printed(&pulled) == *expected, "{pulled:?}");
-        ensure!(run_json(scene, &["images", "nodes", &name])?[0]["complete"] == true);
+        let is_complete = async || {
+            (run_json(scene, &["images", "nodes", &name]).ok()?[0]["complete"] == true)
+                .then_some(())
+        };
+        wait::until("the node to report the image as complete", is_complete).await?;
 
         let outermost = &DOCUMENTS.0["nested"].digest;
         let removed = run_darner(scene, &["images", "rm", outermost, "--wait"], "")?;
