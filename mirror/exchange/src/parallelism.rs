@@ -81,6 +81,8 @@ pub struct ReadParallelism {
     /// Probes in a row that have not kept step.
     failures: usize,
     next_probe_at: Duration,
+    /// Since the last probe that has failed.
+    peak: PeakRates,
     /// Long samples in a row with slow connections.
     slow_samples: u32,
     reads: usize,
@@ -98,6 +100,13 @@ struct Throughput {
     /// Bytes per second.
     rate: f64,
     reads: f64,
+}
+
+/// The highest rates of long samples, in bytes per second.
+#[derive(Debug, Default, Clone, Copy)]
+struct PeakRates {
+    total: f64,
+    of_each: f64,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -145,6 +154,24 @@ impl Throughput {
     }
 }
 
+impl PeakRates {
+    fn with(self, measured: Throughput) -> Self {
+        Self {
+            total: self.total.max(measured.rate),
+            of_each: self.of_each.max(measured.rate / measured.reads.max(1.0)),
+        }
+    }
+
+    /// Raises a sample to nearly what its connections have lately achieved. Otherwise the end of a lull would pass for a gain.
+    fn raise(self, sample: Throughput) -> Throughput {
+        let achieved = self.total.min(self.of_each * sample.reads);
+        Throughput {
+            rate: sample.rate.max(achieved / MARGIN),
+            ..sample
+        }
+    }
+}
+
 impl ReadParallelism {
     /// A read has begun. `parallel` is its download, if that can use several connections.
     pub fn began(&mut self, now: Duration, parallel: Option<TaskId>) {
@@ -179,6 +206,7 @@ impl ReadParallelism {
         self.found.take_if(|_| silence >= FORGET_AFTER);
         if silence >= SILENCE {
             (self.failures, self.next_probe_at) = (0, now);
+            self.peak = PeakRates::default();
             self.enter(ParallelismPhase::Steady);
         }
         match self.phase {
@@ -290,6 +318,7 @@ impl ReadParallelism {
         if took < LONG_SAMPLE {
             return;
         }
+        self.peak = self.peak.with(measured);
         let faster = self
             .found
             .filter(|found| is_busy && 2.0 * measured.of_each() < found.of_each());
@@ -303,6 +332,7 @@ impl ReadParallelism {
     }
 
     fn probe(&mut self, before: Throughput, factor: usize) {
+        let before = self.peak.raise(before);
         let steady = self.steady_reads();
         // The gain must show beside the reads of small blobs too.
         let wanted = (steady * factor).max(steady + (0.6 * before.reads).round() as usize);
@@ -346,6 +376,7 @@ impl ReadParallelism {
             if gain - 1.0 >= KEEPS_STEP {
                 self.keep(measured.needed(probe.before), probe.reads);
             }
+            self.peak = PeakRates::default().with(measured);
             self.fail();
         }
     }

@@ -386,7 +386,7 @@ impl UpstreamRangeReader {
                 view.read_at.push(origin.clone());
             }
         });
-        // Support for ranges would have the scheduler split the lease, when most of a patch is on its way already.
+        // Support for ranges would let a trial take pieces from the lease, when most of a patch is on its way already.
         if !is_patch && (!self.start_reported || !body.ranged) {
             self.start_reported = true;
             self.context

@@ -267,6 +267,25 @@ fn one_connection_reads_where_it_fills_the_link() {
 }
 
 #[test]
+fn the_end_of_a_lull_on_a_full_link_is_no_gain() {
+    let mut node = ReadParallelism::default();
+    let task = Some(Digest::sha256(b""));
+    let mut open = 0;
+    for ms in (0..60_000).step_by(10) {
+        let allowed = node.width().reads;
+        assert!(allowed <= 2, "{allowed} after {ms} ms");
+        (open..allowed).for_each(|_| {
+            node.began(at(ms), task);
+            node.answered();
+        });
+        (allowed..open).for_each(|_| node.ended(at(ms), task));
+        open = allowed;
+        let is_lull = open == 1 && (12_000..25_000).contains(&ms);
+        node.received(at(ms), if is_lull { 20_000 } else { 100_000 });
+    }
+}
+
+#[test]
 fn a_small_blob_and_one_with_a_bare_token_have_one_request() {
     let mut node = ModelNode::new(LIMITED);
     node.read(&[200 * MB]);

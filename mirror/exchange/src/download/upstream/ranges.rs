@@ -88,7 +88,10 @@ impl UpstreamReader {
 
     /// Whether the download takes a share of the node's connections.
     pub(super) fn is_parallel(&self, core: &DownloadCore) -> bool {
-        self.cuts_runs(core) && !core.demand.is_low_priority(core.now)
+        // On a shared link, more connections would only win a trial at the cost of the other reader.
+        let trial_bytes = self.lease.as_ref().and_then(|lease| lease.trial_bytes);
+        let may_widen = trial_bytes.unwrap_or(0) == 0 || self.width.limit == SpeedLimit::Connection;
+        may_widen && self.cuts_runs(core) && !core.demand.is_low_priority(core.now)
     }
 
     pub(super) fn parallel_reads(&self, core: &DownloadCore) -> usize {
