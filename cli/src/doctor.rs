@@ -20,11 +20,12 @@ use darner_api::pulls::views::count_text;
 use darner_mirror::frontends::diagnosis::HostSettings;
 use darner_proto::oci::ImageName;
 use darner_service::config::{self, ProcessCommand};
-use darner_service::kubernetes::{KubernetesApi, NodeStatus, node_status};
+use darner_service::kubernetes::NodeStatus;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{KubernetesApi, node_status};
 use darner_setup::{Finding, HostRoot, Level, RuntimeFamily, SetupOptions, check_host, check_node};
 
 mod machine;

@@ -7,7 +7,7 @@ use darner_mirror::server::{MirrorProcess, MirrorServer};
 use darner_scheduler::server::BoundScheduler;
 use darner_service::config::ProcessCommand;
 use darner_service::identity::ProcessIdentity;
-use darner_service::kubernetes::add_topology_labels;
+use darner_service_kubernetes::add_topology_labels;
 
 use crate::run::{self, NamedListenAddress, RoleArgs, RoleProcess};
 use crate::setup::{authorities, watch};

@@ -16,13 +16,12 @@ use darner_service::admin::AdminListener;
 use darner_service::config::{self, CheckedSettings, Flag, Sources, StartFault};
 use darner_service::health::ProcessHealth;
 use darner_service::identity::{IdentityMetrics, ProcessIdentity, warn_insecure};
-use darner_service::kubernetes::{self, NodeEvents};
 use darner_service::metrics::MetricsRegistry;
 use darner_service::printable::{printable, printable_lines};
 use darner_service::settings::{LogSettings, Settings};
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::{self, TelemetryError};
-use darner_service::traces;
+use darner_service_kubernetes::NodeEvents;
 use tempfile::TempDir;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -162,7 +161,7 @@ impl RoleProcess {
             config::ProcessCommand::Mirror | config::ProcessCommand::Up
         ) {
             let service = format!("darner-{}", settings.mirror.role);
-            traces::export::start(&service, settings.node.id.as_str());
+            darner_service_otlp::start(&service, settings.node.id.as_str());
         }
         let metrics = MetricsRegistry::default();
         Ok(Self {
@@ -215,7 +214,7 @@ impl RoleProcess {
             tokio::select! {
                 () = signals.next() => {}
                 never = log_readiness(&self.health) => match never {},
-                never = self.health.report(&self.metrics, self.events()) => match never {},
+                never = self.report_health() => match never {},
                 () = async {
                     self.health.ready().await;
                     when_ready(&self, &bound).await;
@@ -279,7 +278,7 @@ impl RoleProcess {
         start: impl AsyncFnOnce(&mut Self) -> anyhow::Result<Vec<NamedListenAddress>>,
         admin: SocketAddr,
     ) -> anyhow::Result<Vec<NamedListenAddress>> {
-        if let Some(key) = kubernetes::cluster_key(&self.settings).await {
+        if let Some(key) = darner_service_kubernetes::cluster_key(&self.settings).await {
             self.settings.identity.cluster_key = Some(key);
         }
         // The mirror tells `darner doctor` the port that was actually bound.
@@ -297,7 +296,7 @@ impl RoleProcess {
         tracing::info!(grace_seconds = grace.as_secs_f64(), "stopping");
         let stop = async {
             let in_time = self.shutdown.finish(grace).await;
-            traces::export::finish().await;
+            darner_service_otlp::finish().await;
             in_time
         };
         tokio::select! {
@@ -317,10 +316,16 @@ impl RoleProcess {
         }
     }
 
-    /// Kubernetes events, in which a mirror in a pod reports what it lacks.
-    fn events(&self) -> Option<NodeEvents> {
+    /// Reports degraded parts as a metric. A mirror in a pod also creates Kubernetes events.
+    async fn report_health(&self) -> Infallible {
         let is_mirror = matches!(self.command, config::ProcessCommand::Mirror);
-        NodeEvents::of(&self.settings).filter(|_| is_mirror)
+        let mut events = NodeEvents::of(&self.settings).filter(|_| is_mirror);
+        let publish = async |degraded: Vec<_>| {
+            if let Some(events) = &mut events {
+                events.publish(&degraded).await;
+            }
+        };
+        self.health.report(&self.metrics, publish).await
     }
 
     async fn failed(&self, error: anyhow::Error) -> ExitCode {

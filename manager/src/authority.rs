@@ -22,9 +22,9 @@ use darner_service::identity::issued::IssuedChain;
 use darner_service::identity::peer::PeerRole;
 use darner_service::identity::token::{JoinToken, TokenFileError, TokenHash};
 use darner_service::identity::{Peer, ProcessIdentity};
-use darner_service::kubernetes::KubernetesError;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_kubernetes::KubernetesError;
 
 use crate::database::authority as stored;
 use crate::database::poll::poll_every;

@@ -11,10 +11,10 @@
 //! needs no right to edit nodes.
 
 use darner_service::health::ProcessHealth;
-use darner_service::kubernetes::{KubernetesApi, KubernetesError, KubernetesEvent};
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{KubernetesApi, KubernetesError, KubernetesEvent};
 use futures_util::{StreamExt as _, stream};
 use kube::Client;
 

@@ -20,14 +20,13 @@ use crate::identity::{PeerCaller, ProcessIdentity};
 use crate::shutdown::ProcessShutdown;
 
 mod client;
-mod endpoint_slices;
 mod join;
 pub mod members;
 mod metrics;
 mod node;
 
 use client::{ExchangeError, GossipClient, GossipReply};
-pub use endpoint_slices::KubernetesService;
+pub use join::MemberSource;
 use members::{GossipAction, GossipEvent, SwimMembers};
 pub use metrics::GossipMetrics;
 
@@ -73,7 +72,7 @@ pub struct GossipOptions {
     /// `host:port` of pieces listeners to join through; a name may have many addresses.
     pub join: Vec<String>,
     /// A Kubernetes service of which all members are endpoints.
-    pub service: Option<KubernetesService>,
+    pub service: Option<Arc<dyn MemberSource>>,
 }
 
 impl GossipHandle {

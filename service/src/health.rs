@@ -16,7 +16,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
-use crate::kubernetes::NodeEvents;
 use crate::metrics::MetricsRegistry;
 
 /// Interval at which metrics and events of degraded parts are updated.
@@ -122,11 +121,11 @@ impl ProcessHealth {
         }
     }
 
-    /// Reports degraded parts as a metric, and in Kubernetes as events of the node.
+    /// Reports degraded parts as a metric, and to `publish` with their reasons.
     pub async fn report(
         &self,
         metrics: &MetricsRegistry,
-        mut events: Option<NodeEvents>,
+        mut publish: impl AsyncFnMut(Vec<(&'static str, String)>),
     ) -> Infallible {
         let degraded: Family<PartLabel, Gauge> = Family::default();
         metrics.register(|registry| {
@@ -147,9 +146,7 @@ impl ProcessHealth {
                 let gauge = degraded.get_or_create(&PartLabel { part });
                 gauge.set(i64::from(is_degraded));
             }
-            if let Some(events) = &mut events {
-                events.publish(&now).await;
-            }
+            publish(now).await;
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }

@@ -1,7 +1,8 @@
 //! What the processes of Darner have in common: settings, logs, metrics, traces, health, ordered
 //! shutdown, identity and TLS, cluster membership, and the connection to the manager.
 //!
-//! This crate does not depend on the mirror, the scheduler or the manager.
+//! This crate does not depend on the mirror, the scheduler or the manager. The clients for Kubernetes and
+//! OpenTelemetry are crates of their own in this folder, so that most crates build without them.
 
 pub mod access;
 pub mod admin;

@@ -38,6 +38,11 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// Whether `text` is a key as `openssl rand -hex 32` prints it.
+pub fn is_key(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;

@@ -1,7 +1,7 @@
 //! Traces for OpenTelemetry: one trace follows a pull from the client through the mirror to its parents and the seed.
 //!
 //! Each task has a *current span*, which [`TraceSpan::scope`] sets and spawned tasks inherit. A new span is its child.
-//! Until [`export::start`] has turned traces on, no function here allocates or formats anything.
+//! Until [`recorder::install`] has turned traces on, no function here allocates or formats anything.
 //!
 //! A span gets its ids only when they are needed: for a header, for a link, or at its end. So work that has started
 //! without a request can still become part of that request's trace: see [`orphans`].
@@ -10,39 +10,23 @@
 //!
 //! Requests between nodes carry `traceparent`, except those for pieces.
 
-mod client;
-pub mod export;
 pub mod orphans;
-#[cfg(test)]
-mod tests;
-mod variables;
+pub mod recorder;
 
 use std::fmt::{Debug, Display};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
-use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator as _};
-use opentelemetry::trace::{
-    Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _,
-};
-use opentelemetry::{Context, KeyValue, Value};
-use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{SdkTracer, Span};
+use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::task::futures::TaskLocalFuture;
 
 use orphans::Adoption;
+use recorder::{RECORDER, RecordedSpan, SpanDetails, SpanIds, SpanKind};
 
 /// The headers of W3C Trace Context and W3C Baggage.
 pub const TRACE_HEADERS: [&str; 3] = [TRACEPARENT, "tracestate", "baggage"];
 const TRACEPARENT: &str = "traceparent";
-
-/// Set if traces are on.
-static TRACER: OnceLock<SdkTracer> = OnceLock::new();
-/// Whether `traceparent` is read and sent.
-static PROPAGATES: AtomicBool = AtomicBool::new(true);
 
 tokio::task_local! {
     static CURRENT: TraceParent;
@@ -52,7 +36,7 @@ tokio::task_local! {
 pub type InSpan<F> = TaskLocalFuture<TraceParent, F>;
 
 pub fn is_on() -> bool {
-    TRACER.get().is_some()
+    RECORDER.get().is_some()
 }
 
 /// A span, which ends when it is dropped. The default records nothing.
@@ -67,7 +51,7 @@ pub struct TraceParent(Option<ParentKind>);
 #[derive(Debug, Clone)]
 enum ParentKind {
     Local(Arc<SpanNode>),
-    Remote(Arc<SpanContext>),
+    Remote(Arc<SpanIds>),
     /// A request that may still arrive.
     Awaited(Arc<Adoption>),
 }
@@ -80,14 +64,7 @@ struct SpanNode {
     start: SystemTime,
     details: Mutex<SpanDetails>,
     /// Has the ids and the sampler's decision.
-    started: OnceLock<Mutex<Span>>,
-}
-
-#[derive(Debug, Default)]
-struct SpanDetails {
-    attributes: Vec<KeyValue>,
-    error: Option<String>,
-    link: Option<SpanContext>,
+    started: OnceLock<Box<dyn RecordedSpan>>,
 }
 
 impl TraceSpan {
@@ -99,9 +76,9 @@ impl TraceSpan {
     /// Starts the span of a request that this process serves, in the trace that its `headers` name or in a new one.
     pub fn server(method: &Method, operation: &str, headers: &HeaderMap) -> Self {
         let parent = || {
-            let context = TraceContextPropagator::new().extract(&IncomingHeaders(headers));
-            let remote = Some(context.span().span_context().clone())
-                .filter(|ids| ids.is_valid() && PROPAGATES.load(Ordering::Relaxed));
+            let remote = RECORDER
+                .get()
+                .and_then(|recorder| recorder.extract(headers));
             TraceParent(remote.map(|remote| ParentKind::Remote(remote.into())))
         };
         Self::of_request(parent, SpanKind::Server, method, operation)
@@ -114,11 +91,8 @@ impl TraceSpan {
             return Self::default();
         }
         let span = Self::of_request(|| parent, SpanKind::Client, method, operation);
-        if PROPAGATES.load(Ordering::Relaxed)
-            && let Some(ids) = span.as_parent().ids()
-        {
-            let context = Context::new().with_remote_span_context(ids);
-            TraceContextPropagator::new().inject_context(&context, &mut OutgoingHeaders(headers));
+        if let Some((recorder, ids)) = RECORDER.get().zip(span.as_parent().ids()) {
+            recorder.inject(&ids, headers);
         }
         span
     }
@@ -210,15 +184,16 @@ impl TraceParent {
 
     /// See [`TraceSpan::text`].
     pub fn text(&self, key: &'static str, value: impl Display) {
-        self.change(|details| *details.attribute(key) = value.to_string().into());
+        self.change(|details| {
+            details.texts.insert(key, value.to_string());
+        });
     }
 
     /// See [`TraceSpan::count`].
     pub fn count(&self, key: &'static str, amount: u64) {
         self.change(|details| {
-            if let Value::I64(sum) = details.attribute(key) {
-                *sum = sum.saturating_add_unsigned(amount);
-            }
+            let sum = details.counts.entry(key).or_default();
+            *sum = sum.saturating_add_unsigned(amount);
         });
     }
 
@@ -250,86 +225,32 @@ impl TraceParent {
     }
 
     /// `None` if there is no span, or its trace is not known yet.
-    fn ids(&self) -> Option<SpanContext> {
+    fn ids(&self) -> Option<SpanIds> {
         match self.0.as_ref()? {
             ParentKind::Local(node) if node.parent.awaited().is_some() => None,
-            ParentKind::Local(node) => Some(node.started()?.lock().span_context().clone()),
-            ParentKind::Remote(ids) => Some(SpanContext::clone(ids)),
+            ParentKind::Local(node) => Some(node.started()?.ids()),
+            ParentKind::Remote(ids) => Some(SpanIds::clone(ids)),
             ParentKind::Awaited(adoption) => adoption.parent(),
         }
     }
 }
 
 impl SpanNode {
-    fn started(&self) -> Option<&Mutex<Span>> {
-        let tracer = TRACER.get()?;
-        Some(self.started.get_or_init(|| {
-            let parent = self.parent.ids();
-            let parent = parent.map(|ids| Context::new().with_remote_span_context(ids));
-            let span = SpanBuilder::from_name(self.name.clone())
-                .with_kind(self.kind.clone())
-                .with_start_time(self.start);
-            Mutex::new(span.start_with_context(tracer, &parent.unwrap_or_default()))
-        }))
+    fn started(&self) -> Option<&dyn RecordedSpan> {
+        let recorder = RECORDER.get()?;
+        let start = || recorder.start(&self.name, self.kind, self.start, self.parent.ids());
+        Some(self.started.get_or_init(start).as_ref())
     }
 
-    /// Queues the span for the exporter's thread. The span is dropped if that queue is full.
     fn export(&self, end: SystemTime) {
         let details = std::mem::take(&mut *self.details.lock());
-        let Some(span) = self.started() else {
-            return;
-        };
-        let mut span = span.lock();
-        span.set_attributes(details.attributes);
-        if let Some(kind) = details.error {
-            span.set_attribute(KeyValue::new("error.type", kind.clone()));
-            span.set_status(Status::error(kind));
+        if let Some(span) = self.started() {
+            span.end(details, end);
         }
-        if let Some(link) = details.link {
-            span.add_link(link, Vec::new());
-        }
-        span.end_with_timestamp(end);
-    }
-}
-
-impl SpanDetails {
-    /// The value for `key`; zero if it is new.
-    fn attribute(&mut self, key: &'static str) -> &mut Value {
-        let attributes = &mut self.attributes;
-        let known = attributes.iter().position(|pair| pair.key.as_str() == key);
-        let index = known.unwrap_or_else(|| {
-            attributes.push(KeyValue::new(key, 0));
-            attributes.len() - 1
-        });
-        &mut attributes[index].value
     }
 }
 
 /// Whether the sender of a request has named a trace.
 pub fn is_traced(headers: &HeaderMap) -> bool {
     headers.contains_key(TRACEPARENT)
-}
-
-struct IncomingHeaders<'a>(&'a HeaderMap);
-
-impl Extractor for IncomingHeaders<'_> {
-    fn get(&self, key: &str) -> Option<&str> {
-        self.0.get(key)?.to_str().ok()
-    }
-
-    fn keys(&self) -> Vec<&str> {
-        self.0.keys().map(HeaderName::as_str).collect()
-    }
-}
-
-struct OutgoingHeaders<'a>(&'a mut HeaderMap);
-
-impl Injector for OutgoingHeaders<'_> {
-    fn set(&mut self, key: &str, value: String) {
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(key), HeaderValue::try_from(value))
-            && !value.is_empty()
-        {
-            self.0.insert(name, value);
-        }
-    }
 }

@@ -9,8 +9,8 @@ use std::pin::pin;
 
 use darner_mirror::content::imports::{IMPORTS_FILE, ImportsFile};
 use darner_service::config::ProcessCommand;
-use darner_service::kubernetes::DaemonSet;
 use darner_service::settings::Settings;
+use darner_service_kubernetes::DaemonSet;
 
 /// What a mirror or a seed keeps in its data directory. The directory may also hold a manager's database, or the files
 /// of other programs.

@@ -85,17 +85,10 @@ const OWNERS: [(&str, &[&str]); 8] = [
         &[
             "manager/src/oidc",
             "manager/src/kubernetes/mirrors",
-            "service/src/traces/client",
+            "service/otlp/src/client",
         ],
     ),
-    (
-        "kube",
-        &[
-            "service/src/gossip/endpoint_slices",
-            "service/src/kubernetes",
-            "manager/src/kubernetes",
-        ],
-    ),
+    ("kube", &["service/kubernetes", "manager/src/kubernetes"]),
     (
         "sqlx",
         &[

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use darner_proto::id::Role;
 use darner_service::identity::token::JoinToken;
-use darner_service::kubernetes::{KubernetesApi, KubernetesError, KubernetesSecret};
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{KubernetesApi, KubernetesError, KubernetesSecret};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 

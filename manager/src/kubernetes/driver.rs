@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darner_service::clock::now_seconds;
-use darner_service::kubernetes::{KubernetesAccount, KubernetesEvent};
+use darner_service::kubernetes::KubernetesAccount;
 use darner_service::settings::KubernetesSettings;
+use darner_service_kubernetes::KubernetesEvent;
 use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::time::{Instant, sleep};
 

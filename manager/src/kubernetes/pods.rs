@@ -1,8 +1,8 @@
 //! Creates and deletes the pods of pulls.
 
-use darner_service::kubernetes::{KubernetesError, call};
 use darner_service::settings::KubernetesSettings;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{KubernetesError, call};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::rbac::v1::{ClusterRole, Role};

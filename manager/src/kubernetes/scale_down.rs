@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use darner_proto::id::{HostId, Role};
-use darner_service::kubernetes::{KubernetesApi, KubernetesError, call};
 use darner_service::settings::Settings;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{KubernetesApi, KubernetesError, call};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
 use kube::api::Object;

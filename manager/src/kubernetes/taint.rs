@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use darner_service::kubernetes::{KubernetesError, KubernetesEvent, call, node_reference};
 use darner_service::settings::KubernetesSettings;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::{KubernetesError, KubernetesEvent, call, node_reference};
 use http::StatusCode;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;

@@ -18,6 +18,7 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::own_address;
 use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
+use darner_service_kubernetes::KubernetesService;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::MirrorStartError;
@@ -95,7 +96,7 @@ pub(super) fn gossip(
             labels: me.labels.clone(),
         },
         join: settings.gossip.join.clone(),
-        service: gossip::KubernetesService::of(&settings.gossip),
+        service: KubernetesService::of(&settings.gossip).map(|service| Arc::new(service) as _),
     };
     let metrics = GossipMetrics::new(metrics);
     Some(GossipHandle::start(options, identity, metrics, shutdown))

@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
+
 use super::client::GossipClient;
-use super::{GossipHandle, KubernetesService, endpoint_slices, pause};
+use super::{GossipHandle, pause};
 use crate::backoff::Pauses;
 use crate::telemetry::with_causes;
 
@@ -20,9 +23,15 @@ const REPORT_AFTER: Duration = Duration::from_secs(15);
 /// Addresses asked per round. One member knows all others.
 const MAX_CONTACTED: usize = 3;
 
+/// A service that lists the addresses of members.
+pub trait MemberSource: std::fmt::Debug + Send + Sync {
+    /// `host:port` of each member, or a message that says why they cannot be listed.
+    fn addresses(&self) -> BoxFuture<'_, Result<Vec<String>, String>>;
+}
+
 pub(super) struct MemberDiscovery {
     pub(super) addresses: Vec<String>,
-    pub(super) service: Option<KubernetesService>,
+    pub(super) service: Option<Arc<dyn MemberSource>>,
     pub(super) client: GossipClient,
     pub(super) gossip: GossipHandle,
 }
@@ -109,13 +118,9 @@ impl MemberDiscovery {
             }
         }
         if let Some(service) = &self.service {
-            match endpoint_slices::addresses(service).await {
+            match service.addresses().await {
                 Ok(addresses) => found.extend(addresses),
-                Err(error) => {
-                    let error = with_causes(&error);
-                    tracing::warn!(service = %service.name, %error, "the endpoints of the Kubernetes service cannot be listed");
-                    why = Some(format!("service {}: {error}", service.name));
-                }
+                Err(error) => why = Some(error),
             }
         }
         let mut found: Vec<_> = found.into_iter().collect();

@@ -235,7 +235,7 @@ fn message(nonce: &[u8], authorities: &[impl AsRef<[u8]>]) -> Vec<u8> {
     message
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
+pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

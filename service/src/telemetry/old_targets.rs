@@ -1,23 +1,29 @@
-//! Lets a log filter name the mirror's crates by the paths that they have as modules in version 0.2.0.
+//! Lets a log filter name crates by the paths that they have as modules in released versions.
 
-/// Each old path below `darner_mirror::`, and the target that its lines have.
-const TARGETS: [(&str, &str); 6] = [
+/// Each old path, and the target that its lines have.
+const TARGETS: [(&str, &str); 9] = [
     (
-        "content::downloads::state",
+        "darner_service::gossip::join",
+        "darner_service_kubernetes::endpoint_slices",
+    ),
+    ("darner_service::kubernetes", "darner_service_kubernetes"),
+    ("darner_service::traces::export", "darner_service_otlp"),
+    (
+        "darner_mirror::content::downloads::state",
         "darner_mirror_exchange::download",
     ),
-    ("content::store", "darner_mirror_store"),
-    ("http_server", "darner_mirror_http"),
-    ("sources::relay", "darner_mirror::relay"),
-    ("sources::swarm", "darner_mirror_swarm"),
-    ("sources::upstream", "darner_mirror_upstream"),
+    ("darner_mirror::content::store", "darner_mirror_store"),
+    ("darner_mirror::http_server", "darner_mirror_http"),
+    ("darner_mirror::sources::relay", "darner_mirror::relay"),
+    ("darner_mirror::sources::swarm", "darner_mirror_swarm"),
+    ("darner_mirror::sources::upstream", "darner_mirror_upstream"),
 ];
 
 /// Adds a directive for each target that the filter names by its old path.
 pub(super) fn translate(filter: &str) -> String {
     let mut given: Vec<(&str, &str)> = filter
         .split(',')
-        .filter_map(|directive| directive.strip_prefix("darner_mirror::"))
+        .filter(|directive| directive.contains("::"))
         .filter(|directive| !directive.contains('['))
         .map(|directive| directive.split_once('=').unwrap_or((directive, "trace")))
         .collect();

@@ -9,14 +9,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use darner_proto::digest::Digest;
-use opentelemetry::trace::SpanContext;
 use parking_lot::Mutex;
 
+use super::recorder::SpanIds;
 use super::{ParentKind, SpanNode, TraceParent, is_on};
 use crate::shutdown::ProcessShutdown;
 
 /// A download that no request has adopted after this time gets a trace of its own.
-pub(super) const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
+pub const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits on the downloads that wait, and on the ended spans of each. Beyond them a download gets its own trace.
 const MAX_ORPHANS: usize = 1024;
 const MAX_ENDED_SPANS: usize = 64;
@@ -26,7 +26,7 @@ static ORPHANS: Mutex<BTreeMap<Digest, Arc<Adoption>>> = Mutex::new(BTreeMap::ne
 #[derive(Debug, Default)]
 pub(super) struct Adoption {
     /// Set once: the request that has adopted the spans, or `None` if none came.
-    parent: OnceLock<Option<SpanContext>>,
+    parent: OnceLock<Option<SpanIds>>,
     /// Spans that have ended before that, with their end times.
     ended: Mutex<Vec<(Arc<SpanNode>, SystemTime)>>,
 }
@@ -69,7 +69,7 @@ impl Adoption {
         self.parent.get().is_none()
     }
 
-    pub(super) fn parent(&self) -> Option<SpanContext> {
+    pub(super) fn parent(&self) -> Option<SpanIds> {
         self.parent.get()?.clone()
     }
 
@@ -85,7 +85,7 @@ impl Adoption {
     }
 
     /// Sets the parent unless it is set already, and exports the spans that have ended. Returns whether it set it.
-    fn decide(&self, parent: Option<SpanContext>) -> bool {
+    fn decide(&self, parent: Option<SpanIds>) -> bool {
         let is_first = self.parent.set(parent).is_ok();
         let ended = std::mem::take(&mut *self.ended.lock());
         for (node, end) in ended {

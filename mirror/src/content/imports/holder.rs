@@ -13,8 +13,8 @@ use darner_proto::imports::MAX_CONTENTS;
 use darner_proto::imports::holders::{
     BlobKey, CopyAnswer, HolderQuery, HolderReport, HolderStanding,
 };
-use darner_service::kubernetes::NodeCordon;
 use darner_service::telemetry::with_causes;
+use darner_service_kubernetes::NodeCordon;
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;

@@ -14,8 +14,8 @@ use darner_proto::imports::{CountedImports, ImportCopies, ImportLists, some_name
 use darner_proto::peer::Priority;
 use darner_service::backoff::Pauses;
 use darner_service::health::ProcessHealth;
-use darner_service::kubernetes::NodeCordon;
 use darner_service::metrics::MetricsRegistry;
+use darner_service_kubernetes::NodeCordon;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 

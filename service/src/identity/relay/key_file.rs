@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use darner_proto::digest::Digest;
 use darner_proto::id::HostId;
 
-use crate::kubernetes::is_key;
 use crate::secret::Secret;
+use crate::secret::is_key;
 
 #[derive(Debug, Clone)]
 pub(crate) struct RelayKey {

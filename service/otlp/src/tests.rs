@@ -1,10 +1,13 @@
 use darner_proto::digest::Digest;
+use darner_service::shutdown::ProcessShutdown;
+use darner_service::traces::{TraceSpan, orphans};
+use http::{HeaderMap, Method};
 use opentelemetry::trace::SpanId;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
+use parking_lot::Mutex;
 
 use super::*;
-use crate::shutdown::ProcessShutdown;
 
 const CLIENT_TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
@@ -23,7 +26,7 @@ impl SpanExporter for MemoryExporter {
 
 fn turn_on() {
     let provider = SdkTracerProvider::builder().with_simple_exporter(MemoryExporter);
-    export::install(provider.build());
+    install(provider.build(), true);
 }
 
 fn exported(name: &str) -> Option<SpanData> {
@@ -34,7 +37,7 @@ fn exported(name: &str) -> Option<SpanData> {
 fn request(operation: &str, traceparent: &str) -> TraceSpan {
     turn_on();
     let mut headers = HeaderMap::new();
-    headers.insert(TRACEPARENT, traceparent.parse().unwrap());
+    headers.insert("traceparent", traceparent.parse().unwrap());
     TraceSpan::server(&Method::GET, operation, &headers)
 }
 
@@ -86,7 +89,7 @@ async fn an_unsampled_trace_is_passed_on_and_not_exported() {
     let mut headers = HeaderMap::new();
     let ask = async { drop(TraceSpan::client(&Method::POST, "unsampled", &mut headers)) };
     request("unsampled", &traceparent("00")).scope(ask).await;
-    let sent = headers[TRACEPARENT].to_str().unwrap();
+    let sent = headers["traceparent"].to_str().unwrap();
     assert!(
         sent.contains(CLIENT_TRACE) && sent.ends_with("-00"),
         "{sent}"
@@ -113,6 +116,6 @@ fn a_request_outside_any_trace_has_no_span_and_no_header() {
 
 #[test]
 fn the_collectors_url_is_not_logged() {
-    let message = export::without_urls("invalid endpoint 'http://user:secret@host': bad port");
+    let message = without_urls("invalid endpoint 'http://user:secret@host': bad port");
     assert_eq!(message, "invalid endpoint <URL> bad port");
 }

@@ -1,12 +1,12 @@
 use std::sync::Arc;
 
+use darner_service::config::{Flag, ProcessCommand, Sources, load};
+use darner_service::telemetry::with_causes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::testing::{failure, response, serve, serve_responses, throttled};
 use super::*;
-use crate::config::{Flag, ProcessCommand, Sources, load};
-use crate::telemetry::with_causes;
 
 const NODE: &str = r#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}}"#;
 

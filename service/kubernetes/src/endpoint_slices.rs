@@ -4,11 +4,14 @@
 use std::net::SocketAddr;
 
 use darner_proto::gossip::MAX_MEMBERS;
+use darner_service::gossip::MemberSource;
+use darner_service::settings;
+use darner_service::telemetry::with_causes;
+use futures_util::future::BoxFuture;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use kube::api::ListParams;
 
-use crate::kubernetes::{KubernetesApi, KubernetesError, call};
-use crate::settings;
+use crate::{KubernetesApi, KubernetesError, call};
 
 /// Slices per page; a slice has at most a thousand addresses, mostly a hundred.
 const PAGE: u32 = 100;
@@ -21,8 +24,8 @@ const PORT: &str = "pieces";
 #[derive(Debug, Clone)]
 pub struct KubernetesService {
     /// `name`, or `namespace/name`.
-    pub(super) name: String,
-    pub(super) api: KubernetesApi,
+    name: String,
+    api: KubernetesApi,
 }
 
 impl KubernetesService {
@@ -35,9 +38,21 @@ impl KubernetesService {
     }
 }
 
+impl MemberSource for KubernetesService {
+    fn addresses(&self) -> BoxFuture<'_, Result<Vec<String>, String>> {
+        Box::pin(async {
+            addresses(self).await.map_err(|error| {
+                let error = with_causes(&error);
+                tracing::warn!(service = %self.name, %error, "the endpoints of the Kubernetes service cannot be listed");
+                format!("service {}: {error}", self.name)
+            })
+        })
+    }
+}
+
 /// `host:port` of every endpoint that is not terminating. Endpoints need not be ready: the first
 /// mirrors become ready only after they have found each other.
-pub(super) async fn addresses(service: &KubernetesService) -> Result<Vec<String>, KubernetesError> {
+async fn addresses(service: &KubernetesService) -> Result<Vec<String>, KubernetesError> {
     let (slices, name) = service.api.locate::<EndpointSlice>(&service.name)?;
     let selector = format!("kubernetes.io/service-name={name}");
     let mut next = ListParams::default().labels(&selector).limit(PAGE);

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use darner_proto::id::Role;
+use darner_service::kubernetes::NodeStatus;
+use darner_service::settings::Settings;
+use darner_service::telemetry::with_causes;
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -12,8 +15,6 @@ use kube::{Api, Client};
 use tokio::time::Instant;
 
 use super::{KubernetesApi, KubernetesError, call};
-use crate::settings::Settings;
-use crate::telemetry::with_causes;
 
 /// A problem that passes sooner, as during a start, causes no event.
 const MIN_DEGRADED_TIME: Duration = Duration::from_secs(30);
@@ -49,20 +50,6 @@ struct DegradedPart {
     published: Option<Instant>,
 }
 
-/// The status of a node, as its kubelet reports it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeStatus {
-    /// The container runtime and its version, such as `containerd://1.7.2`.
-    pub runtime: String,
-    /// The kubelet's version, to which some distributions add their name.
-    pub kubelet: String,
-    /// The operating system, such as `Talos (v1.12.0)`.
-    pub system: String,
-    pub labels: BTreeMap<String, String>,
-    /// The names of each image on the node; the kubelet reports the fifty largest.
-    pub images: Vec<Vec<String>>,
-}
-
 impl NodeEvents {
     /// For a mirror with a service account, whose node id is the name of the Kubernetes node.
     pub fn of(settings: &Settings) -> Option<Self> {
@@ -77,7 +64,7 @@ impl NodeEvents {
     }
 
     /// Creates an event for each part that has been degraded for [`MIN_DEGRADED_TIME`].
-    pub(crate) async fn publish(&mut self, degraded: &[(&'static str, String)]) {
+    pub async fn publish(&mut self, degraded: &[(&'static str, String)]) {
         let now = Instant::now();
         let is_degraded = |part: &str| degraded.iter().any(|(other, _)| *other == part);
         self.lasting.retain(|part, _| is_degraded(part));

@@ -1,10 +1,10 @@
 //! Whether Kubernetes is about to drain or remove the node that this process runs on.
 
 use darner_proto::id::Role;
+use darner_service::settings::Settings;
 
 use super::events::read_node;
 use super::{KubernetesApi, KubernetesError};
-use crate::settings::Settings;
 
 /// Autoscalers mark a node with these in place of a cordon.
 const REMOVAL_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];

@@ -1,5 +1,5 @@
 use super::*;
-use crate::kubernetes::testing::{FakeApi, FakeApiRequest, serve};
+use crate::testing::{FakeApi, FakeApiRequest, serve};
 
 const FIRST: &str = r#"{"kind": "EndpointSliceList", "metadata": {"continue": "more=&"}, "items": [
   {"addressType": "IPv4", "ports": [{"name": "metrics", "port": 7430}, {"name": "pieces", "port": 7421}],

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use darner_proto::gossip::labels_fit;
+use darner_service::settings::Settings;
+use darner_service::telemetry::with_causes;
 use tokio::time::{Instant, sleep};
 
 use super::events::read_node;
 use super::{KubernetesApi, KubernetesError};
-use crate::settings::Settings;
-use crate::telemetry::with_causes;
 
 /// A new node has this taint until the cloud's controller has labelled it. Mirrors tolerate it, so they may start sooner.
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";

@@ -4,6 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use darner_service::identity::token::hex;
+use darner_service::secret::{Secret, is_key};
+use darner_service::settings::Settings;
+use darner_service::telemetry::with_causes;
 use http::StatusCode;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret as SecretObject;
@@ -11,10 +15,6 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
 
 use super::{KubernetesApi, KubernetesError, call};
-use crate::identity::token::hex;
-use crate::secret::Secret;
-use crate::settings::Settings;
-use crate::telemetry::with_causes;
 
 /// Attempts if other processes change the same Secret at the same time; the second one mostly succeeds.
 const MAX_ATTEMPTS: usize = 5;
@@ -172,11 +172,6 @@ async fn key_in(secret: &KubernetesSecret) -> Result<Secret, KubernetesError> {
     let key = key.filter(|key| is_key(key));
     let key = key.ok_or_else(|| secret.bad(CLUSTER_KEY, "it is not 64 hexadecimal digits"))?;
     Ok(Secret::new(key))
-}
-
-/// Whether `text` is a key as `openssl rand -hex 32` prints it.
-pub(crate) fn is_key(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

@@ -3,6 +3,12 @@
 //! A problem with traces is a warning and never stops the process: platforms set these variables for every pod,
 //! whatever the pod supports.
 
+mod client;
+mod recorder;
+#[cfg(test)]
+mod tests;
+mod variables;
+
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,8 +21,8 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::TelemetryResourceDetector;
 use opentelemetry_sdk::trace::{BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter};
 
-use super::variables::TraceVariables;
-use super::{PROPAGATES, TRACER, client};
+use recorder::SdkRecorder;
+use variables::TraceVariables;
 
 /// How long a stopping process waits for the collector to take the last spans.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,8 +35,7 @@ pub fn start(service: &str, instance: &str) {
     let mut variables = environment();
     let provider = provider(&mut variables, service, instance);
     if let Ok(Some(provider)) = &provider {
-        PROPAGATES.store(variables.propagates(), Ordering::Relaxed);
-        install(provider.clone());
+        install(provider.clone(), variables.propagates());
         tracing::info!("exporting traces");
     }
     for warning in variables.warnings {
@@ -88,8 +93,9 @@ fn provider(
     Ok(Some(provider.build()))
 }
 
-pub(super) fn install(provider: SdkTracerProvider) {
-    TRACER.get_or_init(|| PROVIDER.get_or_init(|| provider).tracer("darner"));
+fn install(provider: SdkTracerProvider, propagates: bool) {
+    let tracer = PROVIDER.get_or_init(|| provider).tracer("darner");
+    darner_service::traces::recorder::install(SdkRecorder { tracer, propagates });
 }
 
 /// Sends the spans that are still queued. Later spans are dropped.
@@ -102,7 +108,7 @@ pub async fn finish() {
 }
 
 /// The library's messages quote the collector's URL, which may contain a password.
-pub(super) fn without_urls(message: &str) -> String {
+fn without_urls(message: &str) -> String {
     let words = message.split(' ');
     let words = words.map(|word| if word.contains("://") { "<URL>" } else { word });
     words.collect::<Vec<_>>().join(" ")

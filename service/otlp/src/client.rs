@@ -4,6 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_service::pem;
+use darner_service::telemetry::with_causes;
+use darner_service::trust::ListedCertVerifier;
 use reqwest::blocking::{Client, ClientBuilder};
 use rustls::ClientConfig;
 use rustls::client::WebPkiServerVerifier;
@@ -11,9 +14,6 @@ use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::sign::SingleCertAndKey;
 
 use super::variables::TraceVariables;
-use crate::pem;
-use crate::telemetry::with_causes;
-use crate::trust::ListedCertVerifier;
 
 type AnyError = Box<dyn std::error::Error>;
 

@@ -97,7 +97,7 @@ pub(crate) async fn serve_responses(
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = listener.local_addr().expect("bound").port();
-    let shutdown = crate::shutdown::ProcessShutdown::default();
+    let shutdown = darner_service::shutdown::ProcessShutdown::default();
     let spawning = shutdown.clone();
     shutdown.spawn(async move {
         while let Ok((tcp, _)) = listener.accept().await {

@@ -9,6 +9,9 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
+use darner_service::backoff::Pauses;
+use darner_service::settings::Settings;
+use darner_service::telemetry::with_causes;
 use futures_util::TryStreamExt as _;
 use k8s_openapi::api::apps::v1 as apps;
 use kube::api::{PartialObjectMeta, WatchEvent, WatchParams};
@@ -16,9 +19,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{KubernetesApi, KubernetesError, call};
-use crate::backoff::Pauses;
-use crate::settings::Settings;
-use crate::telemetry::with_causes;
 
 const PERMISSION: &str = "get and watch daemonsets";
 /// The time from one watch to the next, which grows while they end sooner.
