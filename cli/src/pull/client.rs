@@ -1,26 +1,22 @@
 //! Requests for the manifests and blobs of one repository, as a container runtime makes them.
 
 use bytes::Bytes;
-use darner_mirror_upstream::{ForwardedRequest, UpstreamOfUser};
+use darner_mirror_upstream::{RegistryRequest, RequestedObject, UpstreamOfUser};
 use darner_proto::digest::Digest;
 use darner_proto::link::next_target;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::MAX_MANIFEST;
 use parking_lot::Mutex;
-use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, LINK, RANGE};
-use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
+use reqwest::header::{ACCEPT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderValue, LINK, RANGE};
+use reqwest::{RequestBuilder, Response, StatusCode, Url};
 
 use super::connection::{MirrorConnection, authorized, read_all, successful};
-use super::direct::{self, DirectRegistries};
+use super::direct;
+use super::direct::DirectRegistries;
 use super::error::PullError;
 
 /// A mirror may challenge for a token of its own, and then pass on the registry's challenge.
 const MAX_CHALLENGES: usize = 2;
-/// Every form that an image can have.
-const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
-     application/vnd.oci.image.manifest.v1+json, \
-     application/vnd.docker.distribution.manifest.list.v2+json, \
-     application/vnd.docker.distribution.manifest.v2+json";
 
 /// Where a command reads its images.
 #[derive(Debug)]
@@ -116,7 +112,9 @@ impl PullClient {
         if self.naming == RegistryNaming::Path {
             return Ok(self.manifest(reference).await?.digest);
         }
-        let request = self.request(Method::HEAD, "manifests", reference);
+        let request = self
+            .request(RequestedObject::Manifest(reference.clone()))
+            .head();
         match self.send(&self.manifest_name(reference), request).await {
             Ok(response) => match claimed_digest(response.headers()) {
                 Some(digest) => Ok(digest),
@@ -136,7 +134,7 @@ impl PullClient {
         reference: &Reference,
     ) -> Result<PullManifestResponse, PullError> {
         let subject = self.manifest_name(reference);
-        let request = self.request(Method::GET, "manifests", reference);
+        let request = self.request(RequestedObject::Manifest(reference.clone()));
         let response = self.send(&subject, request).await?;
         let headers = response.headers().clone();
         let bytes = read_all(&subject, response, MAX_MANIFEST).await?;
@@ -165,7 +163,7 @@ impl PullClient {
         digest: &Digest,
         at: Option<u64>,
     ) -> Result<Response, PullError> {
-        let mut request = self.request(Method::GET, "blobs", digest);
+        let mut request = self.request(RequestedObject::Blob(*digest));
         request.headers =
             HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
         let range = at.and_then(|at| HeaderValue::try_from(format!("bytes={at}-")).ok());
@@ -180,10 +178,8 @@ impl PullClient {
         query: Option<String>,
     ) -> Result<(Bytes, Option<String>), PullError> {
         let subject = format!("the list of referrers of {}@{digest}", self.repository);
-        let request = ForwardedRequest {
-            query,
-            ..self.request(Method::GET, "referrers", digest)
-        };
+        let mut request = self.request(RequestedObject::Referrers(*digest));
+        request.query = query;
         let response = self.send(&subject, request).await?;
         let mut links = response.headers().get_all(LINK).iter();
         let next = links.find_map(|link| next_target(link.to_str().ok()?));
@@ -208,22 +204,17 @@ impl PullClient {
         }
     }
 
-    fn request(&self, method: Method, kind: &str, item: &impl ToString) -> ForwardedRequest {
-        ForwardedRequest {
-            method,
-            path: format!("{}/{kind}/{}", self.name(), item.to_string()),
-            query: None,
-            headers: HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFEST_TYPES))]),
-        }
+    fn request(&self, object: RequestedObject) -> RegistryRequest {
+        RegistryRequest::get(&self.repository.name, object)
     }
 
-    fn to_mirror(&self, mirror: &MirrorConnection, request: &ForwardedRequest) -> RequestBuilder {
-        let ForwardedRequest {
-            method,
-            path,
-            query,
-            headers,
-        } = request.clone();
+    fn to_mirror(&self, mirror: &MirrorConnection, request: &RegistryRequest) -> RequestBuilder {
+        let path = format!("{}/{}", self.name(), request.object);
+        let (method, headers, query) = (
+            request.method(),
+            request.headers.clone(),
+            request.query.clone(),
+        );
         let request = |query: &str| {
             mirror
                 .request(method, &format!("/v2/{path}{query}"))
@@ -249,7 +240,7 @@ impl PullClient {
     }
 
     /// Sends a request with the last token, and again with a new one if the mirror challenges it.
-    async fn send(&self, subject: &str, request: ForwardedRequest) -> Result<Response, PullError> {
+    async fn send(&self, subject: &str, request: RegistryRequest) -> Result<Response, PullError> {
         let mirror = match &self.server {
             PullServer::Mirror(mirror) => mirror,
             PullServer::Registry(registry) => {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_upstream::{ForwardedRequest, RuntimeAuthorities, UpstreamError, UpstreamOfUser};
+use darner_mirror_upstream::{RegistryRequest, RuntimeAuthorities, UpstreamError, UpstreamOfUser};
 use darner_proto::name::RegistryName;
 use darner_service::config::known_url;
 use darner_service::pem;
@@ -102,7 +102,7 @@ impl RuntimeAuthorities for DockerAuthorities {
 pub(super) async fn send(
     registry: &UpstreamOfUser,
     subject: &str,
-    request: &ForwardedRequest,
+    request: &RegistryRequest,
 ) -> Result<Response, PullError> {
     let mut sent = registry.send(request.clone()).await;
     for _ in 0..MAX_RETRIES {

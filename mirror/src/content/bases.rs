@@ -18,13 +18,12 @@ use std::time::Duration;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::{ContentStore, StoredContent};
 use darner_mirror_swarm::{Peers, SwarmHandle, SwarmKey};
-use darner_mirror_upstream::{ForwardedRequest, MANIFEST_TYPES, MAX_MANIFEST, Upstreams};
+use darner_mirror_upstream::{MAX_MANIFEST, RegistryRequest, RequestedObject, Upstreams};
 use darner_proto::digest::Digest;
 use darner_proto::id::{Host, TaskId, repository_key};
-use darner_proto::name::Repository;
+use darner_proto::name::{Reference, Repository};
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use http::{HeaderMap, HeaderValue, Method, header};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -218,15 +217,9 @@ impl BaseSearch<'_> {
 
     async fn read_manifest(&self, digest: &Digest) -> Option<Vec<SizedLayer>> {
         let credential = self.private?.1.get(self.repository).into_iter().next()?;
-        let request = ForwardedRequest {
-            method: Method::GET,
-            path: format!("{}/manifests/{digest}", self.repository.name),
-            query: None,
-            headers: HeaderMap::from_iter([
-                (header::ACCEPT, HeaderValue::from_static(MANIFEST_TYPES)),
-                (header::AUTHORIZATION, credential),
-            ]),
-        };
+        let manifest = RequestedObject::Manifest(Reference::Digest(*digest));
+        let request = RegistryRequest::get(&self.repository.name, manifest)
+            .authorized(Some(credential), None);
         let upstream = self.site.0.upstreams.get(&self.repository.registry)?;
         let mut body = upstream.forward(request).await.ok()?.body;
         let mut bytes = Vec::new();

@@ -140,6 +140,8 @@ pub enum ClientKind {
     Verifying,
     /// It checks digests too, and may keep what it gets in a folder that the mirror reads.
     Containerd,
+    /// It checks digests too, has no other source, and waits for headers as long as it takes.
+    Staying,
     /// It may take what it gets, as clients of models and files do.
     Trusting,
 }

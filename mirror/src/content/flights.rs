@@ -1,7 +1,8 @@
 //! Coalesces concurrent look-ups or checks of the same key into one (single flight).
 //!
 //! A caller joins only a look-up that begins after the caller has arrived: an earlier one may miss a push. All callers
-//! that arrive during a look-up share the next one, which waits for its turn as [`FlightPacing`] says.
+//! that arrive during a look-up share the next one, which begins when the earlier ones have ended or are
+//! overdue, and after `max_wait` at the latest.
 //!
 //! A look-up continues after its callers have left. So if a registry is slower than the clients' timeout, the next
 //! client still gets the answer.
@@ -11,13 +12,13 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_mirror_upstream::Overdue;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 /// The limit on look-ups that continue without callers. Further ones end with their callers, whose number the listeners
 /// limit.
@@ -25,16 +26,33 @@ const MAX_DETACHED: usize = 1000;
 /// The timeout for a look-up without callers.
 const DETACHED_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One look-up, shared by all its callers.
-pub(super) type Flight<T> = Shared<BoxFuture<'static, T>>;
+/// One look-up, shared by all its callers. When it is [overdue](Overdue), so is each caller that waits for it.
+#[derive(Clone)]
+pub(super) struct Flight<T: Clone> {
+    answer: Shared<BoxFuture<'static, T>>,
+    overdue: Overdue,
+}
 
-/// When a look-up begins while earlier ones with its key are running. It always begins when they have ended.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct FlightPacing {
-    /// After this wait it begins beside them.
-    pub(super) max_wait: Duration,
-    /// The limit on running look-ups, which outranks `max_wait`.
-    pub(super) max_running: usize,
+impl<T: Clone> Flight<T> {
+    pub(super) fn is_overdue(&self) -> bool {
+        self.overdue.is_reported()
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> IntoFuture for Flight<T> {
+    type Output = T;
+    type IntoFuture = BoxFuture<'static, T>;
+
+    fn into_future(mut self) -> Self::IntoFuture {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                answer = &mut self.answer => return answer,
+                () = self.overdue.reported() => Overdue::report(),
+            }
+            self.answer.await
+        })
+    }
 }
 
 /// Look-ups in progress, by key. Clones share them.
@@ -58,6 +76,16 @@ struct FlightEntry<T: Clone> {
     /// `None` while the look-up waits for its turn.
     began: Option<Instant>,
     flight: WeakShared<BoxFuture<'static, T>>,
+    overdue: Overdue,
+}
+
+impl<T: Clone> FlightEntry<T> {
+    fn upgrade(&self) -> Option<Flight<T>> {
+        Some(Flight {
+            answer: self.flight.upgrade()?,
+            overdue: self.overdue.clone(),
+        })
+    }
 }
 
 impl<K, T> Flights<K, T>
@@ -81,7 +109,7 @@ where
         let live = self.live.lock();
         let oldest = live.flights.get(key)?.first()?;
         let began = oldest.began.filter(|began| *began < since)?;
-        Some((began, oldest.flight.upgrade()?))
+        Some((began, oldest.upgrade()?))
     }
 
     /// Joins a look-up for `key` that begins at `since` or later. If there is none, `lookup` becomes it.
@@ -89,10 +117,10 @@ where
         &self,
         key: K,
         since: Instant,
-        pacing: FlightPacing,
+        max_wait: Duration,
         lookup: impl Future<Output = T> + Send + 'static,
     ) -> Flight<T> {
-        self.join_if(key, |began| began >= since, pacing, lookup)
+        self.join_if(key, |began| began >= since, max_wait, lookup)
     }
 
     /// Joins any look-up for `key`, also one that began earlier. If there is none, `lookup` becomes it.
@@ -101,18 +129,14 @@ where
         key: K,
         lookup: impl Future<Output = T> + Send + 'static,
     ) -> Flight<T> {
-        const AT_ONCE: FlightPacing = FlightPacing {
-            max_wait: Duration::ZERO,
-            max_running: usize::MAX,
-        };
-        self.join_if(key, |_| true, AT_ONCE, lookup)
+        self.join_if(key, |_| true, Duration::ZERO, lookup)
     }
 
     fn join_if(
         &self,
         key: K,
         is_recent: impl Fn(Instant) -> bool,
-        pacing: FlightPacing,
+        max_wait: Duration,
         lookup: impl Future<Output = T> + Send + 'static,
     ) -> Flight<T> {
         let mut live = self.live.lock();
@@ -122,17 +146,19 @@ where
         let later = entries
             .iter()
             .filter(|entry| entry.began.is_none_or(&is_recent))
-            .find_map(|entry| entry.flight.upgrade());
+            .find_map(|entry| entry.upgrade());
         if let Some(flight) = later {
             return flight;
         }
-        let earlier = entries.iter().filter_map(|entry| entry.flight.upgrade());
-        let turn = wait_for_turn(earlier.collect(), pacing);
+        let earlier = entries.iter().filter_map(|entry| entry.upgrade());
+        let turn = wait_for_turn(earlier.collect(), max_wait);
         let guard = FlightGuard {
             live: self.live.clone(),
             key,
             number,
         };
+        let overdue = Overdue::default();
+        let lookup = overdue.scope(lookup);
         let flight = async move {
             turn.await;
             guard.begin();
@@ -144,8 +170,13 @@ where
             number,
             began: None,
             flight,
+            overdue: overdue.clone(),
         }));
         drop(live);
+        let flight = Flight {
+            answer: flight,
+            overdue,
+        };
         self.detach(flight.clone());
         flight
     }
@@ -158,17 +189,23 @@ where
         self.shutdown.spawn(async move {
             let _permit = permit;
             tokio::select! {
-                _ = timeout(DETACHED_TIMEOUT, flight) => {}
+                _ = timeout(DETACHED_TIMEOUT, flight.answer) => {}
                 () = shutdown.draining() => {}
             }
         });
     }
 }
 
-async fn wait_for_turn<T: Clone>(mut earlier: FuturesUnordered<Flight<T>>, pacing: FlightPacing) {
-    let latest = Instant::now() + pacing.max_wait;
-    while earlier.len() >= pacing.max_running && earlier.next().await.is_some() {}
-    let _ = timeout_at(latest, earlier.count()).await;
+async fn wait_for_turn<T: Clone>(earlier: Vec<Flight<T>>, max_wait: Duration) {
+    let all = async {
+        for flight in earlier {
+            tokio::select! {
+                _ = flight.answer => {}
+                () = flight.overdue.reported() => {}
+            }
+        }
+    };
+    let _ = timeout(max_wait, all).await;
 }
 
 /// Takes a look-up off the list when it has ended or was dropped.
@@ -208,10 +245,7 @@ mod tests {
 
     use super::*;
 
-    const PACING: FlightPacing = FlightPacing {
-        max_wait: Duration::from_millis(100),
-        max_running: 2,
-    };
+    const PACING: Duration = Duration::from_millis(100);
 
     /// When the look-up of each caller began. All times are in milliseconds.
     async fn beginnings(arrivals: &[u64], lookup_time: u64) -> Vec<u128> {
@@ -238,9 +272,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_look_ups_overlap_up_to_the_limit() {
+    async fn slow_look_ups_overlap_after_the_longest_wait() {
         let beginnings = beginnings(&[0, 10, 100, 120, 900, 1010], 1000).await;
-        assert_eq!(beginnings, [0, 110, 110, 1000, 1000, 1110]);
+        assert_eq!(beginnings, [0, 110, 110, 220, 1000, 1110]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -252,7 +286,7 @@ mod tests {
             7
         };
         drop(flights.join(1, arrival, PACING, slow));
-        sleep(PACING.max_wait).await;
+        sleep(PACING).await;
         assert!(flights.running_before(&1, arrival).is_none());
         assert!(flights.running_before(&1, Instant::now()).is_some());
         assert_eq!(flights.join(1, arrival, PACING, async { 8 }).await, 7);

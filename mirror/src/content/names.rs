@@ -6,20 +6,18 @@
 //!
 //! A look-up uses this node's record if it is fresh. By default a tag's record never is: each look-up has upstream checked,
 //! and [`coalescing`] keeps that to about one request at a time. A request goes on however long it takes; each caller has
-//! its own timeout. Each row below uses only those after it.
+//! its own timeout.
 //!
-//! | decides | waits | for |
-//! |---|---|---|
-//! | [`lookup`] | [`driver`] | owners, the registry, and the last known answer, in turn |
-//! | [`check`] | [`registry`] | the requests of one check at the registry |
-//! | [`owners`] | [`nodes`] | other nodes |
-//! | [`freshness`] | [`records`], [`withdrawals`] | this node's store |
+//! | module | its job |
+//! |---|---|
+//! | [`lookup`] | asks the owners, the registry and the records in turn |
+//! | [`registry`], [`refusals`] | the requests of one check at the registry, and what they mean |
+//! | [`nodes`], [`owners`] | other nodes, and which of them are trusted |
+//! | [`records`], [`freshness`], [`withdrawals`] | this node's store |
 
 mod answer;
-mod check;
 mod children;
 mod coalescing;
-mod driver;
 mod freshness;
 mod learning;
 mod lookup;
@@ -27,7 +25,9 @@ mod nodes;
 mod outage_probe;
 mod owners;
 mod records;
+mod refusals;
 mod registry;
+mod sources;
 #[cfg(test)]
 pub(crate) mod tests;
 mod withdrawals;
@@ -45,21 +45,20 @@ use darner_proto::peer::{FailureCause, ResolveMode, ResolveReply, ResolveRequest
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::shutdown::ProcessShutdown;
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
 
-pub(crate) use answer::digest_of;
+use crate::content::flights::Flights;
+use coalescing::{NODE_PACING, UPSTREAM_PACING};
+use nodes::OtherNodes;
+use records::{Records, StalenessLimit, public_stale_for};
+use registry::{CheckMethod, RegistryChecks};
+
 pub use answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
-use check::CheckMethod;
+pub(crate) use answer::{digest_of, is_down};
 pub(crate) use children::links;
-use coalescing::{EarlierAnswers, NODE_PACING, UPSTREAM_PACING};
 pub(crate) use freshness::MAX_STALE_AGE;
 pub(crate) use learning::LearnImageOutcome;
-use nodes::OtherNodes;
-use outage_probe::OutageProbe;
-use records::{Records, StalenessLimit, public_stale_for};
-use registry::RegistryChecks;
-
-use crate::content::flights::Flights;
 
 /// As a size in the store.
 pub(crate) const MAX_MANIFEST: u64 = darner_proto::oci::MAX_MANIFEST as u64;
@@ -101,7 +100,6 @@ impl Resolver {
     ) -> Self {
         let records = Records::new(store, upstreams, swarm);
         let nodes = OtherNodes {
-            outages: OutageProbe::new(&records),
             records,
             swarm: swarm.clone(),
             peers,
@@ -162,26 +160,28 @@ impl Resolver {
         self.search(repository, target, asker, !is_seed).await
     }
 
-    /// Like [`Resolver::look_up_now`], but without the owners.
-    pub(crate) async fn look_up_alone(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-        asker: Asker,
-    ) -> LookupAnswer {
-        self.search(repository, target, asker, false).await
-    }
-
-    /// The last known answer, from this node or another. It does not wait for the registry.
+    /// The last known answer, from this node or another, for a caller whose own request has failed.
     pub(crate) async fn last_known(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
     ) -> Option<PublicContent> {
         let nodes = &self.nodes;
-        let known = nodes.last_known(repository, target).await;
-        if known.is_none() && nodes.ask_if_seeds_decline(repository, target).await {
-            return nodes.last_known(repository, target).await;
+        let last_known = || {
+            nodes
+                .last_known(repository, target, FailureCause::Unreachable)
+                .boxed()
+        };
+        let known = last_known().await;
+        // No look-up has asked the seeds, which may decline a registry that no setting names.
+        if known.is_none()
+            && nodes.has_seeds(repository)
+            && !nodes.records.upstreams.is_named(&repository.registry)
+        {
+            nodes.ask_seeds(repository, target).boxed().await;
+            if nodes.swarm.seeds_decline(repository) {
+                return last_known().await;
+            }
         }
         known
     }
@@ -250,10 +250,6 @@ impl Resolver {
     /// Answers another node, as the repository's owner or only from this node's records.
     pub async fn answer(&self, request: ResolveRequest) -> ResolveReply {
         let (repository, target) = (&request.repository, &request.target);
-        let upstream = self.nodes.records.upstream(repository);
-        if let Some(upstream) = &upstream {
-            upstream.record_peer_rate_limit(&repository.name, request.backoff);
-        }
         let answer = match request.mode {
             ResolveMode::Owner => {
                 let answer = timeout(
@@ -290,16 +286,7 @@ impl Resolver {
             }
         };
         let mut reply = answer.into();
-        if let (
-            ResolveReply::Unavailable {
-                backoff,
-                withdrawal,
-                ..
-            },
-            Some(upstream),
-        ) = (&mut reply, upstream)
-        {
-            *backoff = upstream.rate_limit_left(&repository.name);
+        if let ResolveReply::Unavailable { withdrawal, .. } = &mut reply {
             *withdrawal = self.nodes.records.withdrawal(repository, target);
         }
         reply
@@ -360,11 +347,6 @@ impl Resolver {
     ) -> LookupAnswer {
         let may_be_old =
             digest_of(target).is_some() || self.nodes.records.fresh_for_ms(repository) > 0;
-        let accepted = if may_be_old {
-            EarlierAnswers::UnlessMissing
-        } else {
-            EarlierAnswers::None
-        };
         let key = (repository.clone(), target.clone(), asker);
         let run = || {
             self.clone()
@@ -373,7 +355,7 @@ impl Resolver {
         coalescing::join(
             &self.lookups,
             (key, Instant::now()),
-            (NODE_PACING, accepted),
+            (NODE_PACING, may_be_old),
             run,
         )
         .await

@@ -164,6 +164,21 @@ impl Prefetcher {
         }
     }
 
+    /// Whether a manifest that a client has just fetched lists the digest.
+    pub(crate) fn is_listed(&self, repository: &Repository, digest: &Digest) -> bool {
+        let recent = self.recent.0.lock();
+        recent
+            .iter()
+            .filter(|one| {
+                one.repository == *repository && one.fetched_at.elapsed() < MANIFEST_LIFETIME
+            })
+            .any(|one| {
+                links(&one.content)
+                    .iter()
+                    .any(|(listed, _)| listed == digest)
+            })
+    }
+
     /// Called when `caller` requests all of a blob.
     pub(crate) fn blob_requested(&self, blob: &Descriptor, caller: Caller, client: ClientKind) {
         let is_missing = !self.content.is_stored(blob);

@@ -5,7 +5,8 @@
 //!
 //! The responses are chosen by how clients were observed to react. What cannot be served is refused
 //! so that the client falls back to the registry (404 for a blob, 503 for anything else, never 429)
-//! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection.
+//! within [`settings::RegistrySettings::first_byte_timeout`]. A later failure breaks the connection. [`staying`] has the
+//! exception for clients that do not fall back.
 
 mod challenge;
 mod forward;
@@ -19,6 +20,7 @@ mod referrers;
 mod refusal;
 mod request;
 mod serve;
+mod staying;
 mod tags;
 #[cfg(test)]
 mod tests;

@@ -99,6 +99,11 @@ impl UpstreamBody {
         Self::new(response.into(), received, stop, None)
     }
 
+    /// Keeps a connection slot until the body ends.
+    pub(super) fn hold(&mut self, permit: UpstreamSlotPermit) {
+        self._permit = Some(permit);
+    }
+
     /// Disables the minimum rate, for content that may have no other source.
     pub(super) fn without_min_rate(mut self) -> Self {
         self.pace.no_min_rate = true;

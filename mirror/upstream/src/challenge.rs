@@ -74,6 +74,13 @@ impl Challenge {
         matches!((self, other), (Self::Bearer(one), Self::Bearer(other)) if (&one.url, &one.service) == (&other.url, &other.service))
     }
 
+    /// Whether a token for this challenge also answers `other`.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        self == other
+            || self.has_service_of(other)
+                && matches!(other, Self::Bearer(service) if service.scope.is_none())
+    }
+
     /// Whether the header names a token service.
     pub(super) fn is_bearer(value: &HeaderValue) -> bool {
         let challenges = written(&String::from_utf8_lossy(value.as_bytes()));
@@ -89,6 +96,9 @@ impl Challenge {
         check_foreign: impl Fn(&Url) -> Result<(), UpstreamFault>,
     ) -> Result<(), UpstreamFault> {
         let challenges = known(value, |realm| match origin.any_token_service(realm)? {
+            (url, false) if !origin.may_use_scheme_of(&url) => {
+                Err(UpstreamFault::Realm(url.origin().ascii_serialization()))
+            }
             (url, false) => check_foreign(&url).map(|()| (url, false)),
             own => Ok(own),
         });
@@ -262,8 +272,8 @@ mod tests {
             let headers = std::iter::once((WWW_AUTHENTICATE, value)).collect();
             if let Ok(Some(Challenge::Bearer(service))) = Challenge::of(&origin, &headers) {
                 let host = service.url.host_str().unwrap_or_default();
-                assert_eq!(service.is_own, host == "r.example", "{text}: {service:?}");
-                assert_eq!(service.url.scheme(), "https", "{text}");
+                let is_own = host == "r.example" && service.url.scheme() == "https";
+                assert_eq!(service.is_own, is_own, "{text}: {service:?}");
                 assert!(service.is_own || !vetted, "{text}");
             }
         });

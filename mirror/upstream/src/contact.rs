@@ -1,12 +1,12 @@
 //! Whether this node can connect to the hosts of one registry: its own, its token service and its storage.
 //!
 //! A runtime may have a proxy or an authority that the mirror lacks, and it asks the mirror again for each layer. So when the
-//! name look-up, the connection or TLS has failed after a wait, the host is *cut off*: requests fail at once, and each starts a
-//! probe unless one runs. Probes also go on without requests, so the first pull after an outage is served. Slow responses and
-//! HTTP statuses cut no host off.
+//! name look-up, the connection or TLS has failed after a wait, the host is *cut off*: a request waits only a few times as long
+//! as the host's answers usually took. A probe goes on in its place, and any response ends the mark. Slow responses and HTTP
+//! statuses cut no host off.
 //!
-//! Seeds and registry caches are still asked meanwhile, and downloads go on trying a host that has answered before. The
-//! refusal that a client gets names the cause.
+//! A host that has never answered may be behind a firewall. Its requests fail at once, unless held content would then be
+//! served. The refusal that a client gets names the cause.
 
 mod failure;
 mod problems;
@@ -22,17 +22,18 @@ use http::Method;
 use parking_lot::Mutex;
 use reqwest::Request;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-use super::Upstream;
 use super::clients::GuardedConnectionPool;
 use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
-use super::timeouts;
+use super::{Upstream, timeouts};
+use crate::request::RegistryRequest;
+use state::{ContactState, FailedAttempt};
+
 pub(super) use failure::ConnectCause;
 pub(super) use problems::ReportedHosts;
-use state::{ContactState, FailedAttempt};
 
 /// Token services and storage hosts of one registry.
 const MAX_OTHER_HOSTS: usize = 16;
@@ -57,6 +58,7 @@ pub(super) struct ConnectFailure {
     pub(super) was_reached: bool,
     /// Whether the host has only just begun to fail.
     pub(super) is_new: bool,
+    pub(super) is_cut_off: bool,
 }
 
 #[derive(Debug)]
@@ -115,6 +117,11 @@ impl HostContacts {
         self.registry.state.lock().is_cut_off()
     }
 
+    /// How long a request by digest waits for a registry that is probably down.
+    pub(super) fn short_wait(&self) -> Duration {
+        self.registry.state.lock().short_wait(false)
+    }
+
     pub(super) fn responded_at(&self) -> Option<Instant> {
         self.registry.state.lock().answered_at()
     }
@@ -139,20 +146,42 @@ impl HostContact {
         })
     }
 
-    /// Fails while the host is cut off. A download belongs to a pull whose name was resolved, so it goes on trying a host that
-    /// has answered before.
-    pub(super) fn admit(self: &Arc<Self>, is_download: bool) -> Result<(), UpstreamFault> {
-        let refusal = self.state.lock().refuse(Instant::now());
-        let Some(attempt) = refusal.filter(|_| !(is_download && self.was_reached())) else {
-            return Ok(());
-        };
-        self.keep_probing();
-        self.refusals.notify_waiters();
-        Err(UpstreamFault::Connect(self.failure_of(attempt)))
+    /// Fails if the host is not worth a wait. Otherwise returns a future, which has a fault if the request should give up.
+    /// A download never gives up on a host that has answered before, since its pull has begun.
+    pub(super) fn admit(
+        self: &Arc<Self>,
+        request: Option<&RegistryRequest>,
+    ) -> Result<impl Future<Output = Option<UpstreamFault>>, UpstreamFault> {
+        let mut wait = None;
+        if let Some(fault) = self.cut_off() {
+            self.keep_probing();
+            self.refusals.notify_waiters();
+            if !self.was_reached() && !request.is_some_and(|it| it.has_substitute) {
+                return Err(fault);
+            }
+            if request.is_none_or(|it| it.download.is_none()) {
+                wait = Some(
+                    self.state
+                        .lock()
+                        .short_wait(request.is_none_or(RegistryRequest::is_for_tag)),
+                );
+            }
+        }
+        Ok(async move {
+            sleep(wait?).await;
+            self.cut_off()
+        })
     }
 
-    pub(super) fn answered(&self) {
-        self.state.lock().answered(Instant::now());
+    fn cut_off(&self) -> Option<UpstreamFault> {
+        let attempt = self.state.lock().refuse(Instant::now())?;
+        Some(UpstreamFault::Connect(self.failure_of(attempt)))
+    }
+
+    pub(super) fn answered(&self, sent_at: Instant) {
+        let mut state = self.state.lock();
+        state.answered(Instant::now());
+        state.took(sent_at.elapsed());
     }
 
     /// Records the fault of a request that has got no response, and returns the fault for its caller.
@@ -196,7 +225,9 @@ impl HostContact {
 
     fn failure_of(&self, attempt: FailedAttempt) -> ConnectFailure {
         let is_new = self.state.lock().is_new_failure(Instant::now());
+        let is_cut_off = self.state.lock().is_cut_off();
         ConnectFailure {
+            is_cut_off,
             attempt,
             role: self.role,
             was_reached: self.was_reached(),
@@ -259,7 +290,7 @@ impl HostContact {
         };
         let client = clients.at(self.role == HostRole::Registry);
         let still_fails = match timeout(timeouts::PROBE, client.execute(request)).await {
-            Ok(Ok(_)) => return self.answered(),
+            Ok(Ok(_)) => return self.answered(began_at),
             Ok(Err(error)) => {
                 self.record(began_at, &UpstreamFault::network(error))
                     .is_some()
@@ -275,7 +306,7 @@ impl HostContact {
 
 impl Upstream {
     fn contacts(&self) -> &HostContacts {
-        &self.inner.registry.requester.transport.contacts
+        &self.inner.registry.transport.failures.hosts
     }
 
     /// When the registry's own host last sent this node a response, be it a redirect or a challenge.
@@ -283,7 +314,7 @@ impl Upstream {
         self.contacts().responded_at().map(Instant::into_std)
     }
 
-    /// Whether connections to the registry fail after a wait, so that requests are not sent.
+    /// Whether connections to the registry fail after a wait.
     pub fn is_cut_off(&self) -> bool {
         self.contacts().is_cut_off()
     }

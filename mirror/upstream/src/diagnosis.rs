@@ -123,9 +123,7 @@ impl Upstreams {
             ..
         } = &*serving.inner;
         // Caches have address guards of their own, and only a registry with an entry has caches.
-        let pool = mirrors
-            .is_empty()
-            .then_some(&registry.requester.transport.pool);
+        let pool = mirrors.is_empty().then_some(&registry.transport.pool);
         let counts = factory.metrics.of(&setup.settings.name);
         Ok(Upstream {
             storage: Default::default(),
@@ -141,9 +139,7 @@ impl RegistryClient {
         RegistryDescription {
             name: self.name.to_string(),
             url: self.setup.settings.url.clone(),
-            endpoints: endpoints
-                .map(|it| it.requester.transport.origin.root())
-                .collect(),
+            endpoints: endpoints.map(|it| it.transport.origin.root()).collect(),
             has_credentials: self.setup.settings.has_credentials() || self.setup.login.is_some(),
         }
     }
@@ -158,7 +154,7 @@ impl Upstream {
     ) -> RegistryCheck {
         let registry = self.inner.describe();
         let used_credentials = registry.has_credentials && access == Access::Configured;
-        let transport = &self.inner.registry.requester.transport;
+        let transport = &self.inner.registry.transport;
         let ping = async {
             let request = Request::new(Method::GET, transport.origin.ping());
             let response = transport.exchange(request, (UpstreamRequestKind::Token, None));
@@ -166,7 +162,7 @@ impl Upstream {
             Some((response.status().as_u16(), skew(&response)))
         };
         let sign_in = async {
-            let credential = used_credentials.then(|| self.own_credential(repository))?;
+            let credential = used_credentials.then(|| self.operator_sign_in(repository))?;
             timeout(CHECK_TIMEOUT, credential).await.ok()?.err()
         };
         let head = timeout(
@@ -185,7 +181,7 @@ impl Upstream {
             registry,
             used_credentials,
             fault,
-            credentials_fault: refused.map(|error| with_causes(&error)),
+            credentials_fault: refused.map(|fault| with_causes(&self.inner.to_error(fault))),
             ping_status: ping.map(|(status, _)| status),
             skew_seconds: ping.and_then(|(_, skew)| Some(skew?.as_secs())),
             requests_left: transport.counts.remaining(),

@@ -69,7 +69,7 @@ pub(super) enum UpstreamFault {
     Status(StatusCode),
     #[error("redirected to a storage host that answered {0}")]
     Storage(StatusCode),
-    #[error("is rate limiting this node; the next may be sent in {} s", .0.as_secs_f32().ceil())]
+    #[error("is rate limiting this node{}", next_request(*.0))]
     Limited(Duration),
     #[error("cannot be reached, or broke off")]
     Network(#[source] reqwest::Error),
@@ -274,9 +274,27 @@ impl UpstreamFault {
 
     /// Whether the registry is rate limiting us.
     pub(super) fn is_limit(&self) -> bool {
+        self.retry_after().is_some()
+    }
+
+    /// The rest of a rate limit; zero if the registry has named no time.
+    pub(super) fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Limited(_) => true,
-            Self::Token(fault) => fault.is_limit(),
+            Self::Limited(wait) => Some(*wait),
+            Self::Token(fault) => fault.retry_after(),
+            _ => None,
+        }
+    }
+
+    /// Whether the fault says nothing about the credentials or the content.
+    pub(super) fn is_outage(&self) -> bool {
+        self.is_transient() || self.is_unreachable() || self.is_limit()
+    }
+
+    pub(super) fn is_quick_connect_failure(&self) -> bool {
+        match self {
+            Self::Connect(failure) => !failure.is_cut_off,
+            Self::Token(fault) => fault.is_quick_connect_failure(),
             _ => false,
         }
     }
@@ -333,6 +351,8 @@ impl UpstreamFault {
             Self::Limited(_) => FailureCause::RateLimited,
             Self::Token(fault) => fault.cause(),
             Self::Large => FailureCause::TooLarge,
+            // The registry has not been asked.
+            Self::Full => FailureCause::Pending,
             Self::TimedOut(_) | Self::Stalled { .. } => FailureCause::TimedOut,
             Self::Network(_)
             | Self::Ended(..)
@@ -357,7 +377,6 @@ impl UpstreamFault {
             | Self::Credentials(_)
             | Self::CloudIdentity(_)
             | Self::Client(_)
-            | Self::Full
             | Self::Stopping
             | Self::PrivateHost
             | Self::NoCredentials
@@ -376,6 +395,13 @@ impl UpstreamFault {
             Self::Token(fault) => fault.status(),
             _ => None,
         }
+    }
+}
+
+fn next_request(wait: Duration) -> String {
+    match wait {
+        Duration::ZERO => String::new(),
+        wait => format!("; the next may be sent in {} s", wait.as_secs_f32().ceil()),
     }
 }
 
@@ -403,6 +429,7 @@ pub(super) fn caused_by<Cause: std::error::Error + 'static>(
 /// Whether the status is a transient server error.
 fn is_failure(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
+        || status == StatusCode::REQUEST_TIMEOUT
 }
 
 /// Whether a response with this status says that the caller cannot have the content. Other failures are outages.
@@ -477,10 +504,7 @@ impl UpstreamError {
 
     /// The rest of a rate limit.
     pub fn retry_after(&self) -> Option<Duration> {
-        match self.fault {
-            UpstreamFault::Limited(wait) => Some(wait),
-            _ => None,
-        }
+        self.fault.retry_after()
     }
 
     /// Whether other credentials may succeed: 401, 403, or a refusal by the token service.

@@ -110,7 +110,7 @@ struct HubCaller<'a> {
 impl Upstream {
     /// The hub's URL for this path and query; `None` if this upstream is not the hub.
     pub fn at_hub(&self, rest: &str) -> Option<Url> {
-        let hub = self.inner.registry.requester.transport.hub.as_ref()?;
+        let hub = self.inner.registry.transport.hub.as_ref()?;
         Url::parse(&format!("{}{rest}", hub.base)).ok()
     }
 
@@ -118,7 +118,7 @@ impl Upstream {
     /// store or from another node.
     pub async fn learn_public_path(&self, commit: &Revision, digest: Digest, path: &str) {
         for endpoint in self.inner.mirrors.iter().chain([&self.inner.registry]) {
-            if let Some(hub) = &endpoint.requester.transport.hub {
+            if let Some(hub) = &endpoint.transport.hub {
                 hub.public_paths
                     .insert((commit.clone(), digest), path.to_owned())
                     .await;

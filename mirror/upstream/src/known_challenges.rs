@@ -17,9 +17,8 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use super::challenge::Challenge;
 use super::error::UpstreamFault;
 use super::metrics::UpstreamRequestKind;
-use super::requester::RegistryRequester;
-use super::sign_in::SignInScope;
 use super::{Access, Upstream, UpstreamError, UpstreamRefusal};
+use crate::endpoint::Endpoint;
 
 /// After this time a request without credentials shows whether the challenge has changed.
 const CHALLENGE_TTL: Duration = Duration::from_secs(3600);
@@ -81,7 +80,25 @@ impl KnownChallenges {
     }
 }
 
-impl RegistryRequester {
+impl Endpoint {
+    /// Remembers whether the registry challenges a request for a manifest, until it names another token service.
+    pub(super) async fn record_challenge(
+        &self,
+        repository: &str,
+        had_credentials: bool,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) {
+        if !had_credentials {
+            self.challenges.record(repository, status, headers).await;
+        } else if let Ok(Some(named)) = Challenge::of(&self.transport.origin, headers)
+            && let Some(known @ Challenge::Bearer(_)) = self.known_challenge(repository).await
+            && !known.has_service_of(&named)
+        {
+            self.challenges.forget(repository).await;
+        }
+    }
+
     pub(super) async fn known_challenge(&self, repository: &str) -> Option<Challenge> {
         let headers = self.challenges.get(repository).await?;
         Challenge::of(&self.transport.origin, &headers).ok()?
@@ -97,26 +114,30 @@ impl RegistryRequester {
 impl Upstream {
     /// Whether the registry has challenged this node for any repository, and has no cache that is asked before it.
     pub fn usually_challenges(&self) -> bool {
-        let known = &self.inner.registry.requester.challenges;
+        let known = &self.inner.registry.challenges;
         known.has_any() && self.inner.mirrors.is_empty()
     }
 
     /// Whether the registry has challenged this node for the repository.
     pub async fn challenges(&self, repository: &RepositoryName) -> bool {
-        let requester = &self.inner.registry.requester;
-        let repository = requester.transport.origin.repository(repository);
-        let anonymous = requester.tokens.key(&repository, Access::Anonymous);
+        let endpoint = &self.inner.registry;
+        let repository = endpoint.transport.origin.repository(repository);
+
         // A token may outlive the challenge that it answered.
-        requester.challenges.get(&repository).await.is_some()
-            || requester.tokens.cached(&anonymous).await.is_some()
+        endpoint.challenges.get(&repository).await.is_some()
+            || endpoint
+                .tokens
+                .usable(&repository, Access::Anonymous)
+                .await
+                .is_some()
     }
 
     /// Notes that another node has needed a token for the repository. Its challenge is learnt when this node needs one too.
     pub async fn expect_token_challenge(&self, repository: &RepositoryName) {
-        let requester = &self.inner.registry.requester;
+        let endpoint = &self.inner.registry;
         let (known, repository) = (
-            &requester.challenges,
-            requester.transport.origin.repository(repository),
+            &endpoint.challenges,
+            endpoint.transport.origin.repository(repository),
         );
         if known.get(&repository).await.is_none() {
             let headers =
@@ -133,12 +154,10 @@ impl Upstream {
         &self,
         repository: &RepositoryName,
     ) -> Option<(UpstreamRefusal, bool)> {
-        let requester = &self.inner.registry.requester;
-        let repository = requester.transport.origin.repository(repository);
-        let headers = requester.challenges.get(&repository).await?;
-        let vetted = headers
-            .values()
-            .filter(|value| requester.vet(value).is_ok());
+        let endpoint = &self.inner.registry;
+        let repository = endpoint.transport.origin.repository(repository);
+        let headers = endpoint.challenges.get(&repository).await?;
+        let vetted = headers.values().filter(|value| endpoint.vet(value).is_ok());
         let refusal = UpstreamRefusal {
             challenges: vetted.cloned().collect(),
             ..UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)
@@ -153,22 +172,21 @@ impl Upstream {
         repository: &RepositoryName,
         headers: &HeaderMap,
     ) -> bool {
-        let requester = &self.inner.registry.requester;
-        let transport = &requester.transport;
+        let endpoint = &self.inner.registry;
+        let transport = &endpoint.transport;
         let Ok(Some(Challenge::Bearer(service))) = Challenge::of(&transport.origin, headers) else {
             return false;
         };
         let contact = transport
-            .contacts
+            .failures
+            .hosts
             .of(&service.url, UpstreamRequestKind::Token);
         if !contact.is_in_doubt() {
             return false;
         }
         let (is_own, challenge) = (service.is_own, Challenge::Bearer(service));
-        let key = requester
-            .tokens
-            .key(&transport.origin.repository(repository), Access::Anonymous);
-        let renewed = requester.tokens.renew(transport, &key, &challenge).await;
+        let name = transport.origin.repository(repository);
+        let renewed = endpoint.tokens.renew(transport, &name, &challenge).await;
         // A client is not sent to a foreign address that this node must not contact.
         contact.is_in_doubt() && renewed.is_err_and(|fault| is_own || fault.unconnected().is_some())
     }
@@ -178,21 +196,23 @@ impl Upstream {
         &self,
         repository: &RepositoryName,
     ) -> Result<(), UpstreamError> {
-        let registry = &self.inner.registry;
-        let (requester, transport) = (&registry.requester, &registry.requester.transport);
-        let repository = transport.origin.repository(repository);
-        let key = requester.tokens.key(&repository, Access::Anonymous);
-        let checked = match requester
-            .challenge_for(SignInScope::Repository(&repository))
-            .await
-        {
-            Ok(Some(challenge)) => requester.tokens.renew(transport, &key, &challenge).await,
+        let Endpoint {
+            transport, tokens, ..
+        } = &*self.inner.registry;
+        let checked = match self.challenge_for(Some(repository)).await {
+            Ok(Some(challenge)) => tokens
+                .renew(
+                    transport,
+                    &transport.origin.repository(repository),
+                    &challenge,
+                )
+                .await
+                .map(drop),
             other => other.map(drop),
         };
-        match &checked {
+        match checked {
             Err(fault) if fault.is_unreachable() || fault.is_limit() => {
-                registry.record_result(&checked);
-                checked.map_err(|fault| self.inner.to_error(fault))
+                Err(self.inner.to_error(fault))
             }
             _ => Ok(()),
         }

@@ -9,37 +9,30 @@
 //! checked; every wait and size is bounded; errors and logs contain no secrets. Responses are validated against the
 //! request, but the task verifies blob digests and the resolver decides access.
 //!
-//! ```text
-//! Files ----> files (routes, versions, redirects) ---------------------------------------------> connect --> dial
-//! Upstream --> health: failover between mirrors and the registry
-//!     '--> endpoint: requests and their fallbacks --> validate: response validation
-//!             '--> requester: slot, deadline, retries --> transport: redirects, limits --> clients --> connect
-//!                    |-- auth_steps: credential order            |-- origin: allowed hosts
-//!                    |                                           |-- contact: hosts that are cut off
-//!                    '-- token, challenge: tokens                '-- body: stalls, lengths
-//! ```
+//! Every request is a [`RegistryRequest`], and passes the layers of one [`service`]. [`failures`] has all that is remembered of
+//! failures, and [`token`] all tokens. [`Overdue`] tells a caller when held content may stand in for an answer.
+//!
 //! The Hugging Face Hub is asked as a registry is; [`hub`] translates, and [`properties`] states how it differs.
 //!
 //! The library `oci-distribution` (now `oci-client`) provides types, and sends no request. Its version 0.18 follows any
 //! redirect and bounds no body, not even that of a blob's refusal. It also takes challenges only from `/v2/`, lacks
 //! identity tokens, and reads one page of referrers.
 
-mod account;
-mod auth_steps;
 mod body;
 mod challenge;
 mod clients;
 mod connect;
 mod contact;
+mod content;
 mod credentials;
 pub mod diagnosis;
 mod dial;
 mod endpoint;
 mod error;
+mod failures;
 pub mod files;
 mod forward;
 pub mod gzip;
-mod health;
 mod http_versions;
 pub mod hub;
 mod known_challenges;
@@ -50,20 +43,22 @@ mod name_lookup;
 mod of_user;
 mod operator;
 mod origin;
+mod overdue;
 pub mod parts;
-mod peer_limits;
 mod properties;
 mod quota;
 mod referrers;
 mod refusal;
-mod requester;
+mod request;
 mod routes;
+mod service;
 mod setup;
 mod sign_in;
 mod storage_url;
 mod table;
 mod timeouts;
 mod token;
+mod token_request;
 mod transport;
 mod trust;
 mod tunnel;
@@ -74,62 +69,54 @@ mod version;
 mod wildcard;
 
 use std::fmt;
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use backon::{ConstantBuilder, Retryable as _};
-use bytes::Bytes;
 use darner_mirror_limits::bandwidth::Bandwidth;
-use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::id::Role;
-use darner_proto::name::{Reference, RegistryName, RepositoryName};
+use darner_proto::name::RegistryName;
 use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use darner_service::{config, settings};
-use http::HeaderValue;
 use parking_lot::RwLock;
-use tokio::time::{Instant, timeout_at};
 use url::Url;
 
-use account::PublicBlobs;
+use contact::ReportedHosts;
+use endpoint::Endpoint;
+use error::UpstreamFault;
+use files::Files;
+use metrics::UpstreamMetrics;
+use service::{RegistryResult, RegistryService};
+use storage_url::StorageUrl;
+use table::{RegistryClientFactory, UpstreamTable};
+use wildcard::Wildcard;
+
 pub use body::ByteStream;
 pub use connect::first_to_accept;
-use contact::ReportedHosts;
+pub use content::{BlobBody, FetchedManifest, ManifestHead};
 pub use credentials::{credentials_warning, password_in};
 pub use darner_proto::oci::MAX_MANIFEST;
-use endpoint::Endpoint;
-pub use endpoint::MANIFEST_TYPES;
-use error::UpstreamFault;
 pub use error::{UpstreamError, UpstreamErrorKind};
-use files::Files;
-pub use forward::{ForwardedRequest, ForwardedResponse};
-use health::EndpointFailover;
+pub use forward::ForwardedResponse;
 pub use hub::listing::present_name;
 pub use limit::SlotKind;
 pub use lists::ForwardedList;
-use metrics::UpstreamMetrics;
 pub use of_user::UpstreamOfUser;
-use operator::OperatorHeaders;
+pub use overdue::{Overdue, Watched};
 pub use properties::{RefusalGroup, serves_models};
 pub use referrers::{
     NO_REFERRERS, fallback_tag, lacks_referrers, referrers_subject, referrers_tag,
 };
 pub use refusal::UpstreamRefusal;
-use requester::BlobDownload;
+pub use request::{MANIFEST_TYPES, RegistryRequest, RequestedObject};
 pub use setup::UpstreamSetup;
 pub use sign_in::{LoginFailure, RegistryAccount, SignedIn};
-use storage_url::StorageUrl;
-use table::{RegistryClientFactory, UpstreamTable};
-use timeouts::UpstreamRetryPolicy;
 pub use trust::RuntimeAuthorities;
 pub use tunnel::{OutsideStream, connect_outside};
 pub use url_names::NameInUrl;
 pub use validate::declared_media_type;
 pub use validate::{STALE_WARNING, content_length, content_range, is_web_page};
 pub use version::{settled_date, validator};
-use wildcard::Wildcard;
 
 /// The configured registries, which may change while the process runs. Clones share them.
 #[derive(Debug, Clone)]
@@ -148,23 +135,16 @@ pub struct Upstream {
     inner: Arc<RegistryClient>,
     bandwidth: Bandwidth,
     storage: StorageUrl,
-}
-
-/// One registry, accessed with a client's credentials.
-#[derive(Debug)]
-pub struct UpstreamAsClient {
-    upstream: Upstream,
-    credential: Option<HeaderValue>,
+    has_substitute: bool,
 }
 
 struct RegistryClient {
     setup: UpstreamSetup,
     name: RegistryName,
-    registry: Endpoint,
+    registry: Arc<Endpoint>,
     /// Asked before the registry itself, in this order.
-    mirrors: Vec<Endpoint>,
-    public: PublicBlobs,
-    operator: OperatorHeaders,
+    mirrors: Vec<Arc<Endpoint>>,
+    service: RegistryService,
 }
 
 /// Which credentials are sent upstream.
@@ -176,50 +156,9 @@ pub enum Access {
     Configured,
 }
 
-/// A manifest's metadata, as from a `HEAD` request.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ManifestHead {
-    /// The requested digest, or the one that the tag resolves to. Some registries omit it.
-    pub digest: Option<Digest>,
-    /// `Content-Type` without parameters; empty when upstream does not tell.
-    pub media_type: String,
-    /// Its size in bytes, when upstream tells.
-    pub size: Option<u64>,
-}
-
-/// A manifest or index.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FetchedManifest {
-    /// The digest of `bytes`: the one asked for, else their sha256.
-    pub digest: Digest,
-    /// `Content-Type` without parameters, or what the manifest says of itself.
-    pub media_type: String,
-    /// As upstream sent them, at most [`MAX_MANIFEST`].
-    pub bytes: Bytes,
-}
-
-/// A blob download in progress.
-pub struct BlobBody {
-    /// Upstream answered with the range asked for (206), not with everything (200).
-    pub ranged: bool,
-    /// The bytes that come: the range asked for, or all.
-    pub range: Range<u64>,
-    /// Ends well only after all of `range`. Not verified against the digest.
-    pub stream: ByteStream,
-}
-
 impl fmt::Debug for RegistryClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Upstream").field(&self.name).finish()
-    }
-}
-
-impl fmt::Debug for BlobBody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlobBody")
-            .field("ranged", &self.ranged)
-            .field("range", &self.range)
-            .finish_non_exhaustive()
     }
 }
 
@@ -304,14 +243,13 @@ impl Upstreams {
     pub fn own_url(&self, url: &Url) -> Option<Url> {
         let table = self.table();
         let inner = table.registries.get(&registry_name_in(url)?)?;
-        inner.registry.requester.transport.origin.moved(url)
+        inner.registry.transport.origin.moved(url)
     }
 
     /// The registry that serves a URL's host, unless it is configured with a path prefix.
     pub fn registry_at(&self, url: &Url) -> Option<RegistryName> {
         let table = self.table();
-        let is_at =
-            |inner: &&Arc<RegistryClient>| inner.registry.requester.transport.origin.is_whole(url);
+        let is_at = |inner: &&Arc<RegistryClient>| inner.registry.transport.origin.is_whole(url);
         if let Some(inner) = table.registries.values().find(is_at) {
             return Some(inner.name.clone());
         }
@@ -372,6 +310,7 @@ impl Upstreams {
             inner,
             bandwidth: self.bandwidth.clone(),
             storage: self.storage.clone(),
+            has_substitute: false,
         })
     }
 }
@@ -392,268 +331,37 @@ impl Upstream {
         &self.inner.name
     }
 
-    /// Resolves a reference to the manifest's metadata.
-    pub async fn head_manifest(
-        &self,
-        repository: &RepositoryName,
-        reference: &Reference,
-        access: Access,
-    ) -> Result<ManifestHead, UpstreamError> {
-        let mut failover = EndpointFailover::new(&self.inner);
-        loop {
-            let (endpoint, retry_policy) = failover.next();
-            let head = endpoint
-                .head_manifest(repository, reference, access, retry_policy)
-                .await;
-            if let Some(settled) = failover.settle(endpoint, head) {
-                return settled.map_err(|fault| self.inner.to_error(fault));
-            }
+    /// The same registry, for a caller that would answer a failure with held content. Its requests are always sent.
+    pub fn with_substitute(self) -> Self {
+        Self {
+            has_substitute: true,
+            ..self
         }
     }
 
-    /// A manifest, checked against the digest that it is asked by.
-    pub async fn manifest(
-        &self,
-        repository: &RepositoryName,
-        reference: &Reference,
-        access: Access,
-    ) -> Result<FetchedManifest, UpstreamError> {
-        let mut failover = EndpointFailover::new(&self.inner);
-        loop {
-            let (endpoint, retry_policy) = failover.next();
-            // Retry a truncated body once: manifests are small.
-            let again = ConstantBuilder::default().with_max_times(1);
-            let manifest = (|| endpoint.manifest(repository, reference, access, retry_policy))
-                .retry(again.with_delay(Duration::ZERO))
-                .when(|fault| {
-                    matches!(
-                        fault,
-                        UpstreamFault::Broken(_) | UpstreamFault::Short { .. }
-                    )
-                });
-            let manifest = tokio::time::timeout(timeouts::MANIFEST, manifest).await;
-            let manifest = manifest.unwrap_or(Err(UpstreamFault::TimedOut(timeouts::MANIFEST)));
-            if let Some(settled) = failover.settle(endpoint, manifest) {
-                return settled.map_err(|fault| self.inner.to_error(fault));
-            }
-        }
+    fn send(&self, request: RegistryRequest) -> impl Future<Output = RegistryResult> {
+        let sending = self.inner.service.send(RegistryRequest {
+            has_substitute: self.has_substitute,
+            ..request
+        });
+        let sending = self.inner.registry.stop.run_until_cancelled(sending);
+        async { sending.await.unwrap_or(Err(UpstreamFault::Stopping)) }
     }
 
-    /// Sends the registry the `GET` of an anonymous client, after a `HEAD` was refused. Some registries refuse only `HEAD`,
-    /// and only the response to a `GET` has a reason.
-    pub async fn manifest_or_refusal(
-        &self,
-        repository: &RepositoryName,
-        reference: &Reference,
-    ) -> Result<Result<FetchedManifest, UpstreamRefusal>, UpstreamError> {
-        let (registry, deadline) = (&self.inner.registry, Instant::now() + timeouts::MANIFEST);
-        let read = timeout_at(
-            deadline,
-            Box::pin(registry.read_for_client(repository, reference)),
-        )
-        .await;
-        let read = read.unwrap_or(Err(UpstreamFault::TimedOut(timeouts::MANIFEST)));
-        registry.record_result(&read);
-        match read.map_err(|fault| self.inner.to_error(fault))? {
-            Ok(manifest) => Ok(Ok(manifest)),
-            Err(refused) => Ok(Err(UpstreamRefusal::read(
-                self.forwarded(refused),
-                deadline,
-            )
-            .await)),
-        }
-    }
-
-    /// The manifest of a tag at the first cache that has it, also if that cache cannot reach the registry. A `url` may be a
-    /// cache too.
-    pub async fn stale_manifest(
-        &self,
-        repository: &RepositoryName,
-        tag: &Reference,
-    ) -> Option<FetchedManifest> {
-        let endpoints = self.inner.mirrors.iter().chain([&self.inner.registry]);
-        for endpoint in endpoints.filter(|endpoint| endpoint.has_sent_stale_tags()) {
-            let read = endpoint.read(
-                repository,
-                tag,
-                Access::Anonymous,
-                UpstreamRetryPolicy::STALE,
-            );
-            if let Ok(Ok(manifest)) = tokio::time::timeout(timeouts::MANIFEST, Box::pin(read)).await
-            {
-                return Some(manifest);
-            }
-        }
-        None
-    }
-
-    /// The registry's most recent `Warning` header for a repository.
-    pub async fn warning(&self, repository: &RepositoryName) -> Option<HeaderValue> {
-        self.inner.registry.warning(repository).await
-    }
-
-    /// A blob's size in bytes, or the registry's 403 with its reason. Other refusals are errors.
-    pub async fn head_blob(
-        &self,
-        repository: &RepositoryName,
-        digest: &Digest,
-        access: Access,
-    ) -> Result<Result<u64, UpstreamRefusal>, UpstreamError> {
-        let mut failover = EndpointFailover::new(&self.inner);
-        let settled = loop {
-            let (endpoint, retry_policy) = failover.next();
-            let size = endpoint
-                .head_blob(repository, digest, access, retry_policy)
-                .await;
-            if let Some(settled) = failover.settle(endpoint, size) {
-                break settled.map_err(|fault| self.inner.to_error(fault))?;
-            }
-        };
-        Ok(match settled {
-            Ok(size) => Ok(size),
-            Err(refused) => {
-                let deadline = Instant::now() + timeouts::MANIFEST;
-                Err(UpstreamRefusal::read(self.forwarded(refused), deadline).await)
-            }
-        })
-    }
-
-    /// Reads `range` of a public blob of `size` bytes. A whole blob is requested without `Range`, which every registry
-    /// and cache accepts; the first partial read shows whether ranges work.
-    pub async fn blob(
-        &self,
-        repository: &RepositoryName,
-        digest: &Digest,
-        range: Range<u64>,
-        size: u64,
-    ) -> Result<BlobBody, UpstreamError> {
-        let (blob, download) = ((repository, digest, size), self.download(size));
-        let mut failover = EndpointFailover::new(&self.inner);
-        let opened = loop {
-            let (endpoint, retry_policy) = failover.next();
-            let opened = self
-                .inner
-                .public_blob(endpoint, blob, &range, &download, retry_policy);
-            let opened = Box::pin(opened).await;
-            if let Some(settled) = failover.settle(endpoint, opened) {
-                break settled.map(|opened| (opened, self.inner.mirror_index(endpoint)));
-            }
-        };
-        let (opened, mirror) = opened.map_err(|fault| self.inner.to_error(fault))?;
-        Ok(self.body(opened, mirror))
-    }
-
-    fn download(&self, size: u64) -> BlobDownload {
-        BlobDownload {
-            priority: self.bandwidth.priority().clone(),
-            size,
-            storage: self.storage.clone(),
-        }
-    }
-
-    /// Backs off from the registry's mirrors after receiving corrupt content.
-    pub fn back_off_from_mirrors(&self) {
-        let mirrors = self.inner.mirrors.iter();
-        mirrors
-            .filter(|mirror| mirror.is_up())
-            .for_each(|mirror| mirror.record_health(true));
-    }
-
-    /// The registry, accessed with a client's `Authorization` header, if any, and never with the node's own.
-    pub fn as_caller(&self, credential: Option<HeaderValue>) -> UpstreamAsClient {
-        let upstream = self.clone();
-        UpstreamAsClient {
-            upstream,
-            credential,
-        }
-    }
-
-    /// `mirror` is the index of the mirror that sends the body. If it fails, the rest is read from another endpoint.
-    fn body(
-        &self,
-        (ranged, range, answer): (bool, Range<u64>, requester::UpstreamResponse),
-        mirror: Option<usize>,
-    ) -> BlobBody {
-        let body = answer.body.with_length(range.end - range.start);
-        let inner = self.inner.clone();
-        BlobBody {
-            ranged,
-            range,
-            stream: body.into_stream(&self.bandwidth, move |fault| {
-                let mirror = mirror.and_then(|index| inner.mirrors.get(index));
-                if let Some(mirror) = mirror.filter(|_| !matches!(fault, UpstreamFault::Stopping)) {
-                    mirror.record_health(true);
-                }
-                inner.to_error(fault)
-            }),
-        }
-    }
-
-    /// Forwards a client's request with its own credentials, which are dropped on redirects to other hosts. 429 and 5xx
-    /// become errors, so that clients do not retry against an overloaded registry.
-    pub async fn forward(
-        &self,
-        request: ForwardedRequest,
-    ) -> Result<ForwardedResponse, UpstreamError> {
-        let RegistryClient { registry, .. } = &*self.inner;
-        let passed = forward::forward(&registry.requester, request).await;
-        registry.record_result(&passed);
-        let passed = passed.map_err(|fault| self.inner.to_error(fault))?;
-        Ok(self.forwarded(passed))
-    }
-
-    fn forwarded(&self, passed: forward::ForwardedParts) -> ForwardedResponse {
-        let inner = self.inner.clone();
-        ForwardedResponse {
-            status: passed.status,
-            headers: passed.headers,
-            is_from_storage: passed.is_from_storage,
-            body: passed
-                .body
-                .into_stream(&self.bandwidth, move |fault| inner.to_error(fault)),
-        }
-    }
-}
-
-impl UpstreamAsClient {
-    /// Reads `range` of a blob of `size` bytes from the registry itself, on the caller's credential.
-    /// Redirects are followed without it.
-    pub async fn blob(
-        &self,
-        repository: &RepositoryName,
-        digest: &Digest,
-        range: Range<u64>,
-        size: u64,
-    ) -> Result<BlobBody, UpstreamError> {
-        let RegistryClient { registry, .. } = &*self.upstream.inner;
-        let mut credential = self.credential.clone();
-        if let Some(credential) = &mut credential {
-            credential.set_sensitive(true);
-        }
-        let (blob, policy) = ((repository, digest, size), UpstreamRetryPolicy::LAST);
-        let download = self.upstream.download(size);
-        let opened = match registry.ask_blob(blob, &range, (Access::Anonymous, &download), policy) {
-            Ok(ask) => {
-                registry
-                    .blob(ask.with_client_auth(credential), &range, size)
-                    .await
-            }
-            Err(fault) => Err(fault),
-        };
-        let opened = opened.map_err(|fault| self.upstream.inner.to_error(fault))?;
-        Ok(self.upstream.body(opened, None))
+    /// Whether the first endpoint has a free slot for a download.
+    fn has_room(&self, kind: SlotKind) -> bool {
+        let cache = self.inner.mirrors.iter().find(|cache| cache.is_preferred());
+        cache
+            .unwrap_or(&self.inner.registry)
+            .transport
+            .slots
+            .has_room(kind)
     }
 }
 
 impl RegistryClient {
-    /// Which of the mirrors this is; `None` for the registry itself.
-    fn mirror_index(&self, endpoint: &Endpoint) -> Option<usize> {
-        let mut mirrors = self.mirrors.iter();
-        mirrors.position(|mirror| std::ptr::eq(mirror, endpoint))
-    }
-
     fn to_error(&self, fault: UpstreamFault) -> UpstreamError {
-        let counts = &self.registry.requester.transport.counts;
+        let counts = &self.registry.transport.counts;
         counts.failed_read(&self.name, fault)
     }
 }

@@ -6,12 +6,12 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use darner_proto::name::RepositoryName;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::forward::{self, ForwardedRequest, ForwardedResponse};
+use super::forward::ForwardedResponse;
 use super::timeouts::UpstreamRetryPolicy;
 use super::{Upstream, UpstreamError};
+use crate::request::{EndpointChoice, RegistryRequest};
 
 /// The registry has this long before its mirrors are asked.
 const HEAD_START: Duration = UpstreamRetryPolicy::FIRST.headers;
@@ -30,17 +30,17 @@ impl Upstream {
     /// Like [`Upstream::forward_opened`], with failover to the registry's mirrors.
     pub async fn forward_list(
         &self,
-        repository: &RepositoryName,
-        request: ForwardedRequest,
+        request: RegistryRequest,
         deadline: Instant,
     ) -> Result<ForwardedList, UpstreamError> {
-        let (head_start, wait) = if self.is_unreachable() {
-            (Duration::ZERO, Duration::ZERO)
+        let (head_start, wait) = if self.is_silent(Some(&request.repository)) {
+            let short = self.inner.registry.transport.failures.hosts.short_wait();
+            (short, short)
         } else {
             (HEAD_START, WAIT_WITHOUT_COPY)
         };
         let started = Instant::now();
-        let mut own = pin!(self.forward_opened(repository, request.clone(), deadline));
+        let mut own = pin!(self.forward_opened(request.clone(), deadline));
         match timeout(head_start, &mut own).await {
             Ok(Ok(own)) => return Ok(ForwardedList::Response(own)),
             Ok(Err(error)) => return self.list_of_mirrors(&request).await.ok_or(error),
@@ -56,25 +56,34 @@ impl Upstream {
         if let Ok(Ok(own)) = timeout_at(latest, own).await {
             return Ok(ForwardedList::Response(own));
         }
-        self.record_abandoned(started);
+        let transport = &self.inner.registry.transport;
+        transport
+            .failures
+            .record_silence(&transport.origin.repository(&request.repository));
         Ok(copy)
     }
 
     /// `None` if no mirror answers.
-    pub async fn list_of_mirrors(&self, request: &ForwardedRequest) -> Option<ForwardedList> {
-        let mut mirrors: Vec<_> = self.inner.mirrors.iter().collect();
-        mirrors.sort_by_cached_key(|mirror| !mirror.is_up());
+    pub async fn list_of_mirrors(&self, request: &RegistryRequest) -> Option<ForwardedList> {
+        let mut mirrors: Vec<_> = self.inner.mirrors.iter().enumerate().collect();
+        mirrors.sort_by_cached_key(|(_, mirror)| !mirror.is_preferred());
         let mut answer = None;
-        for (place, mirror) in mirrors.iter().enumerate() {
+        for (place, (index, _)) in mirrors.iter().enumerate() {
             let policy = if answer.is_none() && place + 1 == mirrors.len() {
                 UpstreamRetryPolicy::LAST
             } else {
                 UpstreamRetryPolicy::FIRST
             };
-            let list = forward::anonymously(&mirror.requester, request.clone(), policy);
-            let list = Box::pin(list).await;
-            mirror.record_result(&list);
-            match list {
+            let policy = UpstreamRetryPolicy {
+                accepts_stale: true,
+                ..policy
+            };
+            let anonymous = RegistryRequest {
+                route: EndpointChoice::Cache(*index),
+                policy,
+                ..request.clone().anonymous()
+            };
+            match self.send(anonymous).await {
                 Ok(list) => return Some(ForwardedList::Response(self.forwarded(list))),
                 Err(fault) if fault.is_refusal() && !fault.is_about_credentials() => {
                     answer = Some(ForwardedList::NotAtMirrors);

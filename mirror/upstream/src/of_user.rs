@@ -11,10 +11,12 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::settings::UpstreamSettings;
 use darner_service::shutdown::ProcessShutdown;
 
-use super::forward::{self, ForwardedRequest, ForwardedResponse};
+use super::forward::ForwardedResponse;
 use super::metrics::UpstreamMetrics;
 use super::table::RegistryClientFactory;
 use super::{RuntimeAuthorities, Upstream, UpstreamError, UpstreamSetup};
+use crate::Access;
+use crate::request::RegistryRequest;
 
 /// Clones share their connections and tokens.
 #[derive(Debug, Clone)]
@@ -38,20 +40,14 @@ impl UpstreamOfUser {
         let counts = factory.metrics.of(&settings.name);
         Ok(Self(Upstream {
             storage: Default::default(),
+            has_substitute: false,
             inner: Arc::new(factory.inner(name, setup, None, counts)?),
             bandwidth: Bandwidth::default(),
         }))
     }
 
     /// Sends a request, and answers the registry's challenges.
-    pub async fn send(
-        &self,
-        request: ForwardedRequest,
-    ) -> Result<ForwardedResponse, UpstreamError> {
-        let inner = &self.0.inner;
-        let passed = Box::pin(forward::signed_in(&inner.registry.requester, request)).await;
-        Ok(self
-            .0
-            .forwarded(passed.map_err(|fault| inner.to_error(fault))?))
+    pub async fn send(&self, request: RegistryRequest) -> Result<ForwardedResponse, UpstreamError> {
+        self.0.forward(request.by_node(Access::Configured)).await
     }
 }

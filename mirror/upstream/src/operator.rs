@@ -2,11 +2,10 @@
 //! the repositories that the operator has opened to all clients (`open_repositories`).
 //!
 //! What such a request reads stays private content. Only this node's settings open it, so nothing on disk or on another
-//! node depends on them. [`super::account`] has the other use of these credentials, for public content.
+//! node depends on them. The [service](crate::service) has the other use of these credentials, for public content.
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use darner_mirror_limits::cache::LazyCache;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::RepositoryName;
 use darner_proto::pattern::is_like;
@@ -14,23 +13,13 @@ use darner_service::settings::UpstreamSettings;
 use darner_service::telemetry::with_causes;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::error::UpstreamFault;
-use super::{Access, ForwardedRequest, ForwardedResponse, Upstream, UpstreamError};
-
-/// As long as a grant lasts while the registry is unreachable.
-const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
-const MAX_REPOSITORIES: u64 = 10_000;
-
-/// The last header for each repository. Grants belong to a header, and an unreachable registry issues no new one.
-pub(super) struct OperatorHeaders(LazyCache<RepositoryName, HeaderValue>);
-
-impl Default for OperatorHeaders {
-    fn default() -> Self {
-        Self(LazyCache::expiring(MAX_REPOSITORIES, KEPT_FOR))
-    }
-}
+use super::{Access, ForwardedResponse, Upstream, UpstreamError};
+use crate::endpoint::Endpoint;
+use crate::request::{RegistryRequest, RequestAccount};
+use crate::token::RegistryToken;
 
 impl Upstream {
     /// Whether every client may read the repository with the operator's credentials.
@@ -46,13 +35,14 @@ impl Upstream {
         deadline: Instant,
         send: impl Fn(HeaderValue) -> F,
     ) -> Result<Option<T>, UpstreamError> {
-        let was_cached = self.cached_header(repository).await.is_some();
+        let last = self.last_operator_header(repository).await;
         let Some(header) = self.operator_header(repository, deadline).await? else {
             return Ok(None);
         };
+        let was_cached = last.as_ref() == Some(&header);
         let sent = send(header).await;
         // A header leaves the cache when the registry refuses it.
-        if !was_cached || self.cached_header(repository).await.is_some() {
+        if !was_cached || self.last_operator_header(repository).await.is_some() {
             return Ok(Some(sent));
         }
         match self.operator_header(repository, deadline).await {
@@ -64,13 +54,14 @@ impl Upstream {
     /// As [`Upstream::forward`], but for an open repository with the operator's credentials first.
     pub async fn forward_opened(
         &self,
-        repository: &RepositoryName,
-        request: ForwardedRequest,
+        request: RegistryRequest,
         deadline: Instant,
     ) -> Result<ForwardedResponse, UpstreamError> {
+        let repository = &request.repository;
         let send = |header| {
             let mut request = request.clone();
             request.headers.insert(AUTHORIZATION, header);
+            request.account = RequestAccount::SignedIn(None);
             Box::pin(self.forward(request))
         };
         if self.opens(repository)
@@ -87,13 +78,43 @@ impl Upstream {
         self.forward(request).await
     }
 
-    /// The operator's header for a repository, unless it has expired or the registry has refused it.
-    async fn cached_header(&self, repository: &RepositoryName) -> Option<HeaderValue> {
-        let requester = &self.inner.registry.requester;
-        let name = requester.transport.origin.repository(repository);
-        let key = requester.tokens.key(&name, Access::Configured);
-        let (header, access) = requester.tokens.cached(&key).await?;
-        (access == Access::Configured).then_some(header)
+    /// The header under which the operator may have grants. It costs no request.
+    pub async fn last_operator_header(&self, repository: &RepositoryName) -> Option<HeaderValue> {
+        Some(self.last_operator_token(repository).await?.header.clone())
+    }
+
+    async fn last_operator_token(&self, repository: &RepositoryName) -> Option<Arc<RegistryToken>> {
+        let Endpoint {
+            transport, tokens, ..
+        } = &*self.inner.registry;
+        tokens
+            .last(&transport.origin.repository(repository), Access::Configured)
+            .await
+    }
+
+    /// The header from the operator's credentials; `None` if the registry demands none.
+    pub(super) async fn operator_sign_in(
+        &self,
+        repository: &RepositoryName,
+    ) -> Result<Option<HeaderValue>, UpstreamFault> {
+        let Endpoint {
+            transport,
+            tokens,
+            challenges,
+            ..
+        } = &*self.inner.registry;
+        let Some(challenge) = self.challenge_for(Some(repository)).await? else {
+            return Ok(None);
+        };
+        let name = transport.origin.repository(repository);
+        let token = tokens
+            .answer(transport, &name, Access::Configured, &challenge)
+            .await;
+        if token.is_err() {
+            // The token service may have moved.
+            challenges.forget(&name).await;
+        }
+        Ok(token?.map(|token| token.header.clone()))
     }
 
     /// Signs in if necessary, and falls back to the last header if the registry or its token service does not answer.
@@ -102,39 +123,28 @@ impl Upstream {
         repository: &RepositoryName,
         deadline: Instant,
     ) -> Result<Option<HeaderValue>, UpstreamError> {
-        let requester = &self.inner.registry.requester;
-        if !requester.has_credentials() {
+        let registry = &self.inner.registry;
+        if !registry.tokens.has_credentials() {
             return Ok(None);
         }
-        let kept = &self.inner.operator.0;
-        let last = kept.get(repository).await;
-        if last.is_some() && self.is_unreachable() {
-            return Ok(last);
-        }
-        // Reading the credentials may run a helper, which is too slow for every request.
-        if let Some(cached) = self.cached_header(repository).await {
-            kept.insert(repository.clone(), cached.clone()).await;
-            return Ok(Some(cached));
-        }
-        // The last header needs time for a request of its own.
-        let left = deadline.saturating_duration_since(Instant::now());
-        let left = if last.is_some() { left / 2 } else { left };
-        let name = requester.transport.origin.repository(repository);
-        let signed_in = Box::pin(requester.own_credential(&name));
-        let signed_in = timeout_at(Instant::now() + left, signed_in).await;
-        match signed_in.unwrap_or(Err(UpstreamFault::TimedOut(left))) {
-            Ok(None) => Ok(None),
-            Ok(Some(header)) => {
-                kept.insert(repository.clone(), header.clone()).await;
-                Ok(Some(header))
+        let last = self.last_operator_token(repository).await;
+        let wait = match &last {
+            // Reading the credentials may run a helper, which is too slow for every request.
+            Some(last) if last.is_valid() => return Ok(Some(last.header.clone())),
+            Some(_) if self.is_silent(Some(repository)) => {
+                registry.transport.failures.hosts.short_wait()
             }
-            Err(fault) => {
-                let is_outage = fault.is_transient() || fault.is_unreachable() || fault.is_limit();
-                let error = self.inner.to_error(fault);
-                tracing::warn!(%repository, error = %with_causes(&error), "cannot sign in with the configured credentials");
-                last.filter(|_| is_outage).map(Some).ok_or(error)
-            }
-        }
+            // The last header needs time for a request of its own.
+            Some(_) => (deadline - Instant::now()) * 2 / 5,
+            None => deadline - Instant::now(),
+        };
+        let signed_in = timeout(wait, Box::pin(self.operator_sign_in(repository))).await;
+        signed_in.unwrap_or(Err(UpstreamFault::TimedOut(wait))).or_else(|fault| {
+        let last = last.filter(|_| fault.is_outage());
+        let error = self.inner.to_error(fault);
+        tracing::warn!(%repository, error = %with_causes(&error), "cannot sign in with the configured credentials");
+        last.map(|last| Some(last.header.clone())).ok_or(error)
+    })
     }
 }
 

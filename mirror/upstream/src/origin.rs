@@ -207,7 +207,7 @@ impl RegistryOrigin {
         Err(UpstreamFault::Realm(url.origin().ascii_serialization()))
     }
 
-    /// Like `token_service`, but accepts other hosts too. The flag is true if the service belongs to the registry; only
+    /// Like `token_service`, but accepts other hosts and plain HTTP. The flag is true if the service belongs to the registry; only
     /// then does it get the operator's credentials.
     pub(super) fn any_token_service(&self, realm: &str) -> Result<(Url, bool), UpstreamFault> {
         let fault = match self.token_service(realm) {
@@ -216,7 +216,9 @@ impl RegistryOrigin {
         };
         let url = Url::parse(realm).ok();
         let harmless = url.filter(|url| {
-            url.host().is_some() && !has_credentials(url) && self.may_use_scheme_of(url)
+            url.host().is_some()
+                && !has_credentials(url)
+                && matches!(url.scheme(), "http" | "https")
         });
         harmless.map(|url| (url, false)).ok_or(fault)
     }
@@ -244,7 +246,7 @@ impl RegistryOrigin {
             && TOKEN_SERVICES.contains(&(registry, service))
     }
 
-    fn may_use_scheme_of(&self, url: &Url) -> bool {
+    pub(super) fn may_use_scheme_of(&self, url: &Url) -> bool {
         url.scheme() == "https" || (url.scheme() == "http" && self.base.scheme() == "http")
     }
 

@@ -37,7 +37,7 @@ impl Upstream {
     }
 
     fn is_hub(&self) -> bool {
-        self.inner.registry.requester.transport.hub.is_some()
+        self.inner.registry.transport.hub.is_some()
     }
 }
 

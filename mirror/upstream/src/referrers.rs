@@ -8,10 +8,10 @@ use darner_proto::oci::Manifest;
 use darner_proto::oci::media_type::OCI_INDEX;
 use http::{StatusCode, header};
 
-use super::endpoint::Endpoint;
 use super::error::UpstreamFault;
-use super::timeouts::UpstreamRetryPolicy;
-use super::{Access, FetchedManifest, validate};
+use super::{FetchedManifest, validate};
+use crate::Upstream;
+use crate::request::{RegistryRequest, RequestedObject, UpstreamResponse};
 
 /// The empty list, in the form of the specification.
 pub const NO_REFERRERS: &[u8] =
@@ -46,25 +46,29 @@ pub fn lacks_referrers(status: StatusCode) -> bool {
     )
 }
 
-impl Endpoint {
+impl Upstream {
     /// A list that anonymous clients cannot get whole counts as missing. Any other refusal would withdraw the repository.
     pub(super) async fn read_referrers(
         &self,
         repository: &RepositoryName,
         subject: &Digest,
-        policy: UpstreamRetryPolicy,
     ) -> Result<FetchedManifest, UpstreamFault> {
         let missing = UpstreamFault::Status(StatusCode::NOT_FOUND);
         let mut list = Bytes::from_static(NO_REFERRERS);
-        for path in [
-            format!("referrers/{subject}"),
-            format!("manifests/{}", fallback_tag(subject)),
+        for object in [
+            RequestedObject::Referrers(*subject),
+            RequestedObject::Manifest(fallback_tag(subject).parse()?),
         ] {
-            let request = self.ask_manifest_at(repository, &path, Access::Anonymous, policy);
-            let response = match self.requester.ask(&request).await {
+            let request = RegistryRequest::get(repository, object).anonymous();
+            let response = match self
+                .send(request)
+                .await
+                .and_then(UpstreamResponse::successful)
+            {
                 Ok(response) if response.headers.contains_key(header::LINK) => return Err(missing),
                 Ok(response) => response,
                 Err(UpstreamFault::Status(status)) if lacks_referrers(status) => continue,
+                Err(UpstreamFault::InvalidResponse(_)) => continue,
                 Err(fault) if fault.is_about_credentials() || fault.is_verdict() => {
                     return Err(missing);
                 }

@@ -11,21 +11,20 @@ use darner_proto::peer::FailureCause;
 use darner_service::secret::Secret;
 use darner_service::telemetry::with_causes;
 use http::header::WWW_AUTHENTICATE;
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use tokio::time::timeout;
-use url::Url;
+use http::{HeaderMap, HeaderValue, StatusCode};
+use tokio::time::{sleep, timeout};
 
 use super::challenge::Challenge;
 use super::contact::HostRole;
 use super::credentials::RegistryCredential;
-use super::error::{UpstreamError, UpstreamFault};
-use super::metrics::UpstreamRequestKind;
-use super::requester::{
-    OutgoingRegistryRequest, RegistryRequester, RequestCredentials, UpstreamResponse,
-};
+use super::error::UpstreamFault;
 use super::timeouts::UpstreamRetryPolicy;
-use super::token::BASIC_LIFE;
 use super::{Access, Upstream};
+use crate::request::{RegistryRequest, RequestedObject, UpstreamResponse};
+use crate::service::retry::RetryPauses;
+use crate::token_request;
+use crate::token_request::MAX_LIFE;
+use crate::transport::RegistryTransport;
 
 /// A user's name and password, or an identity token. Its `Debug` shows neither secret.
 #[derive(Debug, Clone)]
@@ -82,7 +81,7 @@ impl RegistryAccount {
         &self.secret
     }
 
-    fn to_credential(&self) -> RegistryCredential {
+    pub(super) fn to_credential(&self) -> RegistryCredential {
         let (username, password) = (self.username.clone(), self.secret.clone());
         if username.is_empty() {
             RegistryCredential::Identity(password)
@@ -90,15 +89,6 @@ impl RegistryAccount {
             RegistryCredential::Password { username, password }
         }
     }
-}
-
-/// What a sign-in requests access to.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum SignInScope<'a> {
-    /// No repository: only checks the account.
-    Nothing,
-    /// A repository, to read.
-    Repository(&'a str),
 }
 
 impl Upstream {
@@ -109,38 +99,31 @@ impl Upstream {
         repository: Option<&RepositoryName>,
         account: Option<&RegistryAccount>,
     ) -> Result<Option<SignedIn>, LoginFailure> {
-        let (registry, requester) = (&self.inner.registry, &self.inner.registry.requester);
-        let repository = repository.map(|name| requester.transport.origin.repository(name));
-        let scope = repository
-            .as_deref()
-            .map_or(SignInScope::Nothing, SignInScope::Repository);
-        let (signed_in, is_of_registry) = match requester.challenge_for(scope).await {
+        let registry = &self.inner.registry;
+        let name = repository.map(|name| registry.transport.origin.repository(name));
+        let (fault, is_of_registry) = match self.challenge_for(repository).await {
             Ok(None) => return Ok(None),
             Ok(Some(challenge)) => {
-                let limit = UpstreamRetryPolicy::LAST.headers;
-                let signed_in = timeout(limit, requester.sign_in(scope, &challenge, account)).await;
-                let signed_in = signed_in.unwrap_or(Err(UpstreamFault::TimedOut(limit)));
-                let host = signed_in
-                    .as_ref()
-                    .err()
-                    .and_then(UpstreamFault::unconnected);
-                (signed_in, host == Some(HostRole::Registry))
+                match retried(|| answer(&registry.transport, name.as_deref(), &challenge, account))
+                    .await
+                {
+                    Ok(signed_in) => return Ok(signed_in),
+                    Err(fault) => {
+                        let is_of_registry = fault.unconnected() == Some(HostRole::Registry);
+                        (fault, is_of_registry)
+                    }
+                }
             }
-            Err(fault) => (Err(fault), true),
+            Err(fault) => (fault, true),
         };
-        if is_of_registry {
-            registry.record_result(&signed_in);
+        if let UpstreamFault::Status(status) = fault
+            && matches!(status.as_u16(), 400 | 401 | 403)
+        {
+            return Err(LoginFailure::Refused(status));
         }
-        let fault = match signed_in {
-            Ok(signed_in) => return Ok(signed_in),
-            Err(UpstreamFault::Status(status)) if matches!(status.as_u16(), 400 | 401 | 403) => {
-                return Err(LoginFailure::Refused(status));
-            }
-            Err(fault) => fault,
-        };
-        if let Some(repository) = &repository {
+        if let Some(name) = name.filter(|_| !is_of_registry) {
             // The token service may have moved.
-            requester.challenges.forget(repository).await;
+            registry.challenges.forget(&name).await;
         }
         let error = self.inner.to_error(fault);
         tracing::warn!(error = %with_causes(&error), "cannot sign in for a client");
@@ -151,171 +134,120 @@ impl Upstream {
         })
     }
 
-    /// The `Authorization` header for `repository` from the operator's credentials; `None` if this node has none.
-    pub async fn own_credential(
-        &self,
-        repository: &RepositoryName,
-    ) -> Result<Option<HeaderValue>, UpstreamError> {
-        let requester = &self.inner.registry.requester;
-        let repository = requester.transport.origin.repository(repository);
-        let credential = requester.own_credential(&repository).await;
-        credential.map_err(|fault| self.inner.to_error(fault))
+    /// Whether the registry itself lets a new anonymous client read a repository. A cached token may still work after the registry has
+    /// stopped issuing them.
+    pub async fn allows_anonymous_reads(&self, repository: &RepositoryName) -> bool {
+        let probe = async {
+            let request = any_manifest(repository)?;
+            let UpstreamResponse {
+                status, headers, ..
+            } = self.send(request.clone()).await?;
+            let transport = &self.inner.registry.transport;
+            let Some(challenge) = Challenge::of(&transport.origin, &headers)? else {
+                return Ok(status);
+            };
+            let token = answer(
+                transport,
+                Some(&transport.origin.repository(repository)),
+                &challenge,
+                None,
+            )
+            .await?;
+            Ok::<_, UpstreamFault>(
+                self.send(request.authorized(token.map(|it| it.header), None))
+                    .await?
+                    .status,
+            )
+        };
+        match probe.await {
+            Ok(status) => !matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN),
+            // A 429 means that access was granted.
+            Err(fault) => fault.is_limit(),
+        }
     }
 
-    /// The registry's `/v2/` URL.
-    pub fn api(&self) -> Url {
-        self.inner.registry.requester.transport.origin.ping()
-    }
-
-    /// The status of an anonymous request to `/v2/`.
-    pub async fn ping(&self) -> Result<StatusCode, UpstreamError> {
-        let result_status = self.inner.registry.requester.ping().await;
-        result_status.map_err(|fault| self.inner.to_error(fault))
-    }
-}
-
-impl RegistryRequester {
     /// The registry's challenge; `None` if it requires no authentication.
     pub(super) async fn challenge_for(
         &self,
-        scope: SignInScope<'_>,
+        repository: Option<&RepositoryName>,
     ) -> Result<Option<Challenge>, UpstreamFault> {
-        if let SignInScope::Repository(name) = scope
-            && let Some(known) = self.known_challenge(name).await
-        {
-            return Ok(Some(known));
-        }
-        let mut answer = self.ask(&self.sign_in_request(scope, None)).await?;
-        // A registry that hides repositories from anonymous clients, or refuses `HEAD`, sends its challenge only at `/v2/`.
-        if !answer.headers.contains_key(WWW_AUTHENTICATE)
-            && matches!(scope, SignInScope::Repository(_))
-        {
-            drop(answer);
-            answer = self
-                .ask(&self.sign_in_request(SignInScope::Nothing, None))
-                .await?;
-        }
-        match answer.status {
-            status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-                let challenge = Challenge::of(&self.transport.origin, &answer.headers)?;
-                challenge.map(Some).ok_or(UpstreamFault::Status(status))
+        let (registry, transport) = (&self.inner.registry, &self.inner.registry.transport);
+        let named = |status, headers: &HeaderMap| match status {
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                Challenge::of(&transport.origin, headers)?
+                    .map(Some)
+                    .ok_or(UpstreamFault::Status(status))
             }
             _ => Ok(None),
-        }
-    }
-
-    async fn sign_in(
-        &self,
-        scope: SignInScope<'_>,
-        challenge: &Challenge,
-        account: Option<&RegistryAccount>,
-    ) -> Result<Option<SignedIn>, UpstreamFault> {
-        if let Challenge::Bearer(service) = challenge {
-            let repository = match scope {
-                SignInScope::Nothing => None,
-                SignInScope::Repository(name) => Some(name),
-            };
-            let token = self
-                .token(
-                    repository,
-                    service,
-                    account.map(RegistryAccount::to_credential),
-                )
-                .await?;
-            return Ok(Some(token));
-        }
-        let Some(account) = account else {
-            return Ok(None);
         };
-        let header = self.transport.basic(&account.username, &account.secret)?;
-        if let SignInScope::Nothing = scope {
-            let request = self.sign_in_request(scope, Some(header.clone()));
-            let answer = self.ask(&request).await?;
-            if !answer.status.is_success() {
-                return Err(UpstreamFault::Status(answer.status));
+        if let Some(repository) = repository {
+            if let Some(known) = registry
+                .known_challenge(&transport.origin.repository(repository))
+                .await
+            {
+                return Ok(Some(known));
+            }
+            let response = self.send(any_manifest(repository)?).await?;
+            if response.headers.contains_key(WWW_AUTHENTICATE) {
+                return named(response.status, &response.headers);
             }
         }
-        Ok(Some(SignedIn {
-            header,
-            life: BASIC_LIFE,
-        }))
+        // A registry that hides repositories from anonymous clients sends its challenge only at `/v2/`.
+        let ping = retried(|| transport.ping(None)).await?;
+        named(ping.status(), ping.headers())
     }
+}
 
-    /// The header for a repository from the operator's credentials; `None` if there are none, or none are required.
-    pub(super) async fn own_credential(
-        &self,
-        repository: &str,
-    ) -> Result<Option<HeaderValue>, UpstreamFault> {
-        if !self.has_credentials() {
-            return Ok(None);
-        }
-        let key = self.tokens.key(repository, Access::Configured);
-        if let Some(known) = self.tokens.current(&self.transport, &key).await? {
-            return Ok(Some(known));
-        }
-        // A registry that refuses `HEAD`, or hides repositories, sends its challenge only at `/v2/`.
-        for scope in [SignInScope::Repository(repository), SignInScope::Nothing] {
-            let headers = self.ask(&self.sign_in_request(scope, None)).await?.headers;
-            if let Some(challenge) = Challenge::of(&self.transport.origin, &headers)? {
-                let answered = self
-                    .tokens
-                    .answer_challenge(&self.transport, &key, &challenge);
-                return answered.await;
-            }
-        }
-        Ok(None)
-    }
+/// The tag need not exist: the registry checks authentication first.
+fn any_manifest(repository: &RepositoryName) -> Result<RegistryRequest, UpstreamFault> {
+    Ok(RegistryRequest::get(repository, RequestedObject::Manifest("latest".parse()?)).head())
+}
 
-    /// The status of an anonymous request to `/v2/`.
-    pub(super) async fn ping(&self) -> Result<StatusCode, UpstreamFault> {
-        let answer = self
-            .ask(&self.sign_in_request(SignInScope::Nothing, None))
-            .await?;
-        Ok(answer.status)
-    }
-
-    /// The status of an anonymous request for a repository. It uses a new token, because a cached one may still work
-    /// after the registry has stopped issuing them.
-    pub(super) async fn probe(&self, repository: &str) -> Result<StatusCode, UpstreamFault> {
-        let scope = SignInScope::Repository(repository);
-        let UpstreamResponse {
-            status, headers, ..
-        } = self.ask(&self.sign_in_request(scope, None)).await?;
-        let challenge = match status {
-            StatusCode::UNAUTHORIZED => Challenge::of(&self.transport.origin, &headers)?,
-            _ => None,
-        };
-        let Some(Challenge::Bearer(service)) = challenge else {
-            return Ok(status);
-        };
-        let token = self.token(Some(repository), &service, None).await?;
-        let request = self.sign_in_request(scope, Some(token.header));
-        Ok(self.ask(&request).await?.status)
-    }
-
-    fn sign_in_request(
-        &self,
-        scope: SignInScope<'_>,
-        credential: Option<HeaderValue>,
-    ) -> OutgoingRegistryRequest {
-        let origin = &self.transport.origin;
-        // The tag need not exist: the registry checks authentication first.
-        let (method, url) = match scope {
-            SignInScope::Nothing => (Method::GET, origin.ping()),
-            SignInScope::Repository(name) => {
-                (Method::HEAD, origin.url(name, "manifests/latest", None))
-            }
-        };
-        OutgoingRegistryRequest {
-            method,
-            url,
-            headers: HeaderMap::new(),
-            kind: UpstreamRequestKind::Manifest,
-            identity: RequestCredentials::Client(credential),
-            download: None,
-            retry_policy: UpstreamRetryPolicy::LAST,
+/// Gives a request outside any repository the timeout and the quick retry that the service gives the others.
+async fn retried<T, F: Future<Output = Result<T, UpstreamFault>>>(
+    send: impl Fn() -> F,
+) -> Result<T, UpstreamFault> {
+    let (mut pauses, limit) = (RetryPauses::default(), UpstreamRetryPolicy::LAST.headers);
+    loop {
+        match timeout(limit, send())
+            .await
+            .map_err(|_| UpstreamFault::TimedOut(limit))?
+        {
+            Ok(answer) => return Ok(answer),
+            Err(fault) => sleep(pauses.of_sign_in(&fault).ok_or(fault)?).await,
         }
     }
+}
+
+async fn answer(
+    transport: &RegistryTransport,
+    repository: Option<&str>,
+    challenge: &Challenge,
+    account: Option<&RegistryAccount>,
+) -> Result<Option<SignedIn>, UpstreamFault> {
+    let header = match (challenge, account) {
+        (Challenge::Bearer(service), _) => {
+            let (access, login) = (
+                account.is_none().then_some(Access::Anonymous),
+                account.map(RegistryAccount::to_credential),
+            );
+            return token_request::fetch(transport, repository, access, service, login)
+                .await
+                .map(Some);
+        }
+        (Challenge::Basic, None) => return Ok(None),
+        (Challenge::Basic, Some(account)) => transport.basic(&account.username, &account.secret)?,
+    };
+    if repository.is_none() {
+        let status = transport.ping(Some(header.clone())).await?.status();
+        if !status.is_success() {
+            return Err(UpstreamFault::Status(status));
+        }
+    }
+    Ok(Some(SignedIn {
+        header,
+        life: MAX_LIFE,
+    }))
 }
 
 #[cfg(test)]

@@ -14,11 +14,12 @@ use super::clients::{GuardedConnectionPool, RuntimeTrust};
 use super::endpoint::Endpoint;
 use super::error::UpstreamError;
 use super::metrics::{PerRegistryMetrics, UpstreamMetrics};
-use super::requester::RegistryRequester;
 use super::setup::{Authorities, UpstreamSetup};
 use super::trust::RuntimeAuthorities;
 use super::unnamed::UnnamedRegistries;
 use super::wildcard::Wildcard;
+use crate::service::RegistryService;
+use crate::transport::RegistryTransport;
 
 /// The registries, and the operator's routes to other hosts.
 #[derive(Debug, Clone, Default)]
@@ -139,7 +140,7 @@ impl UpstreamTable {
         let mut registries: Vec<_> = self.registries.values().collect();
         registries.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
         let own = registries.into_iter();
-        let own = own.flat_map(|inner| inner.registry.requester.transport.routes());
+        let own = own.flat_map(|inner| inner.registry.transport.routes());
         let wildcards = self.wildcards.iter().chain(&self.clouds);
         let alike = wildcards.flat_map(|wildcard| wildcard.routes());
         given.chain(own).chain(alike).collect()
@@ -147,8 +148,7 @@ impl UpstreamTable {
 }
 
 impl RegistryClientFactory {
-    fn trust_as_runtime(&self, name: &RegistryName, requester: &RegistryRequester) {
-        let transport = &requester.transport;
+    fn trust_as_runtime(&self, name: &RegistryName, transport: &RegistryTransport) {
         if let Some(authorities) = self.authorities.clone() {
             transport.pool.trust_as_runtime(RuntimeTrust {
                 authorities,
@@ -166,21 +166,33 @@ impl RegistryClientFactory {
         pool: Option<&GuardedConnectionPool>,
         counts: PerRegistryMetrics,
     ) -> Result<RegistryClient, UpstreamError> {
-        let requester = |setup: &UpstreamSetup| {
-            let (pool, counts) = (pool.map(GuardedConnectionPool::shared), counts.clone());
-            let requester =
-                RegistryRequester::new(setup, pool, counts, self.shutdown.cancellation());
-            let requester = requester.inspect(|it| self.trust_as_runtime(name, it));
-            requester.map_err(|fault| UpstreamError::new(name, fault))
+        let endpoint = |setup: &UpstreamSetup, is_cache| {
+            let transport = RegistryTransport::new(
+                setup,
+                pool.map(GuardedConnectionPool::shared),
+                counts.clone(),
+            )
+            .map_err(|fault| UpstreamError::new(name, fault))?;
+            self.trust_as_runtime(name, &transport);
+            Ok(Arc::new(Endpoint::new(
+                setup,
+                transport,
+                is_cache,
+                self.shutdown.cancellation(),
+            )))
         };
-        let mirrors = setup.settings.mirrors.iter();
-        let mirrors = mirrors.map(|url| requester(&setup.of_mirror(url)).map(Endpoint::of_cache));
+        let registry = endpoint(&setup, false)?;
+        let mirrors = setup
+            .settings
+            .mirrors
+            .iter()
+            .map(|url| endpoint(&setup.of_mirror(url), true));
+        let mirrors = mirrors.collect::<Result<Vec<_>, UpstreamError>>()?;
         Ok(RegistryClient {
             name: name.clone(),
-            registry: Endpoint::new(requester(&setup)?),
-            mirrors: mirrors.collect::<Result<_, _>>()?,
-            public: Default::default(),
-            operator: Default::default(),
+            service: RegistryService::new(&registry, &mirrors),
+            registry,
+            mirrors,
             setup,
         })
     }

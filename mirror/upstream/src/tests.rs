@@ -21,6 +21,12 @@ use darner_service::settings::Credentials;
 use http::{HeaderMap, Method};
 
 use super::*;
+use bytes::Bytes;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, RepositoryName};
+use http::HeaderValue;
+use std::ops::Range;
+use std::time::Duration;
 
 /// A secret that must not appear in any error or log.
 const CANARY: &str = "canary-5ecre7";
@@ -111,4 +117,17 @@ fn answer(status: u16, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Mock
         response.headers.append(name, value.parse().unwrap());
     }
     response
+}
+
+pub(crate) fn registry_without_server() -> Arc<Endpoint> {
+    client(settings("http://127.0.0.1:9".to_owned()))
+        .upstream
+        .inner
+        .registry
+        .clone()
+}
+
+fn blob_of_client(digest: Digest) -> RegistryRequest {
+    RegistryRequest::get(&repository(), RequestedObject::Blob(digest))
+        .authorized(Some(HeaderValue::from_static("Bearer t")), None)
 }

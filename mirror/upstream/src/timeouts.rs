@@ -8,10 +8,12 @@ use darner_service::backoff::Pauses;
 /// The timeout and retry limit for one endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct UpstreamRetryPolicy {
-    /// Timeout for the headers of the final response, including tokens, redirects and retries.
+    /// Timeout for the headers of the final response, including tokens and redirects.
     pub(super) headers: Duration,
     /// Tries after the first.
     pub(super) retries: usize,
+    /// Whether a 429 is retried too.
+    pub(super) retries_limits: bool,
     /// Whether a tag that a cache has marked as stale is an answer.
     pub(super) accepts_stale: bool,
 }
@@ -21,12 +23,14 @@ impl UpstreamRetryPolicy {
     pub(super) const LAST: Self = Self {
         headers: Duration::from_secs(120),
         retries: 2,
+        retries_limits: true,
         accepts_stale: false,
     };
     /// For an endpoint that has a fallback.
     pub(super) const FIRST: Self = Self {
         headers: Duration::from_secs(2),
         retries: 0,
+        retries_limits: false,
         accepts_stale: false,
     };
     /// For a cache, when nothing else knows a tag.
@@ -34,11 +38,6 @@ impl UpstreamRetryPolicy {
         accepts_stale: true,
         ..Self::FIRST
     };
-
-    /// Disables retries.
-    pub(super) const fn once(self) -> Self {
-        Self { retries: 0, ..self }
-    }
 }
 
 /// Enough for the system's resolver to try three name servers twice.

@@ -1,94 +1,111 @@
-//! Fetches and caches the `Authorization` headers that answer a registry's challenges. Concurrent fetches of one token
-//! are coalesced.
+//! The one cache of the `Authorization` headers with which this node answers a registry's challenges.
 //!
 //! If the operator's credentials are wrong or expired, that is logged once, and public images are read without them
 //! until they change.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_limits::upstream::MAX_REPLY;
 use darner_service::telemetry::with_causes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderValue, Method};
-use reqwest::Request;
-use serde::Deserialize;
-use serde_json::Value;
-use tokio_util::sync::CancellationToken;
+use http::HeaderValue;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 use url::Url;
 
-use super::Access;
-use super::body::UpstreamBody;
-use super::challenge::{Challenge, TokenService};
-use super::credentials::{Keyring, RegistryCredential};
-use super::error::UpstreamFault;
-use super::metrics::UpstreamRequestKind;
-use super::requester::RegistryRequester;
-use super::sign_in::SignedIn;
-use super::transport::{RedirectTargetToken, RegistryTransport};
+use crate::challenge::{Challenge, TokenService};
+use crate::credentials::{Keyring, RegistryCredential};
+use crate::error::UpstreamFault;
+use crate::sign_in::SignedIn;
+use crate::token_request::MAX_LIFE;
+use crate::transport::RegistryTransport;
+use crate::{Access, token_request};
 
-/// Repositories of one registry whose tokens are kept.
 const MAX_TOKENS: u64 = 10_000;
-/// The token specification's own default and minimum.
-const DEFAULT_LIFE: Duration = Duration::from_secs(60);
-/// Caps a token's lifetime, because access can be revoked.
-const MAX_LIFE: Duration = Duration::from_secs(3600);
-/// A token is dropped up to this long before it expires, so that it does not expire in transit.
-const MAX_MARGIN: Duration = Duration::from_secs(30);
+/// As long as a grant lasts in an outage. Grants belong to a header, and an unreachable registry issues no new one.
+const KEPT_FOR: Duration = Duration::from_secs(60 * 60);
 /// A token this young has not expired. The time is short because a token states the access at its issue.
 const NEW_FOR: Duration = Duration::from_secs(2);
-/// A user name and password stay good until refused.
-pub(super) const BASIC_LIFE: Duration = MAX_LIFE;
-/// Rejected credentials are retried after this time, or when they change.
+/// How long a request waits for the token that another request fetches. That one may hang on a dead connection.
+const SHARED_FETCH_WAIT: Duration = Duration::from_secs(2);
+/// Rejected credentials are retried after this time, or when they change. More attempts could lock the account.
 const REJECTED_RETRY_AFTER: Duration = Duration::from_secs(10 * 60);
 
-/// What a token is good for.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct TokenCacheKey {
-    pub(super) repository: String,
-    pub(super) access: Access,
-}
-
-/// An `Authorization` header that answered a challenge, with its lifetime.
-#[derive(Debug, Clone)]
-struct CachedAuthHeader {
-    header: HeaderValue,
-    life: Duration,
-    /// Hash of the credentials that it was issued for; see [`Tokens::fingerprint`].
-    login: u64,
-}
-
-/// The token cache of one registry.
 #[derive(Debug)]
 pub(super) struct Tokens {
     keyring: Keyring,
-    cache: LazyCache<TokenCacheKey, CachedAuthHeader>,
-    /// Coalesces [`Tokens::renew`]; it keeps nothing.
-    renewals: LazyCache<TokenCacheKey, CachedAuthHeader>,
-    /// New anonymous tokens that the registry has not accepted yet. Their refusal is final, where that of another token may
-    /// mean that it has expired.
-    unaccepted: LazyCache<TokenCacheKey, HeaderValue>,
-    /// Anonymous tokens for redirect targets, by repository.
-    guests: LazyCache<String, RedirectTargetToken>,
-    /// Hashes of rejected credentials, by repository.
-    refused: LazyCache<String, u64>,
+    by_repository: LazyCache<String, Arc<RepositoryTokens>>,
     fingerprint_hasher: RandomState,
-    stop: CancellationToken,
+}
+
+#[derive(Default)]
+struct RepositoryTokens {
+    anonymous: TokenSlot,
+    configured: TokenSlot,
+    /// For the host that the registry has last redirected to. With its expiry.
+    guest: Mutex<Option<((url::Origin, HeaderValue), Instant)>>,
+    /// The fingerprint of the operator's credentials, and when the registry rejected them.
+    rejected: Mutex<Option<(u64, Instant)>>,
+}
+
+#[derive(Default)]
+struct TokenSlot {
+    /// It may have expired.
+    last: Mutex<Option<Arc<RegistryToken>>>,
+    fetching: tokio::sync::Mutex<()>,
+}
+
+pub(super) struct RegistryToken {
+    pub(super) header: HeaderValue,
+    pub(super) access: Access,
+    /// The fingerprint of the credentials that it was issued for.
+    pub(super) login: u64,
+    challenge: Challenge,
+    issued_at: Instant,
+    life: Duration,
+    was_accepted: AtomicBool,
+}
+
+impl RegistryToken {
+    pub(super) fn is_valid(&self) -> bool {
+        self.issued_at.elapsed() < self.life
+    }
+
+    pub(super) fn record_accepted(&self) {
+        self.was_accepted.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a refusal with this challenge is final, because the next anonymous token would be no different.
+    pub(super) fn is_new_for(&self, challenge: Option<&Challenge>) -> bool {
+        self.access == Access::Anonymous
+            && !self.was_accepted.load(Ordering::Relaxed)
+            && self.issued_at.elapsed() < NEW_FOR
+            && challenge.is_none_or(|challenge| self.challenge.covers(challenge))
+    }
+}
+
+impl RepositoryTokens {
+    fn slot(&self, access: Access) -> &TokenSlot {
+        match access {
+            Access::Anonymous => &self.anonymous,
+            Access::Configured => &self.configured,
+        }
+    }
+
+    fn rejected_login(&self) -> Option<u64> {
+        let (login, at) = (*self.rejected.lock())?;
+        (at.elapsed() < REJECTED_RETRY_AFTER).then_some(login)
+    }
 }
 
 impl Tokens {
-    pub(super) fn new(keyring: Keyring, stop: CancellationToken) -> Self {
+    pub(super) fn new(keyring: Keyring) -> Self {
         Self {
             keyring,
-            cache: LazyCache::expiring_by(MAX_TOKENS, |grant: &CachedAuthHeader| grant.life),
-            renewals: LazyCache::expiring(MAX_TOKENS, Duration::ZERO),
-            unaccepted: LazyCache::expiring(MAX_TOKENS, NEW_FOR),
-            guests: LazyCache::expiring(MAX_TOKENS, DEFAULT_LIFE),
-            refused: LazyCache::expiring(MAX_TOKENS, REJECTED_RETRY_AFTER),
+            by_repository: LazyCache::recently_used(MAX_TOKENS, |_| 1, KEPT_FOR),
             fingerprint_hasher: RandomState::new(),
-            stop,
         }
     }
 
@@ -97,110 +114,234 @@ impl Tokens {
         !self.keyring.is_empty()
     }
 
-    /// The cache key for `repository`. Without credentials every access is anonymous.
-    pub(super) fn key(&self, repository: &str, access: Access) -> TokenCacheKey {
-        let access = if self.keyring.is_empty() {
-            Access::Anonymous
-        } else {
-            access
+    pub(super) async fn operator_login(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+    ) -> Result<Option<RegistryCredential>, UpstreamFault> {
+        Box::pin(self.keyring.login(transport, repository)).await
+    }
+
+    /// The last token that the registry has not refused. It may have expired.
+    pub(super) async fn last(
+        &self,
+        repository: &str,
+        access: Access,
+    ) -> Option<Arc<RegistryToken>> {
+        self.known(repository)
+            .await?
+            .slot(access)
+            .last
+            .lock()
+            .clone()
+    }
+
+    /// A valid token: the anonymous one if the operator's credentials were rejected.
+    pub(super) async fn usable(
+        &self,
+        repository: &str,
+        access: Access,
+    ) -> Option<Arc<RegistryToken>> {
+        let tokens = self.known(repository).await?;
+        let valid = |access| {
+            tokens
+                .slot(access)
+                .last
+                .lock()
+                .clone()
+                .filter(|token| token.is_valid())
         };
-        TokenCacheKey {
-            repository: repository.to_owned(),
-            access,
-        }
+        valid(access).or_else(|| {
+            tokens
+                .rejected_login()
+                .and_then(|_| valid(Access::Anonymous))
+        })
     }
 
-    /// The cached header and its access. Falls back to the anonymous token if the credentials were rejected.
-    pub(super) async fn cached(&self, key: &TokenCacheKey) -> Option<(HeaderValue, Access)> {
-        if let Some(grant) = self.cache.get(key).await {
-            return Some((grant.header, key.access));
-        }
-        if key.access == Access::Anonymous || !self.refused.contains_key(&key.repository) {
-            return None;
-        }
-        let anonymous_key = key.of(Access::Anonymous);
-        let grant = self.cache.get(&anonymous_key).await?;
-        Some((grant.header, Access::Anonymous))
+    /// Evicts a header that the registry has refused. Returns whether it was cached.
+    pub(super) async fn forget(
+        &self,
+        repository: &str,
+        access: Access,
+        header: &HeaderValue,
+    ) -> bool {
+        self.known(repository).await.is_some_and(|tokens| {
+            tokens
+                .slot(access)
+                .last
+                .lock()
+                .take_if(|token| token.header == header)
+                .is_some()
+        })
     }
 
-    pub(super) async fn unaccepted(&self, key: &TokenCacheKey) -> Option<HeaderValue> {
-        self.unaccepted.get(key).await
-    }
-
-    pub(super) async fn record_accepted(&self, key: &TokenCacheKey) {
-        self.unaccepted.invalidate(key).await;
-    }
-
-    /// The cached header, unless the operator's credentials have changed since it was issued.
-    pub(super) async fn current(
+    /// Records that the registry has rejected the operator's credentials with this fingerprint.
+    pub(super) async fn reject(
         &self,
         transport: &RegistryTransport,
-        key: &TokenCacheKey,
-    ) -> Result<Option<HeaderValue>, UpstreamFault> {
-        let Some(grant) = self.cache.get(key).await else {
-            return Ok(None);
-        };
-        let login = self.keyring.login(transport, &key.repository).await?;
-        if self.fingerprint(login.as_ref()) == grant.login {
-            return Ok(Some(grant.header));
-        }
-        self.cache.invalidate(key).await;
-        Ok(None)
-    }
-
-    /// Evicts a header that the registry has rejected.
-    pub(super) async fn forget(&self, key: &TokenCacheKey, credential: &HeaderValue) {
-        for access in [Access::Anonymous, Access::Configured] {
-            let key = key.of(access);
-            let grant = self.cache.get(&key).await;
-            if grant.is_some_and(|grant| grant.header == credential) {
-                self.cache.invalidate(&key).await;
-            }
-        }
-    }
-
-    /// Evicts the operator's header if it is `credential`, which the registry has rejected in a forwarded request for `url`.
-    pub(super) async fn forget_forwarded(
-        &self,
-        transport: &RegistryTransport,
-        url: &Url,
-        credential: &HeaderValue,
-    ) {
-        let Some(repository) = repository_at(url).filter(|_| self.has_credentials()) else {
-            return;
-        };
-        let key = self.key(repository, Access::Configured);
-        let grant = self.cache.get(&key).await;
-        if grant.is_some_and(|grant| grant.header == credential) {
-            self.cache.invalidate(&key).await;
-            tracing::warn!(registry = %transport.registry(), repository, "a registry refused a request with its configured credentials; check that the account may read the repository");
-        }
-    }
-
-    /// Records that the registry has rejected the operator's credentials.
-    pub(super) async fn refuse(
-        &self,
-        transport: &RegistryTransport,
-        key: &TokenCacheKey,
-        fault: &UpstreamFault,
-    ) {
-        if let Some(grant) = self.cache.remove(key).await {
-            self.note_refused(transport, key, grant.login, fault).await;
-        }
-    }
-
-    async fn note_refused(
-        &self,
-        transport: &RegistryTransport,
-        key: &TokenCacheKey,
+        repository: &str,
         login: u64,
         fault: &UpstreamFault,
     ) {
-        let before = self.refused.get(&key.repository).await;
-        self.refused.insert(key.repository.clone(), login).await;
-        if before != Some(login) {
-            tracing::warn!(registry = %transport.registry(), repository = key.repository, error = %with_causes(fault), "a registry rejected its configured credentials; reading public content anonymously");
+        let tokens = self.entry(repository).await;
+        if tokens.rejected_login() != Some(login) {
+            tracing::warn!(registry = %transport.registry(), repository, error = %with_causes(fault), "a registry rejected its configured credentials; reading public content anonymously");
         }
+        *tokens.rejected.lock() = Some((login, Instant::now()));
+    }
+
+    /// Answers a challenge with a token that is issued after this call has begun. Concurrent callers share it. If that fails, the
+    /// cached token stays in use. `None` if the challenge needs credentials that are not configured.
+    pub(super) async fn renew(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+        challenge: &Challenge,
+    ) -> Result<Option<Arc<RegistryToken>>, UpstreamFault> {
+        self.issued_since(
+            transport,
+            repository,
+            Access::Anonymous,
+            challenge,
+            Some(Instant::now()),
+        )
+        .await
+    }
+
+    /// As [`Tokens::renew`], but any valid token for that challenge will do.
+    pub(super) async fn answer(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+        access: Access,
+        challenge: &Challenge,
+    ) -> Result<Option<Arc<RegistryToken>>, UpstreamFault> {
+        self.issued_since(transport, repository, access, challenge, None)
+            .await
+    }
+
+    async fn issued_since(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+        access: Access,
+        challenge: &Challenge,
+        since: Option<Instant>,
+    ) -> Result<Option<Arc<RegistryToken>>, UpstreamFault> {
+        let tokens = self.entry(repository).await;
+        let slot = tokens.slot(access);
+        let _fetching = timeout(SHARED_FETCH_WAIT, slot.fetching.lock()).await;
+        let last = slot
+            .last
+            .lock()
+            .clone()
+            .filter(|last| last.is_valid() && last.challenge.covers(challenge));
+        if last
+            .as_ref()
+            .is_some_and(|last| Some(last.issued_at) > since)
+        {
+            return Ok(last);
+        }
+        let token = match Box::pin(self.fetch(transport, repository, access, challenge)).await {
+            Ok(token) => Arc::new(token),
+            Err(UpstreamFault::NoCredentials) => return Ok(None),
+            Err(fault) => return Err(UpstreamFault::Token(Arc::new(fault))),
+        };
+        if last.is_some_and(|last| last.was_accepted.load(Ordering::Relaxed)) {
+            token.record_accepted();
+        }
+        *slot.last.lock() = Some(token.clone());
+        Ok(Some(token))
+    }
+
+    async fn fetch(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+        access: Access,
+        challenge: &Challenge,
+    ) -> Result<RegistryToken, UpstreamFault> {
+        let credential = match access {
+            Access::Configured => self.operator_login(transport, repository).await?,
+            Access::Anonymous => None,
+        };
+        let (login, has_login) = (self.fingerprint(credential.as_ref()), credential.is_some());
+        if has_login && self.entry(repository).await.rejected_login() == Some(login) {
+            return Err(UpstreamFault::Refused);
+        }
+        let (header, life) = match (challenge, credential) {
+            (_, Some(RegistryCredential::Bearer(token))) => {
+                (token_request::bearer(token.reveal())?, MAX_LIFE)
+            }
+            (Challenge::Basic, Some(RegistryCredential::Password { username, password })) => {
+                (transport.basic(&username, &password)?, MAX_LIFE)
+            }
+            (Challenge::Basic, _) => return Err(UpstreamFault::NoCredentials),
+            (Challenge::Bearer(service), credential) => {
+                let fetched = token_request::fetch(
+                    transport,
+                    Some(repository),
+                    Some(access),
+                    service,
+                    credential,
+                )
+                .await;
+                if let Err(fault) = &fetched
+                    && has_login
+                    && fault.is_refusal()
+                {
+                    self.reject(transport, repository, login, fault).await;
+                }
+                fetched.map(|signed_in| (signed_in.header, signed_in.life))?
+            }
+        };
+        Ok(RegistryToken {
+            header,
+            access,
+            login,
+            challenge: challenge.clone(),
+            issued_at: Instant::now(),
+            life,
+            was_accepted: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) async fn guest(&self, repository: &str) -> Option<(url::Origin, HeaderValue)> {
+        let (guest, expires_at) = self.known(repository).await?.guest.lock().clone()?;
+        (Instant::now() < expires_at).then_some(guest)
+    }
+
+    /// Fetches an anonymous token for the `url` at another host that the registry has redirected to.
+    pub(super) async fn fetch_guest(
+        &self,
+        transport: &RegistryTransport,
+        repository: &str,
+        url: &Url,
+        service: &TokenService,
+    ) -> Result<(url::Origin, HeaderValue), UpstreamFault> {
+        let fetched = token_request::fetch(
+            transport,
+            token_request::repository_at(url),
+            Some(Access::Anonymous),
+            service,
+            None,
+        )
+        .await;
+        let SignedIn { header, life } =
+            fetched.map_err(|fault| UpstreamFault::Token(Arc::new(fault)))?;
+        let guest = (url.origin(), header);
+        *self.entry(repository).await.guest.lock() = Some((guest.clone(), Instant::now() + life));
+        Ok(guest)
+    }
+
+    async fn known(&self, repository: &str) -> Option<Arc<RepositoryTokens>> {
+        self.by_repository.get(&repository.to_owned()).await
+    }
+
+    async fn entry(&self, repository: &str) -> Arc<RepositoryTokens> {
+        self.by_repository
+            .get_or_default(repository.to_owned())
+            .await
     }
 
     /// Hashes a login, to detect changes without keeping the secret.
@@ -215,321 +356,5 @@ impl Tokens {
             None => ("", ""),
         };
         self.fingerprint_hasher.hash_one(text)
-    }
-
-    /// Answers a challenge; `None` if it needs credentials that are not configured.
-    pub(super) async fn answer_challenge(
-        &self,
-        transport: &RegistryTransport,
-        key: &TokenCacheKey,
-        challenge: &Challenge,
-    ) -> Result<Option<HeaderValue>, UpstreamFault> {
-        let grant = self.grant(transport, key, challenge);
-        let granted = self.cache.try_get_with(key.clone(), grant).await;
-        match granted {
-            Ok(grant) => Ok(Some(grant.header)),
-            Err(fault) if matches!(*fault, UpstreamFault::NoCredentials) => Ok(None),
-            Err(fault) => Err(UpstreamFault::Token(fault)),
-        }
-    }
-
-    /// Fetches a token although one is cached, which stays in use if that fails. Concurrent callers share the request.
-    pub(super) async fn renew(
-        &self,
-        transport: &RegistryTransport,
-        key: &TokenCacheKey,
-        challenge: &Challenge,
-    ) -> Result<(), UpstreamFault> {
-        let was_accepted = self.cache.contains_key(key) && !self.unaccepted.contains_key(key);
-        let grant = self.grant(transport, key, challenge);
-        let renewed = self.renewals.try_get_with(key.clone(), grant).await;
-        let grant = renewed.map_err(UpstreamFault::Token)?;
-        self.cache.insert(key.clone(), grant).await;
-        if was_accepted {
-            self.record_accepted(key).await;
-        }
-        Ok(())
-    }
-
-    async fn grant(
-        &self,
-        transport: &RegistryTransport,
-        key: &TokenCacheKey,
-        challenge: &Challenge,
-    ) -> Result<CachedAuthHeader, UpstreamFault> {
-        let login = match key.access {
-            Access::Configured => self.keyring.login(transport, &key.repository).await?,
-            Access::Anonymous => None,
-        };
-        let fingerprint = self.fingerprint(login.as_ref());
-        if login.is_some() && self.refused.get(&key.repository).await == Some(fingerprint) {
-            return Err(UpstreamFault::Refused);
-        }
-        let is_own = login.is_some();
-        let (header, life) = match (challenge, login) {
-            (_, Some(RegistryCredential::Bearer(token))) => (bearer(token.reveal())?, MAX_LIFE),
-            (Challenge::Basic, Some(RegistryCredential::Password { username, password })) => {
-                (transport.basic(&username, &password)?, BASIC_LIFE)
-            }
-            (Challenge::Basic, _) => return Err(UpstreamFault::NoCredentials),
-            (Challenge::Bearer(service), login) => {
-                let fetched = self
-                    .fetch(
-                        transport,
-                        Some(&*key.repository),
-                        Some(key.access),
-                        service,
-                        login,
-                    )
-                    .await;
-                if let Err(fault) = &fetched
-                    && is_own
-                    && fault.is_refusal()
-                {
-                    self.note_refused(transport, key, fingerprint, fault).await;
-                }
-                fetched?
-            }
-        };
-        if key.access == Access::Anonymous {
-            self.unaccepted.insert(key.clone(), header.clone()).await;
-        }
-        Ok(CachedAuthHeader {
-            header,
-            life,
-            login: fingerprint,
-        })
-    }
-
-    /// The cached token for the host that the registry last redirected this repository to.
-    pub(super) async fn guest(&self, key: &TokenCacheKey) -> Option<RedirectTargetToken> {
-        self.guests.get(&key.repository).await
-    }
-
-    /// Fetches and caches an anonymous token for a host that the registry redirected to.
-    pub(super) async fn fetch_guest_token(
-        &self,
-        transport: &RegistryTransport,
-        key: &TokenCacheKey,
-        url: &Url,
-        service: TokenService,
-    ) -> Result<RedirectTargetToken, UpstreamFault> {
-        let (there, access) = (repository_at(url), Some(Access::Anonymous));
-        let fetched = self.fetch(transport, there, access, &service, None).await;
-        let (header, _) = fetched.map_err(|fault| UpstreamFault::Token(Arc::new(fault)))?;
-        let guest = RedirectTargetToken {
-            at: url.origin(),
-            header,
-        };
-        let repository = key.repository.clone();
-        self.guests.insert(repository, guest.clone()).await;
-        Ok(guest)
-    }
-
-    /// Fetches a token, for a repository if one is given. `account` selects the rate limit that applies.
-    async fn fetch(
-        &self,
-        transport: &RegistryTransport,
-        repository: Option<&str>,
-        account: Option<Access>,
-        service: &TokenService,
-        login: Option<RegistryCredential>,
-    ) -> Result<(HeaderValue, Duration), UpstreamFault> {
-        // A client's login goes where the client itself would send it.
-        if login.is_some() && account.is_some() && !self.keyring.is_of_user && !service.is_own {
-            return Err(UpstreamFault::Realm(
-                service.url.origin().ascii_serialization(),
-            ));
-        }
-        let pull = || Some(format!("repository:{}:pull", repository?));
-        let scope = service.scope.clone().or_else(pull);
-        let mut parameters: Vec<_> = scope.map(|scope| ("scope", scope)).into_iter().collect();
-        if let Some(name) = &service.service {
-            parameters.push(("service", name.clone()));
-        }
-        let request = match &login {
-            Some(RegistryCredential::Identity(token)) => post(
-                &service.url,
-                &parameters,
-                "refresh_token",
-                &[("refresh_token", token.reveal())],
-            ),
-            Some(RegistryCredential::Password { username, password }) => {
-                let mut request = query(&service.url, &parameters);
-                let header = transport.basic(username, password)?;
-                request.headers_mut().insert(AUTHORIZATION, header);
-                request
-            }
-            Some(RegistryCredential::Bearer(_)) | None => query(&service.url, &parameters),
-        };
-        let labels = (UpstreamRequestKind::Token, account);
-        let mut response = transport.exchange(request, labels).await?;
-        // containerd posts its passwords, so a service for it need not know `GET`.
-        if let Some(RegistryCredential::Password { username, password }) = &login
-            && matches!(response.status().as_u16(), 404 | 405)
-        {
-            let fields = [
-                ("username", username.as_str()),
-                ("password", password.reveal()),
-            ];
-            let request = post(&service.url, &parameters, "password", &fields);
-            response = Box::pin(transport.exchange(request, labels)).await?;
-        }
-        if !response.status().is_success() {
-            return Err(UpstreamFault::Status(response.status()));
-        }
-        let received = transport.counts.bytes(UpstreamRequestKind::Token);
-        let body = UpstreamBody::new(response, received, self.stop.clone(), None);
-        read(&body.document(MAX_REPLY).await?)
-    }
-}
-
-impl TokenCacheKey {
-    pub(super) fn of(&self, access: Access) -> Self {
-        Self {
-            repository: self.repository.clone(),
-            access,
-        }
-    }
-}
-
-/// Which repository a URL is about.
-pub(super) fn repository_at(url: &Url) -> Option<&str> {
-    let (_, path) = url.path().split_once("/v2/")?;
-    let parts = ["/manifests/", "/blobs/", "/tags/", "/referrers/"];
-    parts
-        .iter()
-        .find_map(|part| Some(path.rsplit_once(part)?.0))
-}
-
-impl RegistryRequester {
-    /// Fetches a token for a client's login, or an anonymous one.
-    pub(super) async fn token(
-        &self,
-        repository: Option<&str>,
-        service: &TokenService,
-        login: Option<RegistryCredential>,
-    ) -> Result<SignedIn, UpstreamFault> {
-        let account = login.is_none().then_some(Access::Anonymous);
-        let fetched = self
-            .tokens
-            .fetch(&self.transport, repository, account, service, login);
-        let (header, life) = fetched.await?;
-        Ok(SignedIn { header, life })
-    }
-}
-
-/// A token request by the distribution token specification.
-fn query(service_url: &Url, parameters: &[(&str, String)]) -> Request {
-    let mut url = service_url.clone();
-    url.query_pairs_mut().extend_pairs(parameters);
-    Request::new(Method::GET, url)
-}
-
-/// An OAuth 2 token request.
-fn post(
-    service_url: &Url,
-    parameters: &[(&str, String)],
-    grant_type: &str,
-    login: &[(&str, &str)],
-) -> Request {
-    let form = url::form_urlencoded::Serializer::new(String::new())
-        .append_pair("grant_type", grant_type)
-        .append_pair("client_id", "darner")
-        .extend_pairs(login)
-        .extend_pairs(parameters)
-        .finish();
-    let mut request = Request::new(Method::POST, service_url.clone());
-    let kind = HeaderValue::from_static("application/x-www-form-urlencoded");
-    request.headers_mut().insert(CONTENT_TYPE, kind);
-    *request.body_mut() = Some(form.into());
-    request
-}
-
-fn bearer(token: &str) -> Result<HeaderValue, UpstreamFault> {
-    let header = HeaderValue::try_from(format!("Bearer {token}"));
-    let mut header = header.map_err(|_| UpstreamFault::NoToken("its token fits into no header"))?;
-    header.set_sensitive(true);
-    Ok(header)
-}
-
-/// The token service's response. It has no `Debug`, so that the token cannot be logged.
-#[derive(Deserialize)]
-struct TokenServiceReply {
-    token: Option<String>,
-    access_token: Option<String>,
-    expires_in: Option<Value>,
-}
-
-/// The token in a token service's answer, and for how long it is used.
-fn read(json: &[u8]) -> Result<(HeaderValue, Duration), UpstreamFault> {
-    // Drop the parser's error: it may quote the token.
-    let reply: TokenServiceReply = serde_json::from_slice(json)
-        .map_err(|_| UpstreamFault::NoToken("not the JSON of the token specification"))?;
-    let token = reply.token.filter(|token| !token.is_empty());
-    let token = token
-        .or(reply.access_token)
-        .ok_or(UpstreamFault::NoToken("it has no token in it"))?;
-    let seconds = reply.expires_in.as_ref().and_then(seconds);
-    // Like other clients, use the minimum if the lifetime is invalid or too short.
-    let life = seconds
-        .unwrap_or(DEFAULT_LIFE)
-        .clamp(DEFAULT_LIFE, MAX_LIFE);
-    Ok((bearer(&token)?, life - MAX_MARGIN.min(life / 4)))
-}
-
-/// Parses seconds from an integer, a float or a string: token services send all three.
-fn seconds(written: &Value) -> Option<Duration> {
-    let number = written.as_f64().or_else(|| written.as_str()?.parse().ok());
-    Duration::try_from_secs_f64(number?).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mutated_tokens_are_not_quoted_in_errors() {
-        let good = [
-            &br#"{"token":"canary","expires_in":300,"issued_at":"2026-01-01T00:00:00Z"}"#[..],
-            br#"{"access_token":"canary","refresh_token":"canary"}"#,
-        ];
-        darner_mutate::each("token-responses", &good, |bytes| match read(bytes) {
-            Ok((header, life)) => assert!(life <= MAX_LIFE && header.is_sensitive()),
-            Err(fault) => assert!(!format!("{fault} {fault:?}").contains("canary")),
-        });
-    }
-
-    #[test]
-    fn the_life_of_a_token_is_read_as_clients_read_it() {
-        for (written, seconds) in [
-            ("300", 270),
-            ("\"300\"", 270),
-            ("300.5", 270),
-            ("7200", 3570),
-            ("1e99", 45),
-            ("0", 45),
-            ("-1", 45),
-            ("null", 45),
-            ("\"soon\"", 45),
-            ("[]", 45),
-        ] {
-            let reply = format!(r#"{{"token":"t","expires_in":{written}}}"#);
-            let (_, life) = read(reply.as_bytes()).unwrap();
-            assert_eq!(life.as_secs(), seconds, "{written}");
-        }
-    }
-
-    #[test]
-    fn a_url_says_which_repository_it_is_about() {
-        for (url, repository) in [
-            ("https://r.example/v2/a/b/manifests/v1", Some("a/b")),
-            ("https://r.example/x/v2/a/blobs/sha256:0", Some("a")),
-            ("https://r.example/v2/", None),
-            ("https://r.example/bucket/x", None),
-        ] {
-            let url = url.parse().unwrap();
-            assert_eq!(repository_at(&url), repository, "{url}");
-        }
     }
 }

@@ -130,7 +130,7 @@ mod tests {
         let name = "registry.corp.example".parse().unwrap();
         let admits = |upstreams: &Upstreams, host: &str| {
             let upstream = upstreams.get(&name).unwrap();
-            let guard = upstream.inner.registry.requester.transport.pool.guard();
+            let guard = upstream.inner.registry.transport.pool.guard();
             guard
                 .check(&format!("https://{host}/").parse().unwrap())
                 .is_ok()

@@ -86,6 +86,7 @@ pub(super) fn head(reference: &Reference, headers: &HeaderMap) -> Option<Manifes
         return None;
     }
     Some(ManifestHead {
+        manifest: None,
         digest,
         media_type: media_type.unwrap_or_default(),
         size: content_length(headers).filter(|size| *size > 0),

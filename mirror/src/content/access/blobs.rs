@@ -24,9 +24,6 @@ use super::credentials::CheckedBytes;
 use super::links::LinkEvidence;
 use crate::content::sharing::sample::{self, MIN_SHARED_SIZE, SEARCHED_START};
 
-/// How often a check waits for the end of a short rate limit.
-const MAX_LIMIT_WAITS: usize = 3;
-
 impl AccessChecker {
     /// The check goes on when the client has left, so a slow registry is asked once.
     pub(super) async fn ask_for_blob(
@@ -141,11 +138,9 @@ impl AccessChecker {
         range: Option<Range<u64>>,
     ) -> Result<ForwardedResponse, UpstreamError> {
         if upstream.head_proves_access() {
-            return upstream
-                .forward(request.to_forwarded(Method::HEAD, &request.target))
-                .await;
+            return upstream.forward(request.to_forwarded(Method::HEAD)).await;
         }
-        let mut forwarded = request.to_forwarded(Method::GET, &request.target);
+        let mut forwarded = request.to_forwarded(Method::GET);
         let first = range.as_ref().map(|range| range.start);
         let range = range.and_then(|range| {
             HeaderValue::try_from(format!("bytes={}-{}", range.start, range.end - 1)).ok()
@@ -153,39 +148,28 @@ impl AccessChecker {
         forwarded
             .headers
             .extend(range.map(|range| (header::RANGE, range)));
-        // A held blob is served at once, as in any outage. Only a client with a grant waits, or the wait would show what is held.
-        let has_grant = self
-            .key(request)
-            .is_some_and(|key| self.access().grants().holds(key));
         let known = self.known(&request.repository, &request.target);
-        let held = known.and_then(|known| self.access().store().size_of(&known.digest));
-        let (is_held, end) = (held.is_some(), held.filter(|size| first == Some(*size)));
-        let mut waits = if is_held || !has_grant {
-            MAX_LIMIT_WAITS
-        } else {
-            0
-        };
-        loop {
-            let response = upstream.forward(forwarded.clone()).await;
-            let status = response
-                .as_ref()
-                .map_or_else(UpstreamError::status, |response| Some(response.status));
-            if let Some(wait) = response.as_ref().err().and_then(UpstreamError::short_limit)
-                && waits < MAX_LIMIT_WAITS
-            {
-                waits += 1;
-                tokio::time::sleep(wait).await;
-            } else if !matches!(status, Some(400 | 405 | 416 | 501))
-                || response
-                    .as_ref()
-                    .ok()
-                    .zip(end)
-                    .is_some_and(|(it, end)| ends_at(it, end))
-                || forwarded.headers.remove(header::RANGE).is_none()
-            {
-                return response;
-            }
+        let end = known
+            .and_then(|known| self.access().store().size_of(&known.digest))
+            .filter(|size| first == Some(*size));
+        let response = upstream.forward(forwarded.clone()).await;
+        let status = response
+            .as_ref()
+            .map_or_else(UpstreamError::status, |response| Some(response.status));
+        let shows_end = response
+            .as_ref()
+            .ok()
+            .zip(end)
+            .is_some_and(|(it, end)| ends_at(it, end));
+        let is_range_refused =
+            first.is_some() && matches!(status, Some(400 | 405 | 416 | 501)) && !shows_end;
+        if !is_range_refused {
+            return response;
         }
+        // The response holds a connection slot.
+        drop(response);
+        forwarded.headers.remove(header::RANGE);
+        upstream.forward(forwarded).await
     }
 
     /// What the bytes show about a blob of `size` bytes. A success with other bytes than the blob's proves no access.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_store::LinkRecord;
 use darner_mirror_upstream::{
-    ForwardedRequest, ForwardedResponse, UpstreamError, UpstreamRefusal, Upstreams,
+    ForwardedResponse, RegistryRequest, UpstreamError, UpstreamRefusal, Upstreams,
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
@@ -99,22 +99,15 @@ impl AccessRequest {
     }
 
     /// The same request by `method`. The client's `Range` is left out, since it would change the size in the response.
-    pub(super) fn to_forwarded(&self, method: Method, target: &ResolveTarget) -> ForwardedRequest {
-        let forwarded = [header::ACCEPT, header::AUTHORIZATION].into_iter();
-        let headers =
-            forwarded.filter_map(|name| Some((name.clone(), self.headers.get(name)?.clone())));
-        let path = match target {
-            ResolveTarget::Manifest(reference) => {
-                format!("{}/manifests/{reference}", self.repository.name)
-            }
-            ResolveTarget::Blob(digest) => format!("{}/blobs/{digest}", self.repository.name),
-        };
-        ForwardedRequest {
-            method,
-            path,
-            query: None,
-            headers: headers.collect(),
-        }
+    pub(super) fn to_forwarded(&self, method: Method) -> RegistryRequest {
+        let mut request = RegistryRequest::get(&self.repository.name, (&self.target).into());
+        request.is_head = method == Method::HEAD;
+        request.headers = HeaderMap::from_iter(
+            self.headers
+                .get(header::ACCEPT)
+                .map(|accept| (header::ACCEPT, accept.clone())),
+        );
+        request.authorized(self.credential().cloned(), None)
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::{LoginFailure, RegistryAccount, Upstream};
 use darner_proto::name::Repository;
+use darner_proto::timeouts;
 use darner_service::shutdown::ProcessShutdown;
 use http::HeaderValue;
 use tokio::time::{Instant, timeout_at};
@@ -126,7 +127,12 @@ impl ClientLogins {
             .filter(|_| !resolves_name);
         let waited = running.map_or(Duration::ZERO, |(began_at, _)| now - began_at);
         let sign_in = self.sign_in(upstream.clone(), key.clone(), login.account.clone());
-        let outcome = timeout_at(deadline - waited, self.sign_ins.join_any(key, sign_in)).await;
+        // An old sign-in may hang on a connection that an outage has cut, so a new pull does not wait for it.
+        let flight = match now.checked_sub(timeouts::SLOW_REGISTRY) {
+            Some(since) if resolves_name => self.sign_ins.join(key, since, Duration::ZERO, sign_in),
+            _ => self.sign_ins.join_any(key, sign_in),
+        };
+        let outcome = timeout_at(deadline - waited, flight).await;
         outcome.unwrap_or(Err(LoginFailure::Slow))
     }
 

@@ -46,9 +46,7 @@ impl AccessChecker {
         method: Method,
     ) -> Result<Box<GrantedContent>, OwnAnswer> {
         let (requested_ms, is_get) = (now_ms(), method == Method::GET);
-        let response = upstream
-            .forward(request.to_forwarded(method, &request.target))
-            .await;
+        let response = upstream.forward(request.to_forwarded(method)).await;
         let response = self.successful(&request, response, requested_ms).await?;
         let known =
             described_by(&response.headers, &request.target).ok_or(OwnAnswer::Undescribed)?;

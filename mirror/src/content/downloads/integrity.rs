@@ -81,7 +81,7 @@ impl StoredReader {
         let new = (pieces.clone()).filter(|index| !self.previous.contains(index));
         let due: Vec<_> = match self.client {
             ClientKind::Trusting => new.collect(),
-            ClientKind::Verifying | ClientKind::Containerd => {
+            ClientKind::Verifying | ClientKind::Staying | ClientKind::Containerd => {
                 state.unchecked.lock().sending(&digest, new)
             }
         };

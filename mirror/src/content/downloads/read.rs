@@ -11,16 +11,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::DownloadEvent;
-use darner_mirror_upstream::Upstreams;
-use darner_mirror_upstream::{BlobBody, ByteStream, SlotKind, UpstreamError, UpstreamErrorKind};
+use darner_mirror_upstream::{
+    BlobBody, ByteStream, SlotKind, UpstreamError, UpstreamErrorKind, Upstreams,
+};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use darner_proto::peer::FailureCause;
-use darner_proto::piece_map::{self, PieceRun};
+use darner_proto::piece_map::PieceRun;
 use darner_proto::pulls::ByteSource;
 use darner_proto::scheduler::ReturnReason;
-use darner_proto::timeouts;
+use darner_proto::{piece_map, timeouts};
+use darner_service::backoff::Pauses;
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use darner_service::traces::TraceSpan;
@@ -35,10 +37,11 @@ use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
 use crate::content::pulls::Bottleneck;
 use crate::relay::RelayedSource;
-pub(super) use open::later_requests;
-pub(crate) use open::open_blob;
 use open::open_origin;
 use piece::ArrivingPiece;
+
+pub(super) use open::later_requests;
+pub(crate) use open::open_blob;
 
 /// Report progress every 1 MiB or 100 ms; every chunk would wake all readers thousands of times a second.
 const REPORT_BYTES: u64 = 1 << 20;
@@ -48,8 +51,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_ERRORS_FOR: Duration = Duration::from_secs(20);
 /// A registry that has responded this shortly before a read was within reach when the pull began.
 const RECENT_RESPONSE: Duration = Duration::from_secs(60);
-/// The backoff starts at one second and grows by one with each retry, up to this many.
-const MAX_BACKOFF_STEPS: u32 = 4;
+const RETRY_PAUSES: Pauses = Pauses::new(Duration::from_millis(200), Duration::from_secs(4));
 /// Part of a piece is exposed early only if no more data is ready, because that costs an extra write and read; or if
 /// this much has arrived.
 const EXPOSE_THRESHOLD: u64 = MIN_PIECE_LENGTH;
@@ -188,15 +190,15 @@ pub(crate) enum ReadError {
 /// A period in which the registry is unavailable.
 struct ReadOutage {
     since: Instant,
-    pauses: u32,
+    pause: Duration,
     /// Whether the last attempt found the way to the registry cut.
     was_cut: bool,
 }
 
 impl ReadOutage {
     fn next_pause(&mut self) -> Duration {
-        self.pauses = (self.pauses + 1).min(MAX_BACKOFF_STEPS);
-        Duration::from_secs(self.pauses.into())
+        self.pause = RETRY_PAUSES.after(self.pause);
+        self.pause
     }
 
     /// Whether a failed connection shows that a way which worked is cut, and not that this node has none. If the registry has
@@ -212,7 +214,7 @@ impl Default for ReadOutage {
     fn default() -> Self {
         Self {
             since: Instant::now(),
-            pauses: 0,
+            pause: Duration::ZERO,
             was_cut: false,
         }
     }
@@ -284,12 +286,10 @@ impl UpstreamRangeReader {
                     let _limited = error
                         .retry_after()
                         .map(|_| self.context.meter.block(self.rate_limit()));
-                    let quota = error
-                        .retry_after()
-                        .filter(|_| error.short_limit().is_none());
+
                     // An attempt that has timed out was pause enough. Other nodes take over from a reader that resumes late.
                     let pause = outage.next_pause().saturating_sub(attempted_at.elapsed());
-                    tokio::time::sleep(pause.max(quota.unwrap_or_default())).await;
+                    tokio::time::sleep(pause.max(error.retry_after().unwrap_or_default())).await;
                     continue;
                 }
                 Err(ReadError::NoToken)

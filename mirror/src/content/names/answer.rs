@@ -138,6 +138,14 @@ impl From<LookupAnswer> for ResolveReply {
     }
 }
 
+/// Whether the failure is that of a registry that is down, and not a rate limit or an odd response.
+pub(crate) fn is_down(cause: FailureCause) -> bool {
+    matches!(
+        cause,
+        FailureCause::Unreachable | FailureCause::TimedOut | FailureCause::Status(500..)
+    )
+}
+
 /// The digest that `target` names, if it names one.
 pub(crate) fn digest_of(target: &ResolveTarget) -> Option<&Digest> {
     match target {

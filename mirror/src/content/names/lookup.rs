@@ -1,396 +1,229 @@
-//! Decides where one look-up asks, in which order, and when it ends. Pure.
+//! One look-up: the owners come first, then the registry, then the last known answer.
 //!
-//! The owners come first, then the registry, then the last known answer. A node that can reach the registry gets its answer,
-//! whatever the owners do: an owner may have no way to the registry, or be treated differently by it. So this node checks
-//! an owner's bad news, and overtakes an owner that takes long if the registry is quick for this node.
+//! A node that can reach the registry gets its answer, whatever the owners do: an owner may have no route to the registry, or be
+//! treated differently by it. So this node checks an owner's bad news, and overtakes an owner that takes long if the registry is
+//! quick for this node.
 //!
-//! A look-up sends the registry at most one [probe](LookupAction::Probe) and one [check](super::check) by each method.
-//!
-//! The probe is sent after three seconds without an owner's answer. After five seconds without the registry's answer,
-//! the last known one is used, if there is one.
+//! The last known answer is used only after a request for this very name has failed or is overdue, here or at an owner.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use darner_mirror_swarm::ClusterWait;
+use darner_mirror_upstream::Watched;
 use darner_proto::id::Host;
 use darner_proto::peer::{FailureCause, LookupFailure};
 use darner_proto::timeouts;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind};
-use super::check::CheckMethod;
+use super::Asker;
+use super::registry::CheckMethod;
+use crate::content::names::{LookupAnswer, PublicContent, RefusalKind};
 
-/// What a look-up is for. Times count from its beginning.
-#[derive(Debug, Clone)]
-pub(super) struct LookupPlan {
+/// Where a look-up gets answers.
+pub(super) trait LookupSources: Sync {
+    /// `None` if the owner gives no usable answer.
+    fn ask_owner(&self, owner: &Host) -> impl Future<Output = Option<LookupAnswer>> + Send;
+    /// Whether the registry gives a verdict on a `HEAD`, which it does not count as a pull.
+    fn probe(&self) -> impl Future<Output = Result<(), FailureCause>> + Send;
+    fn check(&self, method: CheckMethod) -> impl Future<Output = LookupAnswer> + Send;
+    /// From this node or another, after the registry has failed with `cause`.
+    fn last_known(&self, cause: FailureCause)
+    -> impl Future<Output = Option<PublicContent>> + Send;
+    /// The last version of content that the registry has removed, if it is to be served.
+    fn removed(&self) -> impl Future<Output = Option<PublicContent>> + Send;
+    fn record_owners(&self, have_failed: bool);
+}
+
+pub(super) struct Lookup<S> {
+    pub(super) sources: S,
+    pub(super) asker: Asker,
     pub(super) is_tag: bool,
     /// Whether a client has sent `GET` for a manifest. A refused `HEAD` then decides nothing.
     pub(super) reads_manifest: bool,
-    /// Whether an owner's refusal of the target would reach a client, so that this node checks it first.
-    pub(super) checks_refusals: bool,
-    /// Whether content that upstream has removed is an answer.
-    pub(super) accepts_removed: bool,
     pub(super) owners: Vec<Host>,
-    /// Seeds may have a way to the registry that this node lacks. Without them, the owners are mirrors like this one.
-    pub(super) has_seeds: bool,
-    pub(super) is_for_peer: bool,
     /// How long the owners have before the registry is probed.
     pub(super) head_start: Duration,
-    /// How long the check of an owner's bad news may take. Mirrors may have no way to the registry.
-    pub(super) check_time: Duration,
     /// Until then a node that has just started may not have found the other nodes.
-    pub(super) starting_until: Duration,
+    pub(super) starting_until: Instant,
 }
 
-#[derive(Debug, Clone)]
-pub(super) enum LookupEvent {
-    /// The beginning, or a time that [`Lookup::wake_at`] has named.
-    Time,
-    /// `None` if the owner gave no usable answer.
-    Owner(Option<LookupAnswer>),
-    /// Whether the registry gave a verdict.
-    Probe(bool),
-    Registry(LookupAnswer),
-    LastKnown(Option<PublicContent>),
-    Removed(Option<PublicContent>),
-}
-
-#[derive(Debug, Clone)]
-pub(super) enum LookupAction {
-    AskOwner(Host),
-    /// Sends a `HEAD`, which registries do not count as a pull. So a registry that is slow for all sends its manifest once.
-    Probe,
-    AskRegistry(CheckMethod),
-    FindLastKnown,
-    FindRemoved,
-    /// Records whether the owners have done their work.
-    RecordOwners {
-        have_failed: bool,
-    },
-    /// Records that the request of this time had no answer.
-    RecordSilence(Duration),
-    Finish(LookupAnswer),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RegistryProgress {
-    NotAsked,
-    Probing(Duration),
-    /// The probe was answered; the registry is asked at this time unless an owner answers first.
-    Due(Duration),
-    ProbeFailed,
-    Asked(Duration, CheckMethod),
-    Failed,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RecordSearch {
-    NotBegun,
-    Running,
-    Fruitless,
-}
-
-#[derive(Debug)]
-pub(super) struct Lookup {
-    plan: LookupPlan,
-    /// The first one is being asked if `is_asking_owner`.
-    owners: VecDeque<Host>,
-    is_asking_owner: bool,
-    registry: RegistryProgress,
-    last_known: RecordSearch,
-    /// When the search for the last known answer began.
-    searched_at: Duration,
-    /// An owner has no answer from the registry, or none yet.
-    has_bad_news: bool,
-    /// The answer unless the registry gives this node a better one.
-    unchecked: Option<LookupAnswer>,
-    /// The end of the time for checking an owner's bad news.
-    checking_until: Option<Duration>,
-    /// Upstream's "not found", while the last version is searched for.
-    missing: Option<LookupRefusal>,
-    failure: LookupFailure,
-    wake_at: Option<Duration>,
-    actions: Vec<LookupAction>,
-}
-
-impl Lookup {
-    pub(super) fn new(plan: LookupPlan) -> Self {
-        Self {
-            owners: plan.owners.iter().cloned().collect(),
-            plan,
-            is_asking_owner: false,
-            registry: RegistryProgress::NotAsked,
-            last_known: RecordSearch::NotBegun,
-            searched_at: Duration::ZERO,
-            has_bad_news: false,
-            unchecked: None,
-            checking_until: None,
-            missing: None,
-            failure: FailureCause::Other.with_detail("no node answers"),
-            wake_at: None,
-            actions: Vec::new(),
+impl<S: LookupSources> Lookup<S> {
+    pub(super) async fn run(&self) -> LookupAnswer {
+        let answer = self.current_answer().await;
+        let is_missing = matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::NotFound);
+        if is_missing
+            && self.asker != Asker::Peer
+            && let Some(last) = self.sources.removed().await
+        {
+            return LookupAnswer::Removed(last);
         }
+        answer
     }
 
-    /// `is_down` says whether the registry and its caches have failed a moment ago. Nothing follows [`LookupAction::Finish`].
-    pub(super) fn apply(
-        &mut self,
-        now: Duration,
-        is_down: bool,
-        event: LookupEvent,
-    ) -> Vec<LookupAction> {
-        self.wake_at = None;
-        match (event, &self.missing) {
-            (LookupEvent::Removed(last), Some(missing)) => {
-                let answer = last.map_or(
-                    LookupAnswer::Refused(missing.clone()),
-                    LookupAnswer::Removed,
-                );
-                self.actions.push(LookupAction::Finish(answer));
+    async fn current_answer(&self) -> LookupAnswer {
+        // Mirrors may have no route to the registry, so the check of an owner's bad news ends then.
+        let checked_by = Instant::now() + timeouts::OWNER_DEADLINE;
+        let owner_waits = Notify::new();
+        let of_owner = tokio::select! {
+            biased;
+            answer = self.ask_owners(&owner_waits) => answer,
+            Some(answer) = self.overtake(&owner_waits) => return self.confirm_refusal(answer).await,
+        };
+        let answer = match of_owner {
+            None => self.ask_registry(None, None).await,
+            Some(LookupAnswer::Found(found)) if self.is_tag && found.stale => {
+                self.ask_registry(Some(checked_by), Some(found)).await
             }
-            (_, Some(_)) | (LookupEvent::Time | LookupEvent::Removed(_), None) => {}
-            (LookupEvent::Owner(answer), None) => self.owner_answered(now, answer),
-            (LookupEvent::Probe(has_verdict), None) => self.probe_ended(now, has_verdict),
-            (LookupEvent::Registry(answer), None) => self.registry_answered(now, answer),
-            (LookupEvent::LastKnown(Some(found)), None) if self.unchecked.is_none() => {
-                // Upstream has not confirmed the tag for this look-up, even if `tag_ttl` has not run out.
-                let stale = found.stale || self.plan.is_tag;
-                self.conclude(LookupAnswer::Found(PublicContent { stale, ..found }));
+            Some(LookupAnswer::Unavailable(_)) if self.is_tag => {
+                self.ask_registry(Some(checked_by), None).await
             }
-            (LookupEvent::LastKnown(_), None) => self.last_known = RecordSearch::Fruitless,
-        }
-        if !self.has_concluded() {
-            self.advance(now, is_down);
-        }
-        std::mem::take(&mut self.actions)
-    }
-
-    /// When [`LookupEvent::Time`] is due.
-    pub(super) fn wake_at(&self) -> Option<Duration> {
-        self.wake_at
-    }
-
-    fn owner_answered(&mut self, now: Duration, answer: Option<LookupAnswer>) {
-        if !std::mem::take(&mut self.is_asking_owner) {
-            return;
-        }
-        let is_doubtful = match answer {
-            None => {
-                self.owners.pop_front();
-                return;
-            }
-            // The registry is slow, and the same owner goes on asking it for all nodes.
-            Some(LookupAnswer::Unavailable(failure)) if failure.cause == FailureCause::Pending => {
-                self.has_bad_news = true;
-                return;
-            }
-            Some(LookupAnswer::Unavailable(failure)) => {
-                (self.failure, self.has_bad_news) = (failure, true);
-                self.plan.is_tag
+            Some(LookupAnswer::Unavailable(failure)) => match self.stale(None, failure.cause).await
+            {
+                Some(held) => held,
+                None => self.ask_registry(None, None).await,
+            },
+            // For a repository that is not public, each client's own request follows anyway.
+            Some(LookupAnswer::Refused(refusal))
+                if refusal.kind != RefusalKind::Repository
+                    && self.asker != Asker::ClientWithOwnRequest =>
+            {
+                let until = checked_by.min(Instant::now() + timeouts::OWNER_LOOKUP);
+                let checked = timeout_at(until, self.check_refusal()).await;
+                return checked
+                    .ok()
+                    .flatten()
+                    .unwrap_or(LookupAnswer::Refused(refusal));
             }
             Some(answer) => {
-                // For a repository that is not public, each client's own request follows anyway.
-                let is_doubtful = match &answer {
-                    LookupAnswer::Found(found) => self.plan.is_tag && found.stale,
-                    LookupAnswer::Refused(refusal) => {
-                        self.plan.checks_refusals && refusal.kind != RefusalKind::Repository
+                self.sources.record_owners(false);
+                return answer;
+            }
+        };
+        self.confirm_refusal(answer).await
+    }
+
+    /// The answer of the first owner that has one. The others would have the same.
+    async fn ask_owners(&self, owner_waits: &Notify) -> Option<LookupAnswer> {
+        for owner in &self.owners {
+            while let Some(answer) = self.sources.ask_owner(owner).await {
+                match answer {
+                    // The same owner goes on asking for all nodes.
+                    LookupAnswer::Unavailable(failure)
+                        if failure.cause == FailureCause::Pending =>
+                    {
+                        owner_waits.notify_one()
                     }
-                    LookupAnswer::Removed(_) | LookupAnswer::Unavailable(_) => false,
-                };
-                if !is_doubtful {
-                    self.actions
-                        .push(LookupAction::RecordOwners { have_failed: false });
-                    return self.conclude(answer);
+                    answer => return Some(answer),
                 }
-                self.unchecked = Some(answer);
-                true
             }
+        }
+        None
+    }
+
+    /// An answer without the owners, if they take long. A probe comes first, so that a registry that is slow for all nodes
+    /// sends its manifest once.
+    async fn overtake(&self, owner_waits: &Notify) -> Option<LookupAnswer> {
+        sleep(self.head_start).await;
+        let sent_at = Instant::now();
+        let cause = match Watched::new(self.sources.probe()).in_time().await {
+            Some(Ok(())) => {
+                // An owner that is as fast as this node has its `HEAD` answered by now, and its `GET` after as long again.
+                sleep(sent_at.elapsed()).await;
+                match Watched::new(self.sources.check(CheckMethod::Head))
+                    .finish()
+                    .await
+                {
+                    LookupAnswer::Unavailable(failure) => failure.cause,
+                    answer => {
+                        if ClusterWait::is_costly(self.head_start) {
+                            self.sources.record_owners(true);
+                        }
+                        return Some(answer);
+                    }
+                }
+            }
+            Some(Err(cause)) => cause,
+            None => FailureCause::TimedOut,
         };
-        // The other owners would have the same news.
-        self.owners.clear();
-        self.checking_until =
-            is_doubtful.then(|| (now + self.plan.check_time).min(timeouts::OWNER_DEADLINE));
+        owner_waits.notified().await;
+        self.stale(None, cause).await
     }
 
-    fn probe_ended(&mut self, now: Duration, has_verdict: bool) {
-        if let RegistryProgress::Probing(sent_at) = self.registry {
-            // An owner that is as fast as this node has its `HEAD` answered by now, and its `GET` after as long again.
-            let due = RegistryProgress::Due(now + now.saturating_sub(sent_at));
-            self.registry = if has_verdict {
-                due
-            } else {
-                RegistryProgress::ProbeFailed
-            };
-        }
-    }
-
-    fn registry_answered(&mut self, now: Duration, answer: LookupAnswer) {
-        let RegistryProgress::Asked(_, method) = self.registry else {
-            return;
+    /// The registry's answer. If it fails, is overdue or has not come `until` then, an owner's or the last known one.
+    async fn ask_registry(
+        &self,
+        until: Option<Instant>,
+        of_owner: Option<PublicContent>,
+    ) -> LookupAnswer {
+        let mut check = Watched::new(self.sources.check(CheckMethod::Head));
+        let in_time = match until {
+            Some(until) => timeout_at(until, check.in_time()).await.ok().flatten(),
+            None => check.in_time().await,
         };
-        match answer {
-            // The registry may be up, so an old answer would mislead the other node.
-            LookupAnswer::Unavailable(LookupFailure {
-                cause: FailureCause::NotContacted,
-                ..
-            }) if self.plan.is_for_peer => self.conclude(answer),
-            LookupAnswer::Unavailable(failure) => {
-                (self.failure, self.registry) = (failure, RegistryProgress::Failed)
+        let answer = match in_time {
+            Some(answer) => answer,
+            None => tokio::select! {
+                biased;
+                answer = check.finish() => answer,
+                Some(held) = self.stale(of_owner.clone(), FailureCause::TimedOut) => held,
+            },
+        };
+        let LookupAnswer::Unavailable(LookupFailure { cause, .. }) = answer else {
+            return answer;
+        };
+        // The registry may be up, so an old answer would mislead the other node.
+        if cause == FailureCause::NotContacted && self.asker == Asker::Peer {
+            return answer;
+        }
+        let is_starting = Instant::now() < self.starting_until;
+        let mut held = self.stale(of_owner, cause).await;
+        if held.is_none() && is_starting {
+            sleep_until(self.starting_until).await;
+            held = self.stale(None, cause).await;
+        }
+        held.unwrap_or(answer)
+    }
+
+    async fn stale(
+        &self,
+        of_owner: Option<PublicContent>,
+        cause: FailureCause,
+    ) -> Option<LookupAnswer> {
+        let found = match of_owner {
+            Some(found) => found,
+            // The request has not left this node's queue.
+            None if self.is_tag && cause == FailureCause::Pending => return None,
+            None => self.sources.last_known(cause).await?,
+        };
+        // The registry has not confirmed the tag for this look-up, even if `tag_ttl` has not run out.
+        let stale = found.stale || self.is_tag;
+        Some(LookupAnswer::Found(PublicContent {
+            stale,
+            outage: stale.then_some(cause),
+            ..found
+        }))
+    }
+
+    /// Repeats a refused `HEAD` as the `GET` that the client has sent. After a refusal no older answer is served.
+    async fn confirm_refusal(&self, answer: LookupAnswer) -> LookupAnswer {
+        match &answer {
+            LookupAnswer::Refused(refusal) if self.reads_manifest && refusal.response.is_some() => {
+                self.check_refusal().await.unwrap_or(answer)
             }
-            LookupAnswer::Refused(LookupRefusal {
-                response: Some(_), ..
-            }) if self.plan.reads_manifest && method == CheckMethod::Head => {
-                self.unchecked = Some(answer);
-                (self.is_asking_owner, self.checking_until) = (false, None);
-                self.owners.clear();
-                self.ask_registry(now);
-            }
-            answer => {
-                if self.is_asking_owner && ClusterWait::is_costly(self.plan.head_start) {
-                    self.actions
-                        .push(LookupAction::RecordOwners { have_failed: true });
-                }
-                self.conclude(answer);
-            }
+            _ => answer,
         }
     }
 
-    fn advance(&mut self, now: Duration, is_down: bool) {
-        if let Some(until) = self.checking_until {
-            if now < until && !is_down && self.may_ask_registry() {
-                self.ask_registry(now);
-            }
-            if let RegistryProgress::Asked(sent_at, _) = self.registry {
-                if now < until {
-                    self.wake_at = Some(until);
-                    return;
-                }
-                self.actions.push(LookupAction::RecordSilence(sent_at));
-            }
-            self.checking_until = None;
-            if let Some(answer) = self.unchecked.take() {
-                return self.conclude(answer);
-            }
-        }
-        // After a refusal no older answer may be served.
-        if let Some(refusal) = &self.unchecked {
-            if self.registry == RegistryProgress::Failed {
-                self.conclude(refusal.clone());
-            }
-            return;
-        }
-        if self.last_known == RecordSearch::NotBegun && self.wants_last_known(now, is_down) {
-            self.find_last_known(now);
-        }
-        match self.owners.front() {
-            _ if self.last_known == RecordSearch::Running => {}
-            Some(owner) => {
-                if !std::mem::replace(&mut self.is_asking_owner, true) {
-                    self.actions.push(LookupAction::AskOwner(owner.clone()));
-                }
-                self.overtake(now);
-            }
-            None => self.without_owners(now),
-        }
-    }
-
-    /// The last known answer comes before a registry that was just unreachable: a pull makes half a dozen look-ups, and each
-    /// would wait. It also comes before other mirrors, which would wait for the same registry.
-    fn wants_last_known(&mut self, now: Duration, is_down: bool) -> bool {
-        match self.registry {
-            _ if self.has_bad_news => true,
-            _ if !self.owners.is_empty() => {
-                is_down && !self.plan.has_seeds && !self.is_asking_owner
-            }
-            RegistryProgress::Asked(sent_at, _) if now >= sent_at + timeouts::SLOW_REGISTRY => {
-                self.actions.push(LookupAction::RecordSilence(sent_at));
-                true
-            }
-            RegistryProgress::Asked(..) => false,
-            RegistryProgress::Failed => true,
-            _ => is_down,
-        }
-    }
-
-    fn overtake(&mut self, now: Duration) {
-        match self.registry {
-            RegistryProgress::NotAsked if now >= self.plan.head_start => {
-                self.registry = RegistryProgress::Probing(now);
-                self.actions.push(LookupAction::Probe);
-            }
-            RegistryProgress::NotAsked => self.wake_at = Some(self.plan.head_start),
-            RegistryProgress::Due(due) if now >= due => self.ask_registry(now),
-            RegistryProgress::Due(due) => self.wake_at = Some(due),
-            _ => {}
-        }
-    }
-
-    fn without_owners(&mut self, now: Duration) {
-        if self.may_ask_registry() {
-            self.ask_registry(now);
-        }
-        match (self.registry, self.last_known) {
-            (RegistryProgress::Asked(sent_at, _), RecordSearch::NotBegun) => {
-                self.wake_at = Some(sent_at + timeouts::SLOW_REGISTRY);
-            }
-            (RegistryProgress::Failed, RecordSearch::Fruitless)
-                if self.searched_at < self.plan.starting_until =>
-            {
-                if now >= self.plan.starting_until {
-                    self.find_last_known(now);
-                } else {
-                    self.wake_at = Some(self.plan.starting_until);
-                }
-            }
-            (RegistryProgress::Failed, _) => {
-                self.conclude(LookupAnswer::Unavailable(self.failure.clone()))
-            }
-            _ => {}
-        }
-    }
-
-    fn may_ask_registry(&self) -> bool {
-        !matches!(
-            self.registry,
-            RegistryProgress::Asked(..) | RegistryProgress::Failed
-        )
-    }
-
-    fn ask_registry(&mut self, now: Duration) {
-        let is_refused = matches!(self.unchecked, Some(LookupAnswer::Refused(_)));
-        let method = if is_refused && self.plan.reads_manifest {
+    /// `None` if the registry gives no verdict.
+    async fn check_refusal(&self) -> Option<LookupAnswer> {
+        let method = if self.reads_manifest {
             CheckMethod::Get
         } else {
             CheckMethod::Head
         };
-        self.registry = RegistryProgress::Asked(now, method);
-        self.actions.push(LookupAction::AskRegistry(method));
-    }
-
-    fn find_last_known(&mut self, now: Duration) {
-        (self.last_known, self.searched_at) = (RecordSearch::Running, now);
-        self.actions.push(LookupAction::FindLastKnown);
-    }
-
-    fn conclude(&mut self, answer: LookupAnswer) {
-        let action = match answer {
-            LookupAnswer::Refused(refusal)
-                if refusal.kind == RefusalKind::NotFound && self.plan.accepts_removed =>
-            {
-                self.missing = Some(refusal);
-                LookupAction::FindRemoved
-            }
-            LookupAnswer::Found(found) if found.stale => {
-                let outage = found.outage.or(Some(self.failure.cause));
-                LookupAction::Finish(LookupAnswer::Found(PublicContent { outage, ..found }))
-            }
-            answer => LookupAction::Finish(answer),
-        };
-        self.actions.push(action);
-    }
-
-    fn has_concluded(&self) -> bool {
-        self.missing.is_some() || matches!(self.actions.last(), Some(LookupAction::Finish(_)))
+        let answer = Watched::new(self.sources.check(method)).finish().await;
+        Some(answer).filter(|answer| !matches!(answer, LookupAnswer::Unavailable(_)))
     }
 }
 

@@ -24,16 +24,16 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use super::answer::{LookupAnswer, PublicContent, RefusalKind, accept, digest_of};
-use super::outage_probe::OutageProbe;
 use super::records::{Records, StalenessLimit};
 use super::{freshness, owners};
 use crate::content::downloads::ServedFrom;
+use crate::content::names::is_down;
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
 pub(super) struct OtherNodes {
     pub(super) records: Records,
-    pub(super) outages: OutageProbe,
+
     pub(super) swarm: SwarmHandle,
     pub(super) peers: Peers,
     pub(super) shutdown: ProcessShutdown,
@@ -42,13 +42,11 @@ pub(super) struct OtherNodes {
 impl OtherNodes {
     /// The nodes that this one trusts to ask upstream about `target`, in order.
     pub(super) fn owners(&self, repository: &Repository, target: &ResolveTarget) -> Vec<Host> {
-        // An outage makes this node trust mirrors with tags, so the seeds are asked whether they still decline.
-        let candidates =
-            if self.swarm.seeds_have_just_declined(repository) && !self.is_down(repository) {
-                self.swarm.owners_for(repository)
-            } else {
-                self.swarm.owners()
-            };
+        let candidates = if self.swarm.seeds_have_just_declined(repository) {
+            self.swarm.owners_for(repository)
+        } else {
+            self.swarm.owners()
+        };
         let trusted = owners::trusted(target, candidates);
         owners::owners(repository, &trusted, &self.swarm.me().id)
     }
@@ -102,33 +100,12 @@ impl OtherNodes {
         }
     }
 
-    /// Finds out whether the seeds decline a registry that no setting names, where no look-up has asked them.
-    pub(super) async fn ask_if_seeds_decline(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> bool {
-        if !self.has_seeds(repository) || self.records.upstreams.is_named(&repository.registry) {
-            return false;
-        }
-        let (seeds, request) = (
-            self.owners(repository, target),
-            self.request(repository, target, ResolveMode::Owner),
-        );
-        join_all(
-            seeds
-                .iter()
-                .map(|seed| self.exchange(seed, &request, timeouts::HELD_RECORD)),
-        )
-        .await;
-        self.swarm.seeds_decline(repository)
-    }
-
     /// The last known answer, from this node or another.
     pub(super) async fn last_known(
         &self,
         repository: &Repository,
         target: &ResolveTarget,
+        cause: FailureCause,
     ) -> Option<PublicContent> {
         if !self.has_seeds(repository) {
             // The owners may not have been asked, and one may know that the target is withdrawn.
@@ -149,8 +126,14 @@ impl OtherNodes {
         {
             Some(found) => Some(found),
             None => {
-                self.ask_holders(repository, target, StalenessLimit::Stretched)
-                    .await
+                let trusts_mirrors = self.is_left_to_mirrors(repository, target, cause).await;
+                self.ask_holders(
+                    repository,
+                    target,
+                    StalenessLimit::Stretched,
+                    trusts_mirrors,
+                )
+                .await
             }
         }
     }
@@ -174,7 +157,7 @@ impl OtherNodes {
         }
         // A tag may have moved since this node heard of it.
         let from_holders = self
-            .ask_holders(repository, target, StalenessLimit::Removed)
+            .ask_holders(repository, target, StalenessLimit::Removed, false)
             .await;
         held.into_iter()
             .chain(from_holders)
@@ -238,7 +221,7 @@ impl OtherNodes {
             .map_or(FailureCause::Other.into(), LookupAnswer::Found)
     }
 
-    /// Sends a request to another node, and records the rate limit and the withdrawal that the node reports. `None` if
+    /// Sends a request to another node, and records the withdrawal that the node reports. `None` if
     /// the node fails, or declines the registry.
     pub(super) async fn exchange(
         &self,
@@ -268,17 +251,8 @@ impl OtherNodes {
                 return None;
             }
         }
-        if let ResolveReply::Unavailable {
-            backoff,
-            withdrawal,
-            ..
-        } = &reply
-        {
+        if let ResolveReply::Unavailable { withdrawal, .. } = &reply {
             let is_seed = host.role == Role::Seed;
-            if is_seed && let Some(upstream) = self.records.upstream(repository) {
-                // The registry's rate limit applies to the whole cluster.
-                upstream.record_peer_rate_limit(&repository.name, *backoff);
-            }
             if let Some(withdrawal) = withdrawal.filter(|_| is_seed || !self.has_seeds(repository))
             {
                 self.records
@@ -324,7 +298,7 @@ impl OtherNodes {
             LookupAnswer::Refused(refusal) => {
                 // The seed may not know that the repository was public, so this node checks for an outage itself.
                 if refusal.kind != RefusalKind::NotFound
-                    && self.outages.refuses_all(repository).await
+                    && self.records.refuses_all(repository).await
                 {
                     return Some(FailureCause::RefusesAll.into());
                 }
@@ -447,14 +421,33 @@ impl OtherNodes {
         is_seed(swarm.me()) || swarm.owners_for(repository).iter().any(is_seed)
     }
 
-    /// Whether no seed has a part and upstream is unreachable. Only then is a mirror's answer about a tag used.
-    fn is_left_to_mirrors(&self, repository: &Repository) -> bool {
-        !self.has_seeds(repository) && self.is_down(repository)
+    /// Whether a mirror's answer about a tag is used: the registry is down, and no seed has a part in it. Seeds may decline a
+    /// registry that no setting names, so they are asked whether they do now.
+    async fn is_left_to_mirrors(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        cause: FailureCause,
+    ) -> bool {
+        if digest_of(target).is_some() || !is_down(cause) {
+            return false;
+        }
+        if self.swarm.me().role != Role::Seed && self.swarm.seeds_decline(repository) {
+            self.ask_seeds(repository, target).await;
+        }
+        !self.has_seeds(repository)
     }
 
-    fn is_down(&self, repository: &Repository) -> bool {
-        let upstream = self.records.upstream(repository);
-        upstream.is_some_and(|upstream| upstream.all_endpoints_down())
+    /// The replies show whether the seeds decline the registry.
+    pub(super) async fn ask_seeds(&self, repository: &Repository, target: &ResolveTarget) {
+        let seeds = owners::owners(repository, &self.swarm.owners(), &self.swarm.me().id);
+        let request = self.request(repository, target, ResolveMode::Owner);
+        join_all(
+            seeds
+                .iter()
+                .map(|seed| self.exchange(seed, &request, timeouts::HELD_RECORD)),
+        )
+        .await;
     }
 
     /// Asks nodes that hold the repository's records or the content.
@@ -463,6 +456,7 @@ impl OtherNodes {
         repository: &Repository,
         target: &ResolveTarget,
         limit: StalenessLimit,
+        trusts_mirrors: bool,
     ) -> Option<PublicContent> {
         let swarm = &self.swarm;
         let mut of_records = swarm.find(&repository_key(repository)).await;
@@ -474,7 +468,7 @@ impl OtherNodes {
             Some(digest) => swarm.find(digest).await,
             None => Vec::new(),
         };
-        if !self.is_left_to_mirrors(repository) {
+        if !trusts_mirrors {
             of_records = owners::trusted(target, of_records);
         }
         let holders = owners::holders(of_content, of_records, &swarm.me().id);
@@ -522,14 +516,11 @@ impl OtherNodes {
         target: &ResolveTarget,
         mode: ResolveMode,
     ) -> ResolveRequest {
-        let upstream = self.records.upstream(repository);
         ResolveRequest {
             repository: repository.clone(),
             target: target.clone(),
             mode,
-            backoff: upstream.map_or(Duration::ZERO, |upstream| {
-                upstream.rate_limit_left(&repository.name)
-            }),
+            backoff: Duration::ZERO,
         }
     }
 }

@@ -4,14 +4,11 @@
 //! The mirror probes another public repository. It believes the refusal only if the probe succeeds, or if there is no
 //! repository to probe.
 //!
-//! This applies to registries that always have public content (`public_registry`). One that refuses all of it counts as
-//! unreachable for ten seconds.
+//! This applies to registries that always have public content (`public_registry`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_limits::cache::LazyCache;
-use darner_proto::name::{RegistryName, Repository};
+use darner_proto::name::Repository;
 use darner_service::clock::now_ms;
 use tokio::time::timeout;
 
@@ -20,50 +17,32 @@ use super::records::{Records, public_stale_for};
 
 /// A registry that has just answered also answers the probe quickly, unless it has an outage.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a failed probe is cached.
-const OUTAGE_TTL: Duration = Duration::from_secs(10);
-/// The maximum number of cached failed probes.
-const MAX_OUTAGES: u64 = 1000;
 
-/// Clones share the state.
-#[derive(Debug, Clone)]
-pub(super) struct OutageProbe {
-    records: Records,
-    /// Registries that refuse anonymous access to all public repositories.
-    outages: Arc<LazyCache<RegistryName, ()>>,
-}
-
-impl OutageProbe {
-    pub(super) fn new(records: &Records) -> Self {
-        Self {
-            records: records.clone(),
-            outages: Arc::new(LazyCache::expiring(MAX_OUTAGES, OUTAGE_TTL)),
-        }
-    }
-
+impl Records {
     pub(super) async fn refuses_all(&self, repository: &Repository) -> bool {
         let registry = &repository.registry;
-        let upstream = self.records.upstream(repository);
+        let upstream = self.upstream(repository);
         let Some(upstream) = upstream.filter(|upstream| upstream.is_public()) else {
             return false;
         };
         let lasts = public_stale_for(&upstream).max(upstream.keep_removed());
-        let mut known = self.records.public(registry);
+        let mut known = self.public(registry);
         let now = now_ms();
         known.retain(|(_, since)| now.saturating_sub(*since) < freshness::millis(lasts));
         let Some(witness) = probe_target(repository, &known) else {
             return false;
         };
-        let refused = async {
-            let probe = upstream.allows_anonymous_reads(&witness.name);
-            if timeout(PROBE_TIMEOUT, probe).await == Ok(true) {
-                return Err(());
-            }
-            tracing::warn!(%registry, source = %repository, %witness, "the registry refuses access to public repositories; treating it as an outage");
-            Ok(())
-        };
-        let refused = self.outages.try_get_with(registry.clone(), refused);
-        refused.await.is_ok()
+        if timeout(
+            PROBE_TIMEOUT,
+            Box::pin(upstream.allows_anonymous_reads(&witness.name)),
+        )
+        .await
+            == Ok(true)
+        {
+            return false;
+        }
+        tracing::warn!(%registry, source = %repository, %witness, "the registry refuses access to public repositories; treating it as an outage");
+        true
     }
 }
 

@@ -1,4 +1,10 @@
-//! Carries out [checks](super::check) at the registry, anonymously and for the whole cluster, and records their answers.
+//! Checks a name at the registry, anonymously and for the whole cluster, and records the answer.
+//!
+//! | target | requests |
+//! |---|---|
+//! | a tag | `HEAD`; then `GET` by digest if no node has the manifest, and by tag if the registry lacks that digest |
+//! | a manifest by digest | `GET`, as runtimes send it; `HEAD` if it is held and the registry counts `GET` against a quota |
+//! | a blob | `HEAD`; then `GET` for a byte if that is refused, or a node holds the blob for another repository |
 //!
 //! Any successful anonymous request for content also confirms that the repository is public.
 
@@ -7,12 +13,12 @@ use std::time::Duration;
 
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::{
-    Access, FetchedManifest, Upstream, UpstreamError, UpstreamErrorKind, UpstreamRefusal,
-    declared_media_type,
+    Access, FetchedManifest, ManifestHead, Upstream, UpstreamError, UpstreamErrorKind,
+    UpstreamRefusal, Watched, declared_media_type,
 };
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
-use darner_proto::name::{Reference, Repository};
+use darner_proto::name::{Reference, Repository, Tag};
 use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
@@ -20,10 +26,11 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::answer::{LookupAnswer, LookupRefusal, PublicContent, RefusalKind, digest_of};
-use super::check::{CheckMethod, CheckResult, CheckStep, RegistryCheck, StepOutcome, refusal_kind};
-use super::coalescing::{self, EarlierAnswers, UPSTREAM_PACING};
+use super::coalescing;
+use super::coalescing::UPSTREAM_PACING;
 use super::nodes::OtherNodes;
 use super::records::{Records, StalenessLimit};
+use super::refusals::refusal_kind;
 use crate::content::downloads::ServedFrom;
 use crate::content::flights::Flights;
 
@@ -33,6 +40,22 @@ const NOT_FOUND_TTL: Duration = Duration::from_secs(10);
 const MAX_NOT_FOUND: u64 = 10_000;
 
 type CheckKey = (Repository, ResolveTarget, CheckMethod);
+type CheckResult = Result<PublicContent, CheckFailure>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum CheckMethod {
+    /// The requests of the table.
+    Head,
+    /// Only the `GET` that a client has sent.
+    Get,
+}
+
+#[derive(Debug, Clone)]
+enum CheckFailure {
+    /// `None` if the registry demands a login.
+    Refused(Option<UpstreamRefusal>),
+    Failed(LookupFailure),
+}
 
 /// Clones share the state.
 #[derive(Debug, Clone)]
@@ -43,7 +66,7 @@ struct SharedChecks {
     nodes: OtherNodes,
     checks: Flights<CheckKey, LookupAnswer>,
     /// Checks of a digest, and of all tags that mean it, share one `GET`.
-    reads: Flights<(Repository, Digest), StepOutcome>,
+    reads: Flights<(Repository, Digest), CheckResult>,
     /// When upstream last answered "not found" for content that may be kept.
     missing: LazyCache<CheckKey, Instant>,
 }
@@ -56,8 +79,6 @@ struct RunningCheck {
     repository: Repository,
     target: ResolveTarget,
     requested_ms: u64,
-    /// From the response to `HEAD`.
-    media_type: String,
 }
 
 impl RegistryChecks {
@@ -86,17 +107,13 @@ impl RegistryChecks {
             return LookupAnswer::Found(found);
         }
         let may_be_old = digest_of(target).is_some() || records.fresh_for_ms(repository) > 0;
-        let accepted = if may_be_old {
-            EarlierAnswers::UnlessMissing
-        } else {
-            EarlierAnswers::Overdue
-        };
+
         let (checks, own_key) = (self.clone(), key.clone());
         let run = || async move { checks.ask(own_key).await };
         coalescing::join(
             &self.0.checks,
             (key, since),
-            (UPSTREAM_PACING, accepted),
+            (UPSTREAM_PACING, may_be_old),
             run,
         )
         .await
@@ -121,13 +138,24 @@ impl RegistryChecks {
         {
             return RefusalKind::NotFound.into();
         }
+        let last_known = self
+            .0
+            .nodes
+            .last_known(&repository, &target, FailureCause::Unreachable);
+        let has_substitute = upstream.is_cut_off()
+            && upstream.responded_at().is_none()
+            && Box::pin(last_known).await.is_some();
+        let upstream = if has_substitute {
+            upstream.with_substitute()
+        } else {
+            upstream
+        };
         let check = RunningCheck {
             shared: self.0.clone(),
             upstream,
-            repository,
-            target,
+            repository: repository.clone(),
+            target: target.clone(),
             requested_ms: now_ms(),
-            media_type: String::new(),
         };
         let (upstream, nodes) = (check.upstream.clone(), &self.0.nodes);
         let was_cut_off = upstream.is_cut_off();
@@ -139,11 +167,18 @@ impl RegistryChecks {
         answer
     }
 
-    /// Sends a `HEAD` for the target. Returns whether upstream gives a verdict.
-    pub(super) async fn probe(&self, repository: &Repository, target: &ResolveTarget) -> bool {
-        let Some(upstream) = self.0.nodes.records.upstream(repository) else {
-            return false;
-        };
+    /// Sends a `HEAD` for the target. Succeeds if upstream gives a verdict.
+    pub(super) async fn probe(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+    ) -> Result<(), FailureCause> {
+        let upstream = self
+            .0
+            .nodes
+            .records
+            .upstream(repository)
+            .ok_or(FailureCause::NotContacted)?;
         let (name, access) = (&repository.name, Access::Anonymous);
         let error = match target {
             ResolveTarget::Manifest(reference) => {
@@ -151,113 +186,168 @@ impl RegistryChecks {
             }
             ResolveTarget::Blob(digest) => upstream.head_blob(name, digest, access).await.err(),
         };
-        error.is_none_or(|error| {
-            matches!(
-                error.kind(),
-                UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
-            )
-        })
+        match error {
+            Some(error)
+                if !matches!(
+                    error.kind(),
+                    UpstreamErrorKind::Denied | UpstreamErrorKind::NotFound
+                ) =>
+            {
+                Err(error.failure_cause())
+            }
+            _ => Ok(()),
+        }
     }
 }
 
 impl RunningCheck {
-    async fn run(mut self, method: CheckMethod) -> LookupAnswer {
+    async fn run(self, method: CheckMethod) -> LookupAnswer {
+        let result = match &self.target {
+            ResolveTarget::Blob(digest) => self.head_blob(digest).await,
+            ResolveTarget::Manifest(reference) if method == CheckMethod::Get => {
+                self.get_for_client(reference).await
+            }
+            ResolveTarget::Manifest(Reference::Digest(digest))
+                if !(self.records().holds_manifest(digest) && self.upstream.is_same_for_all()) =>
+            {
+                self.get_by_digest(*digest).await
+            }
+            ResolveTarget::Manifest(reference) => self.head_first(reference).await,
+        };
+        match result {
+            Ok(found) => self.found(found).await,
+            Err(CheckFailure::Refused(response)) => self.refused(response, method).await,
+            Err(CheckFailure::Failed(failure)) => LookupAnswer::Unavailable(failure),
+        }
+    }
+
+    /// Reads the manifest only if no node has the one that a `HEAD` names.
+    async fn head_first(&self, reference: &Reference) -> CheckResult {
+        let head = self
+            .upstream
+            .head_manifest(&self.repository.name, reference, Access::Anonymous)
+            .await;
+        let head = match head.map_err(|error| self.failure_of(&error)) {
+            Ok(ManifestHead {
+                manifest: Some(manifest),
+                ..
+            }) => return self.keep(manifest).await,
+            Ok(head) => head,
+            Err(failure @ CheckFailure::Failed(_)) => {
+                return self.of_stale_cache(reference).await.ok_or(failure);
+            }
+            Err(refusal) => return Err(refusal),
+        };
+        self.records()
+            .keep_public(&self.repository, self.requested_ms);
+        let Some(digest) = head.digest else {
+            return self.get(reference).await;
+        };
+        if let Some(held) = self.held_manifest(digest, head.media_type).await {
+            return Ok(held);
+        }
+        let Reference::Tag(tag) = reference else {
+            return self.get_by_digest(digest).await;
+        };
+        if let Some(found) = self
+            .shared
+            .nodes
+            .manifest_from_mirror(&self.repository, &digest)
+            .await
+        {
+            return Ok(self.fresh(&found));
+        }
+        let of_holders = async { self.of_holders(tag, digest).await.map(Ok) };
+        match Watched::new(self.get_by_digest(digest))
+            .or_substitute(of_holders)
+            .await
+        {
+            // Some registries name a digest that they do not have.
+            Err(CheckFailure::Refused(Some(refusal))) if refusal.is_not_found() => {
+                self.get(reference).await
+            }
+            Err(failure @ CheckFailure::Failed(_)) => {
+                self.of_holders(tag, digest).await.ok_or(failure)
+            }
+            result => result,
+        }
+    }
+
+    /// The manifest that the registry has named for the tag and does not send. If no node has it either, the digest still outdates the
+    /// tag's records.
+    async fn of_holders(&self, tag: &Tag, named: Digest) -> Option<PublicContent> {
+        let (records, repository, target) = (
+            self.records(),
+            &self.repository,
+            self.target.by_digest(named),
+        );
+        if let Some(found) = Box::pin(self.shared.nodes.ask_holders(
+            repository,
+            &target,
+            StalenessLimit::Stretched,
+            false,
+        ))
+        .await
+        {
+            return Some(self.fresh(&found));
+        }
+        if records
+            .store
+            .tag(repository, tag)
+            .is_none_or(|known| known.digest != named)
+        {
+            // Other nodes hear of it as a withdrawal.
+            records
+                .withdraw(repository, &self.target, self.requested_ms)
+                .await;
+        }
+        records.keep_tag(repository, tag, named, self.requested_ms);
+        None
+    }
+
+    /// A tag that a registry cache has marked as stale. A cache does not say how old that is, so this node's records come first.
+    async fn of_stale_cache(&self, reference: &Reference) -> Option<PublicContent> {
         let (records, repository, target) = (self.records(), &self.repository, &self.target);
-        let is_held = digest_of(target).is_some_and(|digest| records.holds_manifest(digest));
         let is_withdrawn = [Some(target), None]
             .into_iter()
             .any(|name| records.withdrawn_at(repository, name).is_some());
-        let is_new = !is_withdrawn && !records.has_record(repository, target);
-        let mut check = RegistryCheck::new(
-            target,
-            method,
-            is_held && self.upstream.is_same_for_all(),
-            is_new,
-        );
-        loop {
-            let outcome = self.take(check.step()).await;
-            match check.apply(outcome) {
-                None => {}
-                Some(CheckResult::Found(found)) => return self.found(found).await,
-                Some(CheckResult::Refused(response)) => {
-                    return self.refused(response, method).await;
-                }
-                Some(CheckResult::Failed(failure, named)) => {
-                    return self.failed(failure, named).await;
-                }
-            }
+        if digest_of(target).is_some() || is_withdrawn || records.has_record(repository, target) {
+            return None;
+        }
+        let old = self
+            .upstream
+            .stale_manifest(&repository.name, reference)
+            .await?;
+        let found = PublicContent::new(old.digest, 0, ServedFrom::Upstream, 0);
+        Some(PublicContent {
+            stale: true,
+            ..found.with_manifest(old.media_type, old.bytes)
+        })
+    }
+
+    async fn get_by_digest(&self, digest: Digest) -> CheckResult {
+        let check = self.clone();
+        let read = async move { check.get(&Reference::Digest(digest)).await };
+        self.shared
+            .reads
+            .join_any((self.repository.clone(), digest), read)
+            .await
+    }
+
+    async fn get_for_client(&self, reference: &Reference) -> CheckResult {
+        let read = self
+            .upstream
+            .manifest_or_refusal(&self.repository.name, reference)
+            .await;
+        match read.map_err(|error| self.failure_of(&error))? {
+            Ok(manifest) => self.keep(manifest).await,
+            Err(refusal) => Err(CheckFailure::Refused(
+                Some(refusal).filter(|one| one.status != StatusCode::UNAUTHORIZED),
+            )),
         }
     }
 
-    async fn take(&mut self, step: CheckStep) -> StepOutcome {
-        let (nodes, repository) = (&self.shared.nodes, &self.repository);
-        let (upstream, name, access) = (&self.upstream, &repository.name, Access::Anonymous);
-        let reference = match &self.target {
-            ResolveTarget::Manifest(reference) => reference,
-            ResolveTarget::Blob(digest) => return self.head_blob(digest).await,
-        };
-        let of_other_node = |found: Option<PublicContent>| {
-            // Upstream has just named the digest, so the age of the other node's record does not matter.
-            found.map_or(StepOutcome::Nothing, |found| {
-                StepOutcome::Found(self.fresh(&found, found.from))
-            })
-        };
-        match step {
-            CheckStep::Head => match upstream.head_manifest(name, reference, access).await {
-                Ok(head) => {
-                    self.records().keep_public(repository, self.requested_ms);
-                    self.media_type = head.media_type;
-                    StepOutcome::Named(head.digest)
-                }
-                Err(error) => self.outcome_of(&error),
-            },
-            CheckStep::TakeHeld(digest) => self
-                .held_manifest(digest)
-                .await
-                .map_or(StepOutcome::Nothing, StepOutcome::Found),
-            CheckStep::AskOwner(digest) => {
-                of_other_node(nodes.manifest_from_mirror(repository, &digest).await)
-            }
-            CheckStep::AskHolders(digest) => {
-                let target = self.target.by_digest(digest);
-                of_other_node(
-                    nodes
-                        .ask_holders(repository, &target, StalenessLimit::Stretched)
-                        .await,
-                )
-            }
-            CheckStep::GetByDigest(digest) => {
-                let check = self.clone();
-                let read = async move { check.get(&Reference::Digest(digest)).await };
-                self.shared
-                    .reads
-                    .join_any((repository.clone(), digest), read)
-                    .await
-            }
-            CheckStep::GetByTag => self.get(reference).await,
-            CheckStep::GetForClient => match upstream.manifest_or_refusal(name, reference).await {
-                Ok(Ok(manifest)) => self.keep(manifest).await,
-                Ok(Err(refusal)) => StepOutcome::Refused(
-                    Some(refusal).filter(|one| one.status != StatusCode::UNAUTHORIZED),
-                ),
-                Err(error) => self.outcome_of(&error),
-            },
-            CheckStep::GetFromStaleCache => {
-                upstream
-                    .stale_manifest(name, reference)
-                    .await
-                    .map_or(StepOutcome::Nothing, |old| {
-                        let found = PublicContent::new(old.digest, 0, ServedFrom::Upstream, 0);
-                        StepOutcome::Found(PublicContent {
-                            stale: true,
-                            ..found.with_manifest(old.media_type, old.bytes)
-                        })
-                    })
-            }
-        }
-    }
-
-    async fn head_blob(&self, digest: &Digest) -> StepOutcome {
+    async fn head_blob(&self, digest: &Digest) -> CheckResult {
         let (records, repository) = (self.records(), &self.repository);
         let size = match self
             .upstream
@@ -265,8 +355,8 @@ impl RunningCheck {
             .await
         {
             Ok(Ok(size)) => size,
-            Ok(Err(refusal)) => return StepOutcome::Refused(Some(refusal)),
-            Err(error) => return self.outcome_of(&error),
+            Ok(Err(refusal)) => return Err(CheckFailure::Refused(Some(refusal))),
+            Err(error) => return Err(self.failure_of(&error)),
         };
         // Some registries find any blob with `HEAD`. For a blob that no node holds, the download is the `GET` that decides.
         if records.linked(repository, digest).is_none()
@@ -277,9 +367,9 @@ impl RunningCheck {
                 .upstream
                 .blob(&repository.name, digest, 0..size.min(1), size)
                 .await
-            && let refused @ StepOutcome::Refused(_) = self.outcome_of(&error)
+            && let refused @ CheckFailure::Refused(_) = self.failure_of(&error)
         {
-            return refused;
+            return Err(refused);
         }
         records.keep_public(repository, self.requested_ms);
         if records
@@ -288,7 +378,7 @@ impl RunningCheck {
         {
             records.keep_blob(repository, digest, size);
         }
-        StepOutcome::Found(PublicContent::new(
+        Ok(PublicContent::new(
             *digest,
             size,
             ServedFrom::Upstream,
@@ -296,19 +386,19 @@ impl RunningCheck {
         ))
     }
 
-    async fn get(&self, reference: &Reference) -> StepOutcome {
+    async fn get(&self, reference: &Reference) -> CheckResult {
         match self
             .upstream
             .manifest(&self.repository.name, reference, Access::Anonymous)
             .await
         {
             Ok(manifest) => self.keep(manifest).await,
-            Err(error) => self.outcome_of(&error),
+            Err(error) => Err(self.failure_of(&error)),
         }
     }
 
     /// Records a manifest that upstream has just sent.
-    async fn keep(&self, manifest: FetchedManifest) -> StepOutcome {
+    async fn keep(&self, manifest: FetchedManifest) -> CheckResult {
         let FetchedManifest {
             digest,
             media_type,
@@ -321,13 +411,14 @@ impl RunningCheck {
             .await;
         records.confirm(repository, digest, 0).await;
         let found = PublicContent::new(digest, 0, ServedFrom::Upstream, self.age_ms());
-        StepOutcome::Found(found.with_manifest(media_type, bytes))
+        Ok(found.with_manifest(media_type, bytes))
     }
 
     /// Held bytes that upstream says are a manifest of this repository.
-    async fn held_manifest(&self, digest: Digest) -> Option<PublicContent> {
+    async fn held_manifest(&self, digest: Digest, named_type: String) -> Option<PublicContent> {
         let content = self.records().bytes(&digest).await?;
-        let media_type = declared_media_type(&content).unwrap_or_else(|| self.media_type.clone());
+        let media_type =
+            declared_media_type(&content).or(Some(named_type).filter(|named| !named.is_empty()))?;
         self.records()
             .keep_manifest(&self.repository, &digest, &media_type, &content)
             .await;
@@ -335,27 +426,28 @@ impl RunningCheck {
         Some(found.with_manifest(media_type, content))
     }
 
-    fn fresh(&self, manifest: &PublicContent, from: ServedFrom) -> PublicContent {
-        let found = PublicContent::new(manifest.digest, 0, from, self.age_ms());
+    /// The registry has just named the digest, so the age of the other node's record does not matter.
+    fn fresh(&self, manifest: &PublicContent) -> PublicContent {
+        let found = PublicContent::new(manifest.digest, 0, manifest.from, self.age_ms());
         found.with_manifest(manifest.media_type.clone(), manifest.content.clone())
     }
 
-    fn outcome_of(&self, error: &UpstreamError) -> StepOutcome {
+    fn failure_of(&self, error: &UpstreamError) -> CheckFailure {
         let status = error
             .status()
             .and_then(|status| StatusCode::from_u16(status).ok());
         match error.kind() {
             UpstreamErrorKind::NotFound => {
-                StepOutcome::Refused(Some(UpstreamRefusal::of_status(StatusCode::NOT_FOUND)))
+                CheckFailure::Refused(Some(UpstreamRefusal::of_status(StatusCode::NOT_FOUND)))
             }
-            UpstreamErrorKind::Denied => StepOutcome::Refused(
+            UpstreamErrorKind::Denied => CheckFailure::Refused(
                 status
                     .filter(|_| !error.demands_login())
                     .map(UpstreamRefusal::of_status),
             ),
             UpstreamErrorKind::Unavailable | UpstreamErrorKind::Invalid => {
                 tracing::warn!(source = %self.repository, error = %with_causes(error), "upstream cannot be asked about a repository");
-                StepOutcome::Failed(error.failure_cause().with_detail(error.to_string()))
+                CheckFailure::Failed(error.failure_cause().with_detail(error.to_string()))
             }
         }
     }
@@ -394,7 +486,7 @@ impl RunningCheck {
         let is_about_access = response
             .as_ref()
             .is_none_or(|response| response.status == StatusCode::FORBIDDEN);
-        if is_about_access && nodes.outages.refuses_all(repository).await {
+        if is_about_access && records.refuses_all(repository).await {
             return FailureCause::RefusesAll.into();
         }
         let kind = refusal_kind(response.as_ref(), records.refused_name(repository, target));
@@ -409,25 +501,6 @@ impl RunningCheck {
             nodes.have_owners_recheck(repository, target).await;
         }
         LookupAnswer::Refused(LookupRefusal { kind, response })
-    }
-
-    /// A digest that upstream has `named` outdates the tag's records, although its manifest cannot be had.
-    async fn failed(&self, failure: LookupFailure, named: Option<Digest>) -> LookupAnswer {
-        let (records, repository) = (self.records(), &self.repository);
-        if let (Some(named), ResolveTarget::Manifest(Reference::Tag(tag))) = (named, &self.target) {
-            if records
-                .store
-                .tag(repository, tag)
-                .is_none_or(|known| known.digest != named)
-            {
-                // Other nodes hear of it as a withdrawal.
-                records
-                    .withdraw(repository, &self.target, self.requested_ms)
-                    .await;
-            }
-            records.keep_tag(repository, tag, named, self.requested_ms);
-        }
-        LookupAnswer::Unavailable(failure)
     }
 
     /// Whether the target may still be served after upstream has removed it. Then "not found" is cached, or every pull on

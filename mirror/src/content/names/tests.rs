@@ -467,40 +467,25 @@ async fn newest_answer_of_several_holders_is_used_and_cached() {
 }
 
 #[tokio::test]
-async fn a_rate_limit_on_one_node_applies_to_all() {
-    let fake = MockRegistry::start();
-    fake.image("a", 1000);
+async fn each_node_keeps_to_the_retry_after_that_it_has_got() {
+    let fake = MockRegistry::with_quirk(|_, _| {
+        darner_mock::MockResponse::refusal(429).with("retry-after", "60")
+    });
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
-    let seeds = std::slice::from_ref(&owner.host);
-    let first = ResolverTestNode::start("first", &fake, MINUTE, seeds).await;
-    let second = ResolverTestNode::start("second", &fake, MINUTE, seeds).await;
-    fake.fail(Some(StatusCode::TOO_MANY_REQUESTS));
-    // Across all nodes, the owner sends one HEAD and one GET, and no other node retries.
-    for node in [&first, &second, &first] {
+    let node =
+        ResolverTestNode::start("node", &fake, MINUTE, std::slice::from_ref(&owner.host)).await;
+    for _ in 0..3 {
         let reply = node.tag("a", "v1").await;
         assert!(
             matches!(reply, ResolveReply::Unavailable { .. }),
             "{reply:?}"
         );
     }
-    assert_eq!(fake.asked(""), 2);
-    let reply = owner.resolver.answer(ResolveRequest {
-        repository: repository_named("a"),
-        target: v1(),
-        mode: ResolveMode::Held,
-        backoff: Duration::ZERO,
-    });
-    let ResolveReply::Unavailable { backoff, .. } = reply.await else {
-        panic!("something is held");
-    };
-    assert!(
-        backoff > Duration::ZERO && backoff <= Duration::from_secs(5),
-        "{backoff:?}"
-    );
+    assert_eq!((fake.asked("HEAD"), fake.asked("GET")), (2, 2));
 }
 
 #[tokio::test]
-async fn owner_learns_of_another_nodes_rate_limit() {
+async fn the_rate_limit_that_an_older_node_reports_stops_no_request() {
     let fake = MockRegistry::start();
     fake.image("a", 1000);
     let owner = ResolverTestNode::start("owner", &fake, MINUTE, &[]).await;
@@ -510,12 +495,7 @@ async fn owner_learns_of_another_nodes_rate_limit() {
         mode: ResolveMode::Owner,
         backoff: Duration::from_secs(20),
     };
-    let reply = owner.resolver.answer(request).await;
-    assert!(
-        matches!(reply, ResolveReply::Unavailable { .. }),
-        "{reply:?}"
-    );
-    assert_eq!(fake.asked(""), 0);
+    assert!(!found(owner.resolver.answer(request).await).stale);
 }
 
 #[tokio::test]
@@ -547,4 +527,13 @@ async fn records_from_the_future_are_replaced() {
     assert_eq!(fake.asked(""), request_count);
     fake.fail(Some(StatusCode::SERVICE_UNAVAILABLE));
     found(node.tag("a", "v1").await);
+}
+
+pub(crate) fn with_paused_time<T>(test: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap()
+        .block_on(test)
 }

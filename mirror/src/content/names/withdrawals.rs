@@ -16,9 +16,9 @@ use darner_proto::peer::{ResolveTarget, Withdrawal};
 use darner_service::clock::now_ms;
 
 use super::answer::{RefusalKind, digest_of};
-use super::check::RefusedName;
 use super::freshness;
 use super::records::Records;
+use super::refusals::RefusedName;
 
 impl Records {
     pub(super) fn refused_name(

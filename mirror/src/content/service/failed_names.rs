@@ -1,10 +1,9 @@
 //! The repositories in which a client without a login has just failed to get a manifest.
 //!
 //! Its runtime goes to the registry, and still asks the mirror first for each layer. Those requests get the same failure, so they
-//! cost no wait and no request. That never applies to a client with a login, or to content that a public manifest lists.
+//! cost no wait and no request. That never applies to a client with a login, or to content that a node can serve.
 //!
-//! A failure is remembered for a minute. A success ends it early, and after an outage so does any response. A name that
-//! the registry has refused this node is remembered as long, so that the client's next retry skips the owners.
+//! A failure is remembered for a minute. A success ends it early, and after an outage so does any response.
 
 use std::time::{Duration, Instant};
 
@@ -25,8 +24,6 @@ const MAX_REPOSITORIES: u64 = 256;
 #[derive(Debug)]
 pub(super) struct FailedNames {
     by_repository: LazyCache<Repository, FailedName>,
-    /// The manifests that the registry has refused this very node.
-    refused: LazyCache<(Repository, ResolveTarget), ()>,
 }
 
 #[derive(Debug, Clone)]
@@ -40,7 +37,6 @@ impl Default for FailedNames {
     fn default() -> Self {
         Self {
             by_repository: LazyCache::recently_used(MAX_REPOSITORIES, |_| 1, 10 * FAILURE_TTL),
-            refused: LazyCache::expiring(MAX_REPOSITORIES, FAILURE_TTL),
         }
     }
 }
@@ -55,11 +51,6 @@ impl FailedNames {
     ) {
         let has_failed = self.by_repository.contains_key(repository);
         let is_manifest = matches!(target, ResolveTarget::Manifest(_));
-        if is_manifest && let Some(ResolveError::Refused(_)) = error {
-            self.refused
-                .insert((repository.clone(), target.clone()), ())
-                .await;
-        }
         let error = match error {
             None if has_failed && is_manifest => {
                 return self.by_repository.invalidate(repository).await;
@@ -91,18 +82,6 @@ impl FailedNames {
         }
     }
 
-    /// Whether the registry has refused this node the manifest since the last call.
-    pub(super) async fn take_refusal(
-        &self,
-        repository: &Repository,
-        target: &ResolveTarget,
-    ) -> bool {
-        self.refused
-            .remove(&(repository.clone(), target.clone()))
-            .await
-            .is_some()
-    }
-
     /// The failure of the pull that this request by digest continues.
     pub(super) async fn of(
         &self,
@@ -118,7 +97,7 @@ impl FailedNames {
                     && at <= failed.at
                     && (failure.cause != FailureCause::Unreachable || upstream.is_cut_off())
             }
-            // A manifest may begin a pull of its own. But the first connection is still under way, or has failed after a wait.
+            // The registry has never answered. A manifest may begin a new pull, so it is refused only if it would wait too.
             (ResolveError::Unavailable(failure), None) => {
                 is_blob
                     || upstream.is_cut_off()

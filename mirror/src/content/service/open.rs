@@ -139,7 +139,11 @@ impl ContentService {
         }
         let is_whole = ranges == [0..content.size];
         let is_rest = ranges.iter().any(|range| range.end == content.size);
-        let headers_at = (Instant::now() + EARLY_HEADERS_AFTER).min(deadline - BEFORE_DEADLINE);
+        let headers_at = match client {
+            ClientKind::Staying => deadline,
+            _ => Instant::now() + EARLY_HEADERS_AFTER,
+        };
+        let headers_at = headers_at.min(deadline - BEFORE_DEADLINE);
         let opened = timeout_at(deadline, async {
             if client == ClientKind::Trusting && !is_whole {
                 if let Some(peeked) = Box::pin(self.peek(content, &ranges)).await {
@@ -222,7 +226,8 @@ impl ContentService {
             match private.checker.ask(request.clone()).await {
                 OwnAnswer::Granted(granted) if granted.known.link.size == blob.size => break,
                 OwnAnswer::Outage(cause)
-                    if (cause == FailureCause::TimedOut || is_cut_off())
+                    if (matches!(cause, FailureCause::TimedOut | FailureCause::RateLimited)
+                        || is_cut_off())
                         && Instant::now() < give_up_at =>
                 {
                     sleep(RETRY_CHECK_AFTER).await;

@@ -1,5 +1,5 @@
 //! Decides which answer of the registry a request gets: the one for anonymous clients, which the cluster shares, or the one
-//! to the client's own request. Pure.
+//! to the client's own request. [`Resolution::run`] is the whole sequence.
 //!
 //! While the registry answers, a client gets what the registry gives that client. So the anonymous answer stands for a
 //! client only in these cases:
@@ -10,10 +10,7 @@
 //! - The client reads public content by digest with `GET`.
 //!
 //! Otherwise a runtime gets a challenge, and the registry gets the runtime's credentials. Whether the content is
-//! public then decides only how it is shared, and which clients get it in an outage. A login that fails or is slow is no outage.
-//!
-//! [`Resolution::decide`] reads like the sequence of requests. It stops at the first answer that it lacks, and the driver
-//! supplies that one. No answer is needed twice, so a request takes at most the steps of [`Need`].
+//! public then decides only how it is shared, and which clients get it in an outage.
 //!
 //! # Requests
 //!
@@ -40,23 +37,32 @@
 //!
 //! # Outages
 //!
-//! Only silence, 5xx, 429 and invalid responses are outages. A node that cannot reach the registry serves all clients
-//! what is public, except under a name for which the registry has shown credentials another digest on this node.
-//! Private content needs an earlier grant.
-//!
-//! A refused, failed or slow login never becomes an anonymous request. It gets a held public image only if the token
-//! service fails anonymous clients too.
+//! Only silence, 5xx, 429 and invalid responses are outages, and only for the request that has met them. Private content then
+//! needs an earlier grant. A client with a login gets a tag's public image only if this node's anonymous requests fail too, and
+//! never if the registry has shown credentials another digest under that name. A refused or slow login is no outage.
 
-use darner_mirror_upstream::{LoginFailure, UpstreamRefusal};
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use darner_mirror_upstream::{LoginFailure, UpstreamRefusal, Watched};
 use darner_proto::digest::Digest;
 use darner_proto::oci::manifest_digest;
 use darner_proto::peer::FailureCause;
+use darner_proto::timeouts;
+use futures_util::future::BoxFuture;
 use http::StatusCode;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ResolveError;
-use crate::content::access::checker::{GrantedContent, OwnAnswer};
+use crate::content::access::checker::{AccessRequest, GrantedContent, OwnAnswer};
 use crate::content::access::is_basic;
 use crate::content::names::{LookupAnswer, PublicContent, RefusalKind};
+
+/// After this wait for the client's own request, the anonymous ones begin beside it. So both can be overdue within the client's time.
+const ANONYMOUS_AFTER: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum ClientView {
@@ -87,8 +93,9 @@ pub(super) struct ResolutionFacts {
     pub(super) confirms_stale: bool,
     /// The registry has challenged this node before.
     pub(super) expects_challenge: bool,
-    /// The registry has failed a moment ago.
-    pub(super) is_unreachable: bool,
+    pub(super) is_tag: bool,
+    /// The client may be unable to reach the mirror's token service, and has no login for it.
+    pub(super) avoids_challenges: bool,
     pub(super) keeps_removed: bool,
     pub(super) has_public_record: bool,
     pub(super) is_cached_tag: bool,
@@ -100,23 +107,34 @@ pub(super) struct ResolutionFacts {
     pub(super) private_digest: Option<Digest>,
 }
 
-/// An answer that the driver must get.
+/// Where a resolution gets answers. Each call ends by the client's deadline.
+pub(super) trait AnswerSources: Sync {
+    /// The cluster's anonymous answer.
+    fn look_up(
+        &self,
+        facts: &ResolutionFacts,
+        purpose: LookupPurpose,
+    ) -> BoxFuture<'_, SharedAnswer>;
+    /// The client's own request. It reports when it is overdue.
+    fn ask(&self) -> BoxFuture<'_, OwnReply>;
+    /// What an earlier grant gives the client.
+    fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>>;
+    /// Whether the token service fails an anonymous client now.
+    fn token_service_fails(&self) -> BoxFuture<'_, bool>;
+    /// Whether the registry fails an anonymous request of this node now.
+    fn anonymous_request_fails(&self) -> BoxFuture<'_, bool>;
+    /// A blob whose headers the client can have before the registry has confirmed its access.
+    fn unchecked_blob(&self) -> BoxFuture<'_, Option<Resolved>>;
+    /// Withdraws the public record, which a refusal has contradicted.
+    fn withdraw(&self) -> BoxFuture<'_, ()>;
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Need {
-    /// The cluster's anonymous look-up.
-    LookUp,
-    /// The same, but not from a fresh record.
+pub(super) enum LookupPurpose {
+    InPlaceOfOwn,
+    BesideOwn,
+    /// The client was refused, so no record counts as fresh.
     Recheck,
-    /// The last known public answer, without a request to the registry.
-    LastKnown,
-    /// The client's own request, until the registry counts as slow.
-    Own,
-    /// The rest of that request.
-    LateOwn,
-    /// What a grant gives the client in an outage.
-    Grant,
-    /// Whether the token service works for anonymous clients.
-    TokenService,
 }
 
 #[derive(Debug, Clone)]
@@ -127,7 +145,6 @@ pub(super) enum OwnReply {
     /// There are no credentials to send, or none that may be sent.
     NoCredentials(Option<ResolveError>),
     LoginFailed(LoginFailure),
-    Slow,
 }
 
 /// The anonymous answer, and whether the registry has by then challenged this node for the repository.
@@ -149,70 +166,246 @@ pub(super) enum Resolved {
     Private(Box<GrantedContent>),
     /// Under an earlier grant, since upstream is unreachable.
     PrivateInOutage(Box<GrantedContent>),
+    /// The registry is slow to answer the check of a blob that a manifest lists with this size.
+    Unchecked(Box<AccessRequest>, u64),
     Failed(ResolveError),
 }
 
-/// The facts of one request, and the answers so far: one field for each [`Need`].
-#[derive(Debug, Default)]
-pub(super) struct Resolution {
-    pub(super) facts: ResolutionFacts,
-    /// How the name of this request's pull has failed; see [`super::failed_names`].
-    pub(super) failed_name: Option<ResolveError>,
-    /// For [`Need::LookUp`] or [`Need::Recheck`].
-    pub(super) shared: Option<SharedAnswer>,
-    pub(super) last_known: Option<Option<PublicContent>>,
-    pub(super) own: Option<OwnReply>,
-    pub(super) late_own: Option<OwnReply>,
-    pub(super) grant: Option<Option<Box<GrantedContent>>>,
-    pub(super) token_service_works: Option<bool>,
+pub(super) struct Resolution<'a> {
+    facts: ResolutionFacts,
+    sources: &'a dyn AnswerSources,
+    shared: OnceCell<SharedAnswer>,
+    fails_anonymously: OnceCell<bool>,
+    /// Whether the registry has granted or refused the client's own request.
+    has_verdict: AtomicBool,
 }
 
-type Decision<T = Resolved> = Result<T, Need>;
-
-impl Resolution {
-    pub(super) fn decide(&self) -> Decision {
-        if let Some(error) = &self.failed_name {
-            let held = match error {
-                ResolveError::Unavailable(_) => self.last_known()?,
-                _ => None,
-            };
-            return Ok(held.unwrap_or_else(|| Resolved::Failed(error.clone())));
-        }
-        if self.facts.view == ClientView::Anonymous {
-            return self.anonymous_view();
-        }
-        if self.facts.is_unreachable
-            && let Some(granted) = self.grant()?
-        {
-            return Ok(granted);
-        }
-        if self.looks_up_first()
-            && let Some(resolved) = self.by_shared_answer()?
-        {
-            return Ok(resolved);
-        }
-        match self.own.as_ref().ok_or(Need::Own)? {
-            OwnReply::Slow => match self.held_in_outage(FailureCause::TimedOut)? {
-                Some(held) => Ok(held),
-                None => self.by_own_reply(self.late_own.as_ref().ok_or(Need::LateOwn)?),
-            },
-            reply => self.by_own_reply(reply),
+impl<'a> Resolution<'a> {
+    pub(super) fn new(facts: ResolutionFacts, sources: &'a dyn AnswerSources) -> Self {
+        Self {
+            facts,
+            sources,
+            shared: OnceCell::new(),
+            fails_anonymously: OnceCell::new(),
+            has_verdict: AtomicBool::new(false),
         }
     }
 
-    /// Whether the registry has refused the content itself to a client without credentials, while the look-up still finds it.
-    pub(super) fn contradicts_record(&self) -> bool {
-        let is_refused = matches!(
-            self.late_own.as_ref().or(self.own.as_ref()),
-            Some(OwnReply::Answer(OwnAnswer::Refused(refusal)))
-                if !matches!(refusal.status.as_u16(), 401 | 403)
-        );
-        let answer = self.shared.as_ref().map(|shared| &shared.answer);
-        matches!(
-            self.facts.view,
-            ClientView::BeforeChallenge | ClientView::WithoutLogin
-        ) && is_refused
-            && matches!(answer, Some(LookupAnswer::Found(_)))
+    pub(super) async fn run(&self) -> Resolved {
+        if self.facts.view == ClientView::Anonymous || self.looks_up_first() {
+            let shared = self.shared(LookupPurpose::InPlaceOfOwn).await;
+            if self.stands_for_client(shared) {
+                return self.anonymous_view(shared);
+            }
+            if let Some(challenge) = self.challenge_like_owner(shared) {
+                return challenge;
+            }
+        }
+        tokio::select! {
+            biased;
+            resolved = Box::pin(self.by_own_request()) => resolved,
+            never = Box::pin(self.prepare_for_outage()) => match never {},
+        }
+    }
+
+    async fn by_own_request(&self) -> Resolved {
+        let slow_at = Instant::now() + timeouts::SLOW_REGISTRY;
+        let held = async {
+            if let Some(held) = self.held_in_outage().await {
+                return Some(ControlFlow::Break(held));
+            }
+            sleep_until(slow_at).await;
+            self.sources.unchecked_blob().await.map(ControlFlow::Break)
+        };
+        let own = Watched::new(async { ControlFlow::Continue(self.sources.ask().await) });
+        let reply = match own.or_substitute(held).await {
+            ControlFlow::Continue(reply) => reply,
+            ControlFlow::Break(held) => return held,
+        };
+        let is_runtime = self.facts.view == ClientView::BeforeChallenge;
+        match reply {
+            OwnReply::NoCredentials(error) => self.without_credentials(error).await,
+            OwnReply::KnownChallenge(challenge) => self.challenge(challenge).await,
+            OwnReply::Answer(OwnAnswer::Refused(refusal))
+                if is_runtime && refusal.demands_token() =>
+            {
+                self.challenge(refusal).await
+            }
+            OwnReply::Answer(OwnAnswer::Refused(refusal))
+                if is_runtime && self.cannot_follow(&refusal) =>
+            {
+                self.without_credentials(Some(ResolveError::Refused(refusal)))
+                    .await
+            }
+            OwnReply::Answer(OwnAnswer::Refused(refusal)) => self.refused(refusal).await,
+            // The registry has answered without credentials, so the content is public.
+            OwnReply::Answer(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) if is_runtime => {
+                self.without_credentials(None).await
+            }
+            OwnReply::Answer(OwnAnswer::Granted(granted)) => self.granted(granted).await,
+            OwnReply::Answer(OwnAnswer::Undescribed) => Resolved::Failed(ResolveError::Undescribed),
+            OwnReply::LoginFailed(LoginFailure::Refused(status)) => {
+                Resolved::Failed(ResolveError::Refused(UpstreamRefusal::of_status(status)))
+            }
+            // Neither a slow login nor a wait in this node's queue shows an outage.
+            OwnReply::LoginFailed(
+                LoginFailure::Slow | LoginFailure::Registry(FailureCause::Pending),
+            )
+            | OwnReply::Answer(OwnAnswer::Outage(FailureCause::Pending)) => {
+                self.unanswered(FailureCause::TimedOut)
+            }
+            OwnReply::Answer(OwnAnswer::Outage(cause))
+            | OwnReply::LoginFailed(
+                LoginFailure::Registry(cause) | LoginFailure::TokenService(cause),
+            ) => self
+                .held_in_outage()
+                .await
+                .unwrap_or_else(|| self.unanswered(cause)),
+        }
+    }
+
+    async fn granted(&self, granted: Box<GrantedContent>) -> Resolved {
+        self.has_verdict.store(true, Ordering::Relaxed);
+        let facts = &self.facts;
+        let may_be_public = facts.has_public_record
+            || facts.view == ClientView::WithoutLogin
+            || !(facts.is_known_private || granted.was_linked);
+        if (self.shared.initialized() || facts.resolves_name && may_be_public)
+            && let LookupAnswer::Found(found) = &self.shared(LookupPurpose::BesideOwn).await.answer
+            && [
+                found.digest,
+                manifest_digest(found.digest, &found.media_type, &found.content),
+            ]
+            .contains(&granted.known.digest)
+        {
+            return Resolved::Public(PublicContent {
+                stale: false,
+                ..found.clone()
+            });
+        }
+        Resolved::Private(granted)
+    }
+
+    /// The refusal may be for anonymous clients too. The look-up then keeps the public record from being served.
+    async fn refused(&self, refusal: UpstreamRefusal) -> Resolved {
+        self.has_verdict.store(true, Ordering::Relaxed);
+        let may_be_kept = self.facts.keeps_removed && refusal.is_not_found();
+        if self.shared.initialized() || self.facts.has_public_record || may_be_kept {
+            let shared = self.shared(LookupPurpose::Recheck).await;
+            match shared.answer {
+                LookupAnswer::Removed(_) if may_be_kept => return self.anonymous_view(shared),
+                // The operator's account may have expired.
+                LookupAnswer::Found(_) if self.facts.view == ClientView::Operator => {
+                    return self.anonymous_view(shared);
+                }
+                LookupAnswer::Found(_)
+                    if !self.has_account() && !matches!(refusal.status.as_u16(), 401 | 403) =>
+                {
+                    self.sources.withdraw().await
+                }
+                _ => {}
+            }
+        }
+        Resolved::Failed(ResolveError::Refused(refusal))
+    }
+
+    /// A runtime that goes to the registry's token service would meet an outage there, where the mirror cannot help.
+    async fn challenge(&self, challenge: UpstreamRefusal) -> Resolved {
+        let may_be_held = self.may_be_public()
+            && self
+                .shared
+                .get()
+                .is_none_or(|shared| matches!(shared.answer, LookupAnswer::Found(_)));
+        if !self.facts.issues_tokens
+            && may_be_held
+            && self.sources.token_service_fails().await
+            && let Some(public) = self.public_in_outage().await
+        {
+            return public;
+        }
+        Resolved::Failed(ResolveError::Refused(challenge))
+    }
+
+    /// The owner has just needed a token, so this node need not ask the registry for its challenge.
+    fn challenge_like_owner(&self, shared: &SharedAnswer) -> Option<Resolved> {
+        let challenge = ResolveError::Refused(UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED));
+        (self.facts.view == ClientView::BeforeChallenge
+            && self.facts.issues_tokens
+            && shared.needed_token)
+            .then_some(Resolved::Failed(challenge))
+    }
+
+    /// The anonymous view. `error` says why there is no other, and takes the place of a refusal.
+    async fn without_credentials(&self, error: Option<ResolveError>) -> Resolved {
+        self.has_verdict.store(true, Ordering::Relaxed);
+        match (
+            self.anonymous_view(self.shared(LookupPurpose::BesideOwn).await),
+            error,
+        ) {
+            (Resolved::Failed(ResolveError::NotPublic), Some(error)) => Resolved::Failed(error),
+            (resolved, _) => resolved,
+        }
+    }
+
+    /// What the client gets while the registry gives it no answer.
+    async fn held_in_outage(&self) -> Option<Resolved> {
+        if self.facts.view == ClientView::Credentials
+            && let Some(granted) = self.sources.grant().await
+        {
+            return Some(Resolved::PrivateInOutage(granted));
+        }
+        if !self.may_be_public() || !self.may_take_public_answer().await {
+            return None;
+        }
+        self.public_in_outage().await
+    }
+
+    /// The account may be shown another image than anonymous clients. So their answer serves only in an outage that they share.
+    async fn may_take_public_answer(&self) -> bool {
+        let fails = || async {
+            self.sources.token_service_fails().await || self.sources.anonymous_request_fails().await
+        };
+        !self.has_account()
+            || !self.facts.is_tag
+            || self.facts.is_same_for_all
+            || *self.fails_anonymously.get_or_init(fails).await
+    }
+
+    async fn public_in_outage(&self) -> Option<Resolved> {
+        let shared = self.shared(LookupPurpose::BesideOwn).await;
+        let LookupAnswer::Found(found) = &shared.answer else {
+            return None;
+        };
+        let is_usable = !(self.has_meant_another(found)
+            || self.facts.view == ClientView::Operator && found.stale);
+        self.challenge_like_owner(shared)
+            .or_else(|| is_usable.then(|| Resolved::Public(found.clone())))
+    }
+
+    async fn prepare_for_outage(&self) -> Infallible {
+        sleep(ANONYMOUS_AFTER).await;
+        if self.may_be_public() && !self.has_verdict.load(Ordering::Relaxed) {
+            tokio::join!(
+                self.may_take_public_answer(),
+                self.shared(LookupPurpose::BesideOwn)
+            );
+        }
+        std::future::pending().await
+    }
+
+    fn unanswered(&self, cause: FailureCause) -> Resolved {
+        Resolved::Failed(if self.has_account() {
+            ResolveError::AccessUnknown(Some(cause))
+        } else {
+            ResolveError::Unavailable(cause.into())
+        })
+    }
+
+    /// A request has one look-up, for the first purpose that needs it.
+    async fn shared(&self, purpose: LookupPurpose) -> &SharedAnswer {
+        self.shared
+            .get_or_init(|| self.sources.look_up(&self.facts, purpose))
+            .await
     }
 
     /// Whether the anonymous answer is likely to stand for this client. Otherwise it would only add requests.
@@ -221,7 +414,7 @@ impl Resolution {
         let may_stand = !facts.resolves_name
             || facts.is_same_for_all
             || facts.is_cached_tag
-            || facts.is_unreachable;
+            || facts.avoids_challenges;
         self.may_be_public()
             && match facts.view {
                 ClientView::Anonymous | ClientView::WithoutLogin | ClientView::Operator => true,
@@ -235,19 +428,27 @@ impl Resolution {
             || !(self.facts.is_known_private || self.facts.has_private_record)
     }
 
-    /// `None` if the client's own request must decide.
-    fn by_shared_answer(&self) -> Decision<Option<Resolved>> {
-        let (facts, shared) = (&self.facts, self.shared.as_ref().ok_or(Need::LookUp)?);
+    /// False if the client's own request must decide.
+    fn stands_for_client(&self, shared: &SharedAnswer) -> bool {
+        let facts = &self.facts;
         let is_before_challenge = facts.view == ClientView::BeforeChallenge;
         let has_no_login = facts.view == ClientView::WithoutLogin;
         let is_runtime = is_before_challenge || has_no_login;
-        // A limit on anonymous requests may not apply to the client's account.
-        let is_down = |cause| cause != Some(FailureCause::RateLimited);
-        let stands = match &shared.answer {
+        match &shared.answer {
+            _ if facts.view == ClientView::Anonymous => true,
             LookupAnswer::Found(_) if !facts.resolves_name => true,
+            LookupAnswer::Found(found) if facts.avoids_challenges => !self.has_meant_another(found),
             LookupAnswer::Found(found) if found.stale => {
+                // What has failed for anonymous clients may work for the client's account.
+                let may_spare_account = match found.outage {
+                    Some(FailureCause::RateLimited) => true,
+                    Some(FailureCause::Status(_)) => {
+                        is_before_challenge && facts.issues_tokens && shared.was_challenged
+                    }
+                    _ => false,
+                };
                 facts.confirms_stale
-                    || is_runtime && is_down(found.outage) && !self.has_meant_another(found)
+                    || is_runtime && !may_spare_account && !self.has_meant_another(found)
             }
             LookupAnswer::Found(found) => {
                 let is_unchallenged = found.unchallenged
@@ -276,18 +477,15 @@ impl Resolution {
             LookupAnswer::Unavailable(_) if is_before_challenge && shared.lacks_token_service => {
                 false
             }
-            LookupAnswer::Unavailable(failure) => is_runtime && is_down(Some(failure.cause)),
-        };
-        if !stands && is_before_challenge && facts.issues_tokens && shared.needed_token {
-            let challenge = UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED);
-            return self.challenge(&challenge).map(Some);
+            LookupAnswer::Unavailable(failure) => {
+                is_runtime && failure.cause != FailureCause::RateLimited
+            }
         }
-        stands.then(|| self.anonymous_view()).transpose()
     }
 
-    fn anonymous_view(&self) -> Decision {
+    fn anonymous_view(&self, shared: &SharedAnswer) -> Resolved {
         let is_operator = self.facts.view == ClientView::Operator;
-        let error = match &self.shared.as_ref().ok_or(Need::LookUp)?.answer {
+        Resolved::Failed(match &shared.answer {
             LookupAnswer::Found(found)
                 if found.stale && is_operator && self.facts.resolves_name =>
             {
@@ -296,11 +494,11 @@ impl Resolution {
                         .with_detail("cannot resolve the tag: upstream is unavailable"),
                 )
             }
-            LookupAnswer::Found(found) => return Ok(Resolved::Public(found.clone())),
+            LookupAnswer::Found(found) => return Resolved::Public(found.clone()),
             LookupAnswer::Removed(_) if is_operator && self.facts.resolves_name => {
                 ResolveError::NotFound
             }
-            LookupAnswer::Removed(last) => return Ok(Resolved::Removed(last.clone())),
+            LookupAnswer::Removed(last) => return Resolved::Removed(last.clone()),
             LookupAnswer::Refused(refusal) => match (&refusal.response, refusal.kind) {
                 (Some(response), _)
                     if !(is_operator && response.status == StatusCode::FORBIDDEN) =>
@@ -311,186 +509,20 @@ impl Resolution {
                 (_, RefusalKind::Target | RefusalKind::Repository) => ResolveError::NotPublic,
             },
             LookupAnswer::Unavailable(failure) => ResolveError::Unavailable(failure.clone()),
-        };
-        Ok(Resolved::Failed(error))
+        })
     }
 
-    fn by_own_reply(&self, reply: &OwnReply) -> Decision {
-        let is_runtime = self.facts.view == ClientView::BeforeChallenge;
-        match reply {
-            OwnReply::NoCredentials(error) => self.without_credentials(error.as_ref()),
-            OwnReply::KnownChallenge(challenge) => self.challenge(challenge),
-            OwnReply::Answer(OwnAnswer::Refused(refusal))
-                if is_runtime && refusal.demands_token() =>
-            {
-                self.challenge(refusal)
-            }
-            OwnReply::Answer(OwnAnswer::Refused(refusal))
-                if is_runtime && self.cannot_follow(refusal) =>
-            {
-                self.without_credentials(Some(&ResolveError::Refused(refusal.clone())))
-            }
-            OwnReply::Answer(OwnAnswer::Refused(refusal)) => self.refused(refusal),
-            // The registry has answered without credentials, so the content is public.
-            OwnReply::Answer(OwnAnswer::Granted(_) | OwnAnswer::Undescribed) if is_runtime => {
-                self.anonymous_view()
-            }
-            OwnReply::Answer(OwnAnswer::Granted(granted)) => self.granted(granted),
-            OwnReply::Answer(OwnAnswer::Undescribed) => {
-                Ok(Resolved::Failed(ResolveError::Undescribed))
-            }
-            OwnReply::Answer(OwnAnswer::Outage(cause)) => self.outage(*cause),
-            OwnReply::LoginFailed(failure) => self.failed_login(*failure),
-            OwnReply::Slow => self.outage(FailureCause::TimedOut),
-        }
+    fn has_account(&self) -> bool {
+        matches!(
+            self.facts.view,
+            ClientView::Credentials | ClientView::Operator
+        )
     }
 
     /// Whether it is a 401 without a challenge that this client may be given.
     fn cannot_follow(&self, refusal: &UpstreamRefusal) -> bool {
         let may_log_in = self.facts.may_send_passwords && refusal.challenges.iter().any(is_basic);
         refusal.status == StatusCode::UNAUTHORIZED && !may_log_in
-    }
-
-    /// The anonymous view. `error` says why there is no other, and takes the place of a refusal.
-    fn without_credentials(&self, error: Option<&ResolveError>) -> Decision {
-        Ok(match (self.anonymous_view()?, error) {
-            (Resolved::Failed(ResolveError::NotPublic), Some(error)) => {
-                Resolved::Failed(error.clone())
-            }
-            (resolved, _) => resolved,
-        })
-    }
-
-    /// A runtime that goes to the registry's token service would meet an outage there, where the mirror cannot help.
-    fn challenge(&self, challenge: &UpstreamRefusal) -> Decision {
-        if !self.facts.issues_tokens
-            && let Some(held) = self.held_without_tokens()?
-        {
-            return Ok(held);
-        }
-        Ok(Resolved::Failed(ResolveError::Refused(challenge.clone())))
-    }
-
-    /// The account may be shown another image than anonymous clients. So their answer serves only in an outage that they share.
-    fn failed_login(&self, failure: LoginFailure) -> Decision {
-        let unknown = |cause| Resolved::Failed(ResolveError::AccessUnknown(Some(cause)));
-        match failure {
-            LoginFailure::Refused(status) => Ok(Resolved::Failed(ResolveError::Refused(
-                UpstreamRefusal::of_status(status),
-            ))),
-            LoginFailure::Registry(cause) => self.outage(cause),
-            LoginFailure::TokenService(cause) => match self.grant()? {
-                Some(granted) => Ok(granted),
-                None => Ok(self.held_without_tokens()?.unwrap_or(unknown(cause))),
-            },
-            LoginFailure::Slow => Ok(unknown(FailureCause::TimedOut)),
-        }
-    }
-
-    /// The last known public answer, if the token service is down for all clients.
-    fn held_without_tokens(&self) -> Decision<Option<Resolved>> {
-        let answer = self.shared.as_ref().map(|shared| &shared.answer);
-        let may_be_held =
-            self.may_be_public() && matches!(answer, None | Some(LookupAnswer::Found(_)));
-        if !may_be_held || self.token_service_works.ok_or(Need::TokenService)? {
-            return Ok(None);
-        }
-        self.last_known()
-    }
-
-    fn last_known(&self) -> Decision<Option<Resolved>> {
-        let found = self.last_known.clone().ok_or(Need::LastKnown)?;
-        Ok(found
-            .filter(|found| !self.has_meant_another(found))
-            .map(Resolved::Public))
-    }
-
-    fn granted(&self, granted: &GrantedContent) -> Decision {
-        let facts = &self.facts;
-        let may_be_public = facts.has_public_record
-            || facts.view == ClientView::WithoutLogin
-            || !(facts.is_known_private || granted.was_linked);
-        if (self.shared.is_some() || facts.resolves_name && may_be_public)
-            && let LookupAnswer::Found(found) = &self.shared.as_ref().ok_or(Need::LookUp)?.answer
-            && [
-                found.digest,
-                manifest_digest(found.digest, &found.media_type, &found.content),
-            ]
-            .contains(&granted.known.digest)
-        {
-            return Ok(Resolved::Public(PublicContent {
-                stale: false,
-                ..found.clone()
-            }));
-        }
-        Ok(Resolved::Private(Box::new(granted.clone())))
-    }
-
-    /// The refusal may be for anonymous clients too. The look-up then keeps the public record from being served.
-    fn refused(&self, refusal: &UpstreamRefusal) -> Decision {
-        let may_be_kept = self.facts.keeps_removed && refusal.is_not_found();
-        if self.shared.is_some() || self.facts.has_public_record || may_be_kept {
-            match &self.shared.as_ref().ok_or(Need::Recheck)?.answer {
-                LookupAnswer::Removed(_) if may_be_kept => return self.anonymous_view(),
-                // The operator's account may have expired.
-                LookupAnswer::Found(_) if self.facts.view == ClientView::Operator => {
-                    return self.anonymous_view();
-                }
-                _ => {}
-            }
-        }
-        Ok(Resolved::Failed(ResolveError::Refused(refusal.clone())))
-    }
-
-    fn outage(&self, cause: FailureCause) -> Decision {
-        let error = match self.facts.view {
-            ClientView::Credentials | ClientView::Operator => {
-                ResolveError::AccessUnknown(Some(cause))
-            }
-            ClientView::Anonymous | ClientView::BeforeChallenge | ClientView::WithoutLogin => {
-                ResolveError::Unavailable(cause.into())
-            }
-        };
-        Ok(self
-            .held_in_outage(cause)?
-            .unwrap_or(Resolved::Failed(error)))
-    }
-
-    /// What the client gets while the registry gives it no answer.
-    fn held_in_outage(&self, cause: FailureCause) -> Decision<Option<Resolved>> {
-        if let Some(granted) = self.grant()? {
-            return Ok(Some(granted));
-        }
-        if !self.may_be_public() {
-            return Ok(None);
-        }
-        let found = match &self.shared {
-            Some(SharedAnswer {
-                answer: LookupAnswer::Found(found),
-                ..
-            }) => Some(found),
-            Some(_) => None,
-            // A look-up would wait for the silent registry again.
-            None if cause == FailureCause::TimedOut => {
-                self.last_known.as_ref().ok_or(Need::LastKnown)?.as_ref()
-            }
-            None => return Err(Need::LookUp),
-        };
-        let is_operator = self.facts.view == ClientView::Operator;
-        let found =
-            found.filter(|found| !(self.has_meant_another(found) || is_operator && found.stale));
-        Ok(found.cloned().map(Resolved::Public))
-    }
-
-    fn grant(&self) -> Decision<Option<Resolved>> {
-        if self.facts.view != ClientView::Credentials {
-            return Ok(None);
-        }
-        Ok(self
-            .grant
-            .clone()
-            .ok_or(Need::Grant)?
-            .map(Resolved::PrivateInOutage))
     }
 
     /// Whether the registry has shown credentials another digest under this name.

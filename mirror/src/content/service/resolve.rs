@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::blocks::refuse_resolved;
 use super::resolution::Resolved;
-use super::resolve_call::{CallOutcome, ResolveCall};
+use super::resolve_call::ResolveCall;
 use super::{ContentService, Descriptor, Freshness, ManifestBytes};
 use crate::content::access::checker::{GrantedContent, OwnAnswer};
 use crate::content::access::logins::ClientLogin;
@@ -40,6 +40,8 @@ pub(crate) struct Caller {
     pub(crate) login: Option<ClientLogin>,
     /// Whether a challenge would send it to the mirror's token service.
     pub(crate) issues_tokens: bool,
+    /// Whether it gets public content without a challenge, since it may be unable to follow one.
+    pub(crate) avoids_challenges: bool,
     /// Whether it may use a password: its connection cannot be read by other machines.
     pub(crate) may_send_passwords: bool,
     /// The time by which there must be an answer.
@@ -109,6 +111,7 @@ impl Caller {
             headers: HeaderMap::new(),
             login: None,
             issues_tokens: false,
+            avoids_challenges: false,
             may_send_passwords: false,
             deadline,
         }
@@ -220,19 +223,7 @@ impl ContentService {
 
     async fn describe(&self, call: &ResolveCall<'_>) -> Result<Descriptor, ResolveError> {
         let (repository, target) = (call.repository, call.target);
-        let resolved = match call.run().await {
-            CallOutcome::Resolved(resolved) => resolved,
-            CallOutcome::Unchecked(request, size) => {
-                let digest = *digest_of(target).ok_or(ResolveError::Undescribed)?;
-                let blob = Descriptor::public(digest, size, Some(repository.clone().into()))
-                    .into_private();
-                return Ok(Descriptor {
-                    unchecked: Some(request),
-                    _login: call.waiting_login(digest),
-                    ..blob
-                });
-            }
-        };
+        let resolved = call.run().await;
         if call.kind != CallerKind::Operator {
             self.0.decisions.count(&resolved);
         }
@@ -247,6 +238,15 @@ impl ContentService {
                 freshness: freshness(target, true),
                 ..Box::pin(self.private(call, granted)).await?
             },
+            Resolved::Unchecked(request, size) => {
+                let digest = *digest_of(target).ok_or(ResolveError::Undescribed)?;
+                Descriptor {
+                    unchecked: Some(request),
+                    _login: call.waiting_login(digest),
+                    ..Descriptor::public(digest, size, Some(repository.clone().into()))
+                        .into_private()
+                }
+            }
             Resolved::Failed(error) => return Err(error),
         };
         refuse_resolved(
@@ -454,7 +454,10 @@ impl DecisionMetrics {
             Resolved::PrivateInOutage(_) => "served_stale",
             Resolved::Failed(ResolveError::NotPublic | ResolveError::Refused(_)) => "upstream",
             Resolved::Failed(ResolveError::AccessUnknown(_)) => "aside",
-            Resolved::Public(_) | Resolved::Removed(_) | Resolved::Failed(_) => return,
+            Resolved::Public(_)
+            | Resolved::Removed(_)
+            | Resolved::Unchecked(..)
+            | Resolved::Failed(_) => return,
         };
         self.decisions
             .get_or_create(&DecisionLabel { decision })

@@ -1,32 +1,37 @@
-//! Gets the answers that a [`Resolution`] needs, until it has decided.
+//! Connects a [`Resolution`] to the cluster's look-ups, the client's login and the registry.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use darner_mirror_upstream::{LoginFailure, MANIFEST_TYPES, Upstream};
+use darner_mirror_upstream::{
+    LoginFailure, MANIFEST_TYPES, Overdue, RegistryRequest, Upstream, Watched,
+};
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::telemetry::with_causes;
-use futures_util::FutureExt as _;
-use futures_util::future::ready;
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use futures_util::future::BoxFuture;
+use http::{HeaderValue, StatusCode, header};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::resolution::{
-    ClientView, Need, OwnReply, Resolution, ResolutionFacts, Resolved, SharedAnswer,
+    ClientView, OwnReply, Resolution, ResolutionFacts, Resolved, SharedAnswer,
 };
 use super::{Caller, CallerKind, ContentService, ResolveError};
-use crate::content::access::checker::{AccessChecker, AccessRequest, GrantedContent};
+use crate::content::access::checker::{AccessChecker, AccessRequest, GrantedContent, OwnAnswer};
 use crate::content::access::is_basic;
 use crate::content::access::logins::{ClientLogin, LoginOutcome};
 use crate::content::access::renewal::{RenewingAccount, WaitingLogin};
-use crate::content::names::{Asker, LookupAnswer, RefusalKind, digest_of};
+use crate::content::names::{Asker, LookupAnswer, PublicContent, RefusalKind, digest_of};
+use crate::content::service::resolution::{AnswerSources, LookupPurpose};
 
 /// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
 const PING_AFTER: Duration = Duration::from_secs(1);
+
+/// Enough to read this node's own record.
+const LAST_KNOWN_WAIT: Duration = Duration::from_millis(200);
 
 /// One request that is being resolved.
 pub(super) struct ResolveCall<'a> {
@@ -38,14 +43,9 @@ pub(super) struct ResolveCall<'a> {
     pub(super) kind: CallerKind,
     pub(super) caller: Caller,
     signed_in: OnceCell<LoginOutcome>,
+    began_at: Instant,
     /// A manifest that lists the target is private, so the target goes to the same store.
     is_listed_as_private: bool,
-}
-
-pub(super) enum CallOutcome {
-    Resolved(Resolved),
-    /// The registry is slow to answer the check of a blob that a manifest lists with this size.
-    Unchecked(Box<AccessRequest>, u64),
 }
 
 impl<'a> ResolveCall<'a> {
@@ -75,86 +75,25 @@ impl<'a> ResolveCall<'a> {
             kind: caller.kind,
             caller,
             signed_in: OnceCell::new(),
+            began_at: Instant::now(),
             is_listed_as_private,
         })
     }
 
-    pub(super) async fn run(&self) -> CallOutcome {
-        let began_at = Instant::now();
+    pub(super) async fn run(&self) -> Resolved {
         let facts = self.facts().await;
-        let mut resolution = Resolution {
-            failed_name: self.failed_name(&facts).await,
-            facts,
-            ..Resolution::default()
-        };
-        // The client's own request, and when it was sent, if it is slow.
-        let mut slow = None;
-        let resolved = loop {
-            let (resolver, repository, target) =
-                (&self.service.0.resolver, self.repository, self.target);
-            let need = match resolution.decide() {
-                Ok(resolved) => break resolved,
-                Err(need) => need,
-            };
-            match need {
-                Need::LookUp | Need::Recheck => {
-                    resolution.shared = Some(self.look_up(&resolution, need).await)
-                }
-                Need::LastKnown => {
-                    resolution.last_known = Some(
-                        self.in_time(resolver.last_known(repository, target))
-                            .await
-                            .flatten(),
-                    )
-                }
-                Need::TokenService => {
-                    resolution.token_service_works =
-                        Some(Box::pin(self.token_service_works()).await)
-                }
-                Need::Grant => resolution.grant = Some(self.in_time(self.grant()).await.flatten()),
-                Need::Own => {
-                    let (mut own, sent_at) = (self.ask().boxed(), Instant::now());
-                    let slow_at = Box::pin(self.wait_for_sign_in()).await;
-                    let reply = timeout_at(self.caller.deadline.min(slow_at), &mut own).await;
-                    // The sign-in has left the request too little time to show an outage.
-                    if reply.is_err() && self.login().is_some() && self.caller.deadline < slow_at {
-                        resolution.own = Some(OwnReply::LoginFailed(LoginFailure::Slow));
-                        continue;
-                    }
-                    slow = reply.is_err().then_some((own, sent_at));
-                    resolution.own = Some(reply.unwrap_or(OwnReply::Slow));
-                    if slow.is_some() && matches!(target, ResolveTarget::Manifest(_)) {
-                        self.upstream.record_abandoned(sent_at);
-                    }
-                }
-                Need::LateOwn => {
-                    if let Some(unchecked) = Box::pin(self.unchecked_blob()).await {
-                        return unchecked;
-                    }
-                    let reply = match &mut slow {
-                        Some((own, _)) => timeout_at(self.caller.deadline, own).await.ok(),
-                        None => None,
-                    };
-                    resolution.late_own = Some(reply.unwrap_or(OwnReply::Slow));
-                }
-            }
-        };
-        slow.inspect(|(_, sent_at)| self.upstream.record_abandoned(*sent_at));
-        if resolution.contradicts_record() {
-            let resolver = &self.service.0.resolver;
-            Box::pin(resolver.withdraw_unless_sent(self.repository, self.target, began_at)).await;
+        if let Some(error) = self.failed_name(&facts).await {
+            return Resolved::Failed(error);
         }
-        if resolution.failed_name.is_none() {
-            self.record_name(&facts, &resolved).await;
-        }
+        let resolved = Resolution::new(facts, self).run().await;
+        self.record_name(&facts, &resolved).await;
         // The pull has begun, so it outlasts the outage.
         if matches!(resolved, Resolved::Failed(ResolveError::AccessUnknown(_)))
             && self.upstream.is_cut_off()
-            && let Some(unchecked) = Box::pin(self.unchecked_blob()).await
         {
-            return unchecked;
+            return self.unchecked_blob().await.unwrap_or(resolved);
         }
-        CallOutcome::Resolved(resolved)
+        resolved
     }
 
     /// Whether the client has sent a token or a password, and this attempt uses it.
@@ -200,10 +139,16 @@ impl<'a> ResolveCall<'a> {
             return None;
         }
         let error = service.failed_names.of(&self.upstream, name).await?;
-        (!service
+        let is_held = service
             .resolver
-            .is_linked(self.repository, digest_of(self.target)?))
-        .then_some(error)
+            .is_linked(self.repository, digest_of(self.target)?)
+            || matches!(error, ResolveError::Unavailable(_))
+                && self
+                    .in_time(service.resolver.last_known(self.repository, self.target))
+                    .await
+                    .flatten()
+                    .is_some();
+        (!is_held).then_some(error)
     }
 
     async fn record_name(&self, facts: &ResolutionFacts, resolved: &Resolved) {
@@ -264,7 +209,8 @@ impl<'a> ResolveCall<'a> {
         let facts = ResolutionFacts {
             view,
             resolves_name: self.resolves_name(),
-            is_unreachable: self.upstream.is_unreachable(),
+            is_tag: digest_of(target).is_none(),
+            avoids_challenges: self.caller.avoids_challenges && view == ClientView::BeforeChallenge,
             is_known_private: true,
             ..ResolutionFacts::default()
         };
@@ -295,15 +241,17 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
-    async fn look_up(&self, resolution: &Resolution, need: Need) -> SharedAnswer {
+    async fn shared_answer(&self, facts: ResolutionFacts, purpose: LookupPurpose) -> SharedAnswer {
         let (resolver, repository, target) =
             (&self.service.0.resolver, self.repository, self.target);
-        let facts = &resolution.facts;
+
         // The client's own `GET` has been answered, or a `HEAD` tells as much.
-        let is_get =
-            !self.caller.is_head && resolution.own.is_none() && !self.upstream.head_proves_access();
+        let is_get = !self.caller.is_head
+            && purpose == LookupPurpose::InPlaceOfOwn
+            && !self.upstream.head_proves_access();
         let reads_tag = is_get && facts.resolves_name;
-        let asker = if need == Need::Recheck || facts.view == ClientView::Credentials && !reads_tag
+        let asker = if purpose == LookupPurpose::Recheck
+            || facts.view == ClientView::Credentials && !reads_tag
         {
             Asker::ClientWithOwnRequest
         } else if is_get {
@@ -312,12 +260,10 @@ impl<'a> ResolveCall<'a> {
             Asker::Client
         };
         let answer = async {
-            if need == Need::Recheck || facts.view == ClientView::Operator && facts.resolves_name {
-                Box::pin(resolver.look_up_now(repository, target, asker)).await
-            } else if facts.view == ClientView::WithoutLogin && self.is_head_of_refused_name().await
+            if purpose == LookupPurpose::Recheck
+                || facts.view == ClientView::Operator && facts.resolves_name
             {
-                // This node would check the owner's refusal again anyway.
-                Box::pin(resolver.look_up_alone(repository, target, asker)).await
+                Box::pin(resolver.look_up_now(repository, target, asker)).await
             } else {
                 resolver.look_up(repository, target, asker).await
             }
@@ -331,7 +277,12 @@ impl<'a> ResolveCall<'a> {
             Default::default()
         };
         let answer = timeout_at(self.caller.deadline - reserved, answer).await;
-        let answer = answer.unwrap_or_else(|_| FailureCause::Pending.into());
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(_) => Box::pin(self.held_at_deadline())
+                .await
+                .unwrap_or(FailureCause::Pending.into()),
+        };
         if matches!(&answer, LookupAnswer::Refused(refusal) if refusal.kind == RefusalKind::Repository)
         {
             self.service.remember_private(repository, self.kind).await;
@@ -356,9 +307,22 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
-    async fn is_head_of_refused_name(&self) -> bool {
-        let names = &self.service.0.failed_names;
-        self.caller.is_head && names.take_refusal(self.repository, self.target).await
+    /// The client's time may be shorter than the registry's.
+    async fn held_at_deadline(&self) -> Option<LookupAnswer> {
+        if !self.is_silent() {
+            return None;
+        }
+        let last_known = self
+            .service
+            .0
+            .resolver
+            .last_known(self.repository, self.target);
+        let found = timeout(LAST_KNOWN_WAIT, last_known).await.ok()??;
+        Some(LookupAnswer::Found(PublicContent {
+            stale: true,
+            outage: Some(FailureCause::TimedOut),
+            ..found
+        }))
     }
 
     /// The client's `Authorization` header for the registry.
@@ -378,153 +342,202 @@ impl<'a> ResolveCall<'a> {
         self.signed_in.get_or_init(sign_in).await.clone()
     }
 
-    /// The header under which the client may have grants. It costs no request.
-    async fn last_credential(&self) -> Option<HeaderValue> {
-        match self.login() {
-            Some(login) => self.service.logins().last(self.repository, login).await,
-            None => self.caller.headers.get(header::AUTHORIZATION).cloned(),
-        }
-    }
-
-    /// Returns the time at which the registry counts as slow. A sign-in adds to that time, as long as the registry answers.
-    async fn wait_for_sign_in(&self) -> Instant {
-        let is_silent = async {
-            sleep(PING_AFTER).await;
-            timeout(timeouts::SLOW_REGISTRY, self.upstream.ping())
-                .await
-                .is_err()
-                || self.upstream.is_cut_off()
+    /// Signs in. A slow token service is no outage, so the sign-in is overdue only if the registry itself does not answer either.
+    async fn sign_in(&self) -> LoginOutcome {
+        let is_known_silent = digest_of(self.target).is_some() && self.is_silent();
+        let watch_registry = async {
+            if !is_known_silent {
+                sleep(PING_AFTER).await;
+            }
+            let mut ping = Watched::new(self.upstream.forward(self.head()));
+            if ping.in_time().await.is_none() || self.upstream.is_cut_off() {
+                Overdue::report();
+            }
+            std::future::pending().await
         };
-        tokio::select! {
+        let mut sign_in = Watched::new(self.credential());
+        let outcome = tokio::select! {
             biased;
-            _ = self.credential() => Instant::now() + timeouts::SLOW_REGISTRY,
-            true = is_silent => Instant::now(),
+            outcome = sign_in.finish() => outcome,
+            never = watch_registry => never,
+        };
+        match outcome {
+            Err(LoginFailure::Slow) if is_known_silent => {
+                Err(LoginFailure::Registry(FailureCause::TimedOut))
+            }
+            outcome => outcome,
         }
     }
 
-    async fn ask(&self) -> OwnReply {
+    /// A `HEAD` of the target without credentials.
+    fn head(&self) -> RegistryRequest {
+        RegistryRequest::get(&self.repository.name, self.target.into()).head()
+    }
+
+    /// Whether the repository's last request has got no response. Only then does the end of the client's time show an outage.
+    fn is_silent(&self) -> bool {
+        self.upstream.is_silent(Some(&self.repository.name))
+    }
+
+    /// The request under which the client may have grants. It costs no sign-in.
+    async fn last_request(&self) -> Option<AccessRequest> {
+        let credential = match self.login() {
+            Some(login) => self.service.logins().last(self.repository, login).await?,
+            None if self.uses_operators_account() => {
+                self.upstream
+                    .last_operator_header(&self.repository.name)
+                    .await?
+            }
+            None => self.caller.headers.get(header::AUTHORIZATION)?.clone(),
+        };
+        self.may_send(&credential)
+            .then(|| self.request(Some(credential)))
+    }
+
+    fn may_send(&self, credential: &HeaderValue) -> bool {
+        !is_basic(credential) || self.caller.may_send_passwords || self.uses_operators_account()
+    }
+
+    fn request(&self, credential: Option<HeaderValue>) -> AccessRequest {
+        let mut headers = self.caller.headers.clone();
+        if self.uses_operators_account() {
+            headers.insert(header::ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
+        }
+        if let Some(credential) = credential {
+            headers.insert(header::AUTHORIZATION, credential);
+        }
+        AccessRequest {
+            repository: self.repository.clone(),
+            target: self.target.clone(),
+            headers,
+            is_head: self.caller.is_head,
+        }
+    }
+
+    async fn own_reply(&self) -> OwnReply {
         if self.kind == CallerKind::Anonymous
             && self.login().is_none()
-            && !self.upstream.is_unreachable()
             && let Some((challenge, true)) =
                 self.upstream.last_challenge(&self.repository.name).await
             && (self.caller.issues_tokens || challenge.demands_token())
         {
             return OwnReply::KnownChallenge(challenge);
         }
-        let credential = match self.credential().await {
+        let credential = match self.sign_in().await {
             Ok(credential) => credential,
             Err(failure) => return OwnReply::LoginFailed(failure),
         };
-        let answer = self.with_request(credential, |checker, request| checker.ask(request));
-        answer
-            .await
-            .map_or_else(OwnReply::NoCredentials, OwnReply::Answer)
-    }
-
-    async fn grant(&self) -> Option<Box<GrantedContent>> {
-        let is_public = |repository: &Repository| self.service.0.resolver.is_public(repository);
-        let grant = self.with_request(self.last_credential().await, |checker, request| {
-            ready(checker.in_outage(request, is_public))
-        });
-        grant.await.ok()?
-    }
-
-    /// Calls `send` with the client's `credential`, or with the operator's. Fails if there are none to send, with the reason if
-    /// that is a fault.
-    async fn with_request<T, F: Future<Output = T>>(
-        &self,
-        credential: Option<HeaderValue>,
-        send: impl Fn(&'a AccessChecker, AccessRequest) -> F,
-    ) -> Result<T, Option<ResolveError>> {
-        let checker = self.checker().ok_or(None)?;
-        let send = |headers| {
-            let (repository, target) = (self.repository.clone(), self.target.clone());
-            send(
-                checker,
-                AccessRequest {
-                    repository,
-                    target,
-                    headers,
-                    is_head: self.caller.is_head,
-                },
-            )
+        let Some(checker) = self.checker() else {
+            return OwnReply::NoCredentials(None);
+        };
+        let send = |credential| async move {
+            let answer = self.in_time(checker.ask(self.request(credential))).await;
+            let late = if self.is_silent() {
+                FailureCause::TimedOut
+            } else {
+                FailureCause::Pending
+            };
+            OwnReply::Answer(answer.unwrap_or(OwnAnswer::Outage(late)))
         };
         if self.uses_operators_account() {
-            let accept = (header::ACCEPT, HeaderValue::from_static(MANIFEST_TYPES));
-            let send = |credential| {
-                send(HeaderMap::from_iter([
-                    accept.clone(),
-                    (header::AUTHORIZATION, credential),
-                ]))
+            let sent =
+                self.upstream
+                    .as_operator(&self.repository.name, self.caller.deadline, |header| {
+                        send(Some(header))
+                    });
+            return match Box::pin(sent).await {
+                Ok(reply) => reply.unwrap_or(OwnReply::NoCredentials(None)),
+                Err(error) => OwnReply::NoCredentials(Some(ResolveError::Unavailable(
+                    error.failure_cause().with_detail(with_causes(&error)),
+                ))),
             };
-            let sent = Box::pin(self.upstream.as_operator(
-                &self.repository.name,
-                self.caller.deadline,
-                send,
-            ))
-            .await;
-            let sent = sent.map_err(|error| {
-                ResolveError::Unavailable(error.failure_cause().with_detail(with_causes(&error)))
-            });
-            return sent?.ok_or(None);
         }
         match credential {
-            Some(credential) if is_basic(&credential) && !self.caller.may_send_passwords => {
-                Err(Some(ResolveError::AccessUnknown(None)))
+            Some(credential) if !self.may_send(&credential) => {
+                OwnReply::NoCredentials(Some(ResolveError::AccessUnknown(None)))
             }
             // The registry demands no credential that this client has.
-            None if self.has_followed_challenge() => Err(None),
-            credential => {
-                let mut headers = self.caller.headers.clone();
-                if let Some(credential) = credential {
-                    headers.insert(header::AUTHORIZATION, credential);
-                }
-                Ok(send(headers).await)
-            }
+            None if self.has_followed_challenge() => OwnReply::NoCredentials(None),
+            credential => send(credential).await,
         }
-    }
-
-    async fn token_service_works(&self) -> bool {
-        let sent_at = Instant::now();
-        let check = self.upstream.check_token_service(&self.repository.name);
-        match timeout_at(
-            self.caller.deadline.min(sent_at + timeouts::SLOW_REGISTRY),
-            check,
-        )
-        .await
-        {
-            Ok(Ok(())) => return true,
-            Ok(Err(error)) => {
-                tracing::warn!(source = %self.repository, error = %with_causes(&error), "the registry's token service does not answer");
-            }
-            // The client's time is up, which says nothing about the service.
-            Err(_) if sent_at.elapsed() < timeouts::SLOW_REGISTRY => return true,
-            Err(_) => self.upstream.record_abandoned(sent_at),
-        }
-        false
-    }
-
-    /// Some caches send no byte of a layer before they have all of it. A client waits for that if it has the headers.
-    async fn unchecked_blob(&self) -> Option<CallOutcome> {
-        let ResolveTarget::Blob(digest) = *self.target else {
-            return None;
-        };
-        if self.caller.is_head || self.kind == CallerKind::Operator {
-            return None;
-        }
-        let sized = self.with_request(
-            self.last_credential().await,
-            |checker, request| async move {
-                let size = checker.expected_size(&request, digest).await?;
-                Some(CallOutcome::Unchecked(Box::new(request), size))
-            },
-        );
-        self.in_time(sized).await?.ok()?
     }
 
     /// Boxed, since few requests take these steps.
     async fn in_time<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         timeout_at(self.caller.deadline, Box::pin(step)).await.ok()
+    }
+}
+
+impl AnswerSources for ResolveCall<'_> {
+    fn look_up(
+        &self,
+        facts: &ResolutionFacts,
+        purpose: LookupPurpose,
+    ) -> BoxFuture<'_, SharedAnswer> {
+        Box::pin(self.shared_answer(*facts, purpose))
+    }
+
+    fn ask(&self) -> BoxFuture<'_, OwnReply> {
+        Box::pin(self.own_reply())
+    }
+
+    fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>> {
+        Box::pin(async {
+            let is_public = |repository: &Repository| self.service.0.resolver.is_public(repository);
+            self.checker()?
+                .in_outage(self.last_request().await?, is_public)
+        })
+    }
+
+    fn token_service_fails(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let check = self.upstream.check_token_service(&self.repository.name);
+            match self.in_time(timeout(timeouts::SLOW_REGISTRY, check)).await {
+                Some(Ok(Ok(()))) => false,
+                Some(Ok(Err(error))) => {
+                    tracing::warn!(source = %self.repository, error = %with_causes(&error), "the registry's token service does not answer");
+                    true
+                }
+                Some(Err(_)) => true,
+                // The client's time is up, which says nothing about the service.
+                None => false,
+            }
+        })
+    }
+
+    fn anonymous_request_fails(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let mut head = Watched::new(self.upstream.forward(self.head().anonymous()));
+            match self.in_time(head.in_time()).await {
+                Some(Some(Err(error))) => {
+                    !error.is_about_credentials() && error.failure_cause() != FailureCause::Pending
+                }
+                Some(None) => true,
+                Some(Some(Ok(_))) | None => false,
+            }
+        })
+    }
+
+    /// Some caches send no byte of a layer before they have all of it. A client waits for that if it has the headers.
+    fn unchecked_blob(&self) -> BoxFuture<'_, Option<Resolved>> {
+        Box::pin(async {
+            let ResolveTarget::Blob(digest) = *self.target else {
+                return None;
+            };
+            if self.caller.is_head || self.kind == CallerKind::Operator {
+                return None;
+            }
+            let request = self.last_request().await?;
+            let size = self.checker()?.expected_size(&request, digest).await?;
+            Some(Resolved::Unchecked(Box::new(request), size))
+        })
+    }
+
+    fn withdraw(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.service.0.resolver.withdraw_unless_sent(
+            self.repository,
+            self.target,
+            self.began_at,
+        ))
     }
 }

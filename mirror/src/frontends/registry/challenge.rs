@@ -20,6 +20,7 @@ use axum::http::{HeaderValue, Response, StatusCode, Version, header};
 use darner_mirror_upstream::UpstreamRefusal;
 use darner_proto::id::parse_address;
 use darner_proto::name::RegistryName;
+use darner_proto::peer::FailureCause;
 use darner_proto::timeouts;
 use darner_service::identity::PeerCaller;
 use tokio::time::{Instant, timeout_at};
@@ -28,6 +29,8 @@ use super::RegistryFront;
 use super::logins::{SentLogin, TOKEN_PATH};
 use super::refusal::RegistryRefusal;
 use super::serve::RegistryCall;
+use crate::content::names::is_down;
+use crate::content::service::ResolveError;
 use crate::frontends::respond::Reply;
 
 const SERVICE: &str = "darner";
@@ -48,6 +51,14 @@ impl RegistryFront {
             && !PROXY_HEADERS
                 .iter()
                 .any(|name| parts.headers.contains_key(*name))
+    }
+
+    /// Whether the client is BuildKit, without a login for the mirror. It has Buildx fetch its tokens, and in a CI container the
+    /// mirror's loopback address is another host's.
+    pub(super) fn avoids_challenges(&self, call: &RegistryCall<'_>) -> bool {
+        call.issues_tokens
+            && call.agent().contains("buildkit/")
+            && !self.logins.is_stored_for(&call.request.repository.registry)
     }
 
     /// Sets the challenge of a 401.
@@ -109,8 +120,8 @@ impl RegistryFront {
     pub(super) async fn known_challenge(&self, call: &RegistryCall<'_>) -> Option<Reply> {
         let repository = &call.request.repository;
         let upstream = self.upstreams.get(&repository.registry)?;
-        if upstream.is_unreachable() || call.headers.contains_key(header::AUTHORIZATION) {
-            return self.challenge_in_outage(call);
+        if call.headers.contains_key(header::AUTHORIZATION) {
+            return None;
         }
         let (challenge, demands_token) = upstream.last_challenge(&repository.name).await?;
         // A registry with passwords may have open manifests beside private ones.
@@ -122,11 +133,34 @@ impl RegistryFront {
         stands.then(|| self.pass_refusal(call, challenge).ok())?
     }
 
-    /// While the registry is unreachable, has a client send the credentials for which it may have a grant.
-    pub(super) fn challenge_in_outage(&self, call: &RegistryCall<'_>) -> Option<Reply> {
+    /// A challenge that serves a client without credentials better than the refusal for `error`.
+    pub(super) async fn challenge_in_place_of(
+        &self,
+        call: &RegistryCall<'_>,
+        error: &ResolveError,
+    ) -> Option<Reply> {
+        let is_missing = match error {
+            ResolveError::Unavailable(failure)
+                if is_down(failure.cause) || failure.cause == FailureCause::Pending =>
+            {
+                return self.challenge_in_outage(call);
+            }
+            ResolveError::Refused(refusal) => refusal.is_not_found(),
+            error => matches!(error, ResolveError::NotFound),
+        };
+        // When its login was refused for a digest, containerd tries that digest as a blob. A 404 would hide the refusal.
+        if is_missing && call.is_blob() && call.is_head() && matches!(call.sent, SentLogin::Nothing)
+        {
+            return self.known_challenge(call).await;
+        }
+        None
+    }
+
+    /// After the registry has failed a request, has the client send the credentials for which it may have a grant.
+    fn challenge_in_outage(&self, call: &RegistryCall<'_>) -> Option<Reply> {
         let repository = &call.request.repository;
         let may_ask = self.is_confidential && matches!(call.sent, SentLogin::Nothing);
-        if !may_ask || !self.upstreams.get(&repository.registry)?.is_unreachable() {
+        if !may_ask {
             return None;
         }
         let for_password = self.content.challenges()?.of(&repository.registry);

@@ -8,11 +8,12 @@
 use std::io;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use darner_mirror_upstream::{
-    ForwardedRequest, ForwardedResponse, LoginFailure, Upstream, UpstreamError, UpstreamRefusal,
+    ForwardedResponse, LoginFailure, RegistryRequest, Upstream, UpstreamError, UpstreamRefusal,
 };
 use darner_proto::name::Repository;
+use darner_proto::oci::media_type::OCI_INDEX;
 use darner_proto::peer::FailureCause;
 use darner_proto::pulls::PullProblem;
 use darner_service::telemetry::with_causes;
@@ -27,9 +28,8 @@ use crate::content::access::is_basic;
 use crate::content::downloads::ServedFrom;
 use crate::content::service::chunks;
 use crate::frontends::accounting::metrics::RequestFailure;
-use crate::frontends::respond::Reply;
-use crate::frontends::respond::describe_part;
 use crate::frontends::respond::range::{WantedRange, wanted};
+use crate::frontends::respond::{Reply, describe_part};
 
 /// The headers that clients need from upstream's response.
 const PASSED_ON: [HeaderName; 9] = [
@@ -44,32 +44,23 @@ const PASSED_ON: [HeaderName; 9] = [
     HeaderName::from_static("oci-filters-applied"),
 ];
 
-/// A request to upstream on a client's behalf.
-#[derive(Debug, Clone)]
-pub(super) struct UpstreamRequest {
-    pub(super) method: Method,
-    /// Relative to the repository.
-    pub(super) path: String,
-    pub(super) query: Option<String>,
-    /// Replaces the client's own `Accept`.
-    pub(super) accept: Option<HeaderValue>,
-}
-
 impl RegistryFront {
     pub(super) async fn forward(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
-        let object = &call.request.object;
-        let request = UpstreamRequest {
-            method: call.method.clone(),
-            path: object.to_string(),
-            query: None,
-            accept: None,
-        };
-        let (name, deadline) = (&call.request.repository.name, call.deadline);
-        let send = |upstream: Upstream, request| async move {
-            upstream.forward_opened(name, request, deadline).await
-        };
-        let forwarded = self.ask_upstream(call, request, send).await?;
+        let mut request = call.to_forwarded(call.request.object.clone());
+        request.is_head = call.is_head();
+        let forwarded = self.forward_request(call, request).await?;
         self.pass(call, forwarded).await
+    }
+
+    pub(super) async fn forward_request(
+        &self,
+        call: &RegistryCall<'_>,
+        request: RegistryRequest,
+    ) -> Result<ForwardedResponse, RegistryRefusal> {
+        let send = |upstream: Upstream, request| async move {
+            upstream.forward_opened(request, call.deadline).await
+        };
+        self.ask_upstream(call, request, send).await
     }
 
     /// Converts upstream's response into one for the client.
@@ -140,15 +131,15 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
         upstream: &Upstream,
-        request: &mut ForwardedRequest,
+        request: &mut RegistryRequest,
     ) -> Result<(), RegistryRefusal> {
         let (repository, Some(login)) = (&call.request.repository, call.sent.login()) else {
             return Ok(());
         };
         let is_anonymous = login.account().is_none();
         // The client for upstream fetches the anonymous token for a list itself.
-        let is_list = call.is_list() && request.path.ends_with(&call.request.object.to_string());
-        if is_anonymous && (is_list || upstream.is_unreachable()) {
+        let is_list = call.is_list() && request.object == call.request.object;
+        if is_anonymous && is_list {
             return Ok(());
         }
         let signed_in = self.content.logins().authorization(
@@ -159,9 +150,7 @@ impl RegistryFront {
         );
         let cause = match Box::pin(signed_in).await {
             Ok(header) => {
-                request
-                    .headers
-                    .extend(header.map(|it| (header::AUTHORIZATION, it)));
+                *request = request.clone().authorized(header, login.account());
                 return Ok(());
             }
             Err(_) if is_anonymous || upstream.opens(&repository.name) => return Ok(()),
@@ -180,15 +169,15 @@ impl RegistryFront {
     pub(super) async fn ask_upstream<T, F: Future<Output = Result<T, UpstreamError>>>(
         &self,
         call: &RegistryCall<'_>,
-        request: UpstreamRequest,
-        send: impl FnOnce(Upstream, ForwardedRequest) -> F,
+        mut request: RegistryRequest,
+        send: impl FnOnce(Upstream, RegistryRequest) -> F,
     ) -> Result<T, RegistryRefusal> {
         let repository = &call.request.repository;
         let upstream = self
             .upstreams
             .get(&repository.registry)
             .ok_or_else(|| call.unavailable("its registry is not configured"))?;
-        let mut request = call.to_forwarded(request);
+
         self.sign_in(call, &upstream, &mut request).await?;
         match timeout_at(call.deadline, send(upstream, request)).await {
             Ok(Ok(forwarded)) => Ok(forwarded),
@@ -235,20 +224,22 @@ impl RegistryCall<'_> {
         headers
     }
 
-    pub(super) fn to_forwarded(&self, request: UpstreamRequest) -> ForwardedRequest {
-        let mut headers = self.upstream_headers();
+    /// A `GET` in the client's repository, with its headers. A list is read also for a `HEAD`, since its length may change here.
+    pub(super) fn to_forwarded(&self, object: RequestedObject) -> RegistryRequest {
+        let mut request = RegistryRequest::get(&self.request.repository.name, object);
+        request.headers = self.upstream_headers();
         if !self.is_blob() {
-            headers.remove(header::RANGE);
+            request.headers.remove(header::RANGE);
         }
-        if let Some(accept) = request.accept {
-            headers.insert(header::ACCEPT, accept);
+        if let RequestedObject::Referrers(_) = self.request.object {
+            request
+                .headers
+                .insert(header::ACCEPT, HeaderValue::from_static(OCI_INDEX));
         }
-        ForwardedRequest {
-            method: request.method,
-            path: format!("{}/{}", self.request.repository.name, request.path),
-            query: request.query,
-            headers,
+        if self.is_list() && request.object == self.request.object {
+            request.query.clone_from(&self.request.query);
         }
+        request
     }
 
     fn is_list(&self) -> bool {

@@ -7,13 +7,14 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use darner_mirror_limits::cache::LazyCache;
 use darner_mirror_upstream::gzip::unpacked;
-use darner_mirror_upstream::{ForwardedList, ForwardedResponse, STALE_WARNING, Upstream};
+use darner_mirror_upstream::{
+    ForwardedList, ForwardedResponse, RegistryRequest, STALE_WARNING, Upstream, Watched,
+};
 use darner_proto::name::Repository;
 use futures_util::StreamExt as _;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use super::forward::UpstreamRequest;
 use super::refusal::RegistryRefusal;
 use super::serve::RegistryCall;
 use super::{RegistryFront, link};
@@ -123,26 +124,22 @@ impl RegistryFront {
     pub(super) async fn ask_for_list(
         &self,
         call: &RegistryCall<'_>,
-        request: UpstreamRequest,
+        request: RegistryRequest,
     ) -> Result<ForwardedList, RegistryRefusal> {
-        let (name, deadline) = (&call.request.repository.name, call.deadline);
+        let deadline = call.deadline;
         let send = |upstream: Upstream, request| async move {
-            upstream.forward_list(name, request, deadline).await
+            upstream.forward_list(request, deadline).await
         };
         let list = self.ask_upstream(call, request.clone(), send).await;
         // Without the registry there is no sign-in, and its caches need none.
-        if list.is_err()
+        if list.as_ref().is_err_and(|refusal| refusal.is_outage)
             && call
                 .sent
                 .login()
                 .is_some_and(|login| login.account().is_some())
             && let Some(upstream) = self.upstreams.get(&call.request.repository.registry)
-            && upstream.is_unreachable()
-            && let Ok(Some(copy)) = timeout_at(
-                deadline,
-                Box::pin(upstream.list_of_mirrors(&call.to_forwarded(request))),
-            )
-            .await
+            && let Ok(Some(copy)) =
+                timeout_at(deadline, Box::pin(upstream.list_of_mirrors(&request))).await
         {
             return Ok(copy);
         }
@@ -154,12 +151,8 @@ impl RegistryFront {
         &self,
         call: &RegistryCall<'_>,
     ) -> Result<Reply, RegistryRefusal> {
-        let upstream = self.upstreams.get(&call.request.repository.registry);
-        let is_unreachable = upstream.is_some_and(|upstream| upstream.all_endpoints_down());
-        if is_unreachable && let Some(held) = self.cached_list(call).await {
-            return Ok(held);
-        }
-        match self.tags(call).await {
+        let held = async { self.cached_list(call).await.map(Ok) };
+        match Watched::new(self.tags(call)).or_substitute(held).await {
             Ok(reply) if call.headers.contains_key(header::AUTHORIZATION) => Ok(reply),
             Ok(reply) if reply.is_stale() => Ok(reply),
             Ok(reply) => self.cache_list(call, reply).await,

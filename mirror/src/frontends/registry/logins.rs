@@ -52,6 +52,10 @@ impl Logins {
         })
     }
 
+    pub(super) fn is_stored_for(&self, registry: &RegistryName) -> bool {
+        self.stored_for.contains(registry)
+    }
+
     /// Reads the header of a request for `registry`, and removes it if it only says that the client has no login.
     pub(super) fn take(&self, headers: &mut HeaderMap, registry: &RegistryName) -> SentLogin {
         let Some(authorization) = headers.get(header::AUTHORIZATION) else {

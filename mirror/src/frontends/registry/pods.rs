@@ -6,6 +6,7 @@
 //!   registry with its own login.
 //! - No request is [forwarded](super::forward), since that would use the operator's account for an open repository.
 //! - They have their own limit on requests, so that they cannot keep the node's runtime waiting for a permit.
+//! - They get a share of each registry's `max_connections`: an eighth for look-ups, and a quarter for downloads.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +20,9 @@ use darner_proto::name::Reference;
 use darner_proto::peer::ResolveTarget;
 use darner_proto::pulls::PullProblem;
 use darner_service::settings::{PodsSettings, Settings};
-use tokio::time::Instant;
+use http_body_util::BodyExt as _;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, timeout_at};
 
 use super::RegistryFront;
 use super::refusal::{OciErrorCode, RegistryRefusal};
@@ -80,6 +83,19 @@ impl PodFront {
 }
 
 impl RegistryFront {
+    pub(super) async fn pod_permit(
+        &self,
+        call: &RegistryCall<'_>,
+        is_download: bool,
+    ) -> Result<Option<OwnedSemaphorePermit>, RegistryRefusal> {
+        let Some(upstream) = self.upstreams.get(&call.request.repository.registry) else {
+            return Ok(None);
+        };
+        timeout_at(call.deadline, upstream.pod_permit(is_download))
+            .await
+            .map_err(|_| call.unavailable("pods have all of their share of max_connections in use"))
+    }
+
     pub(super) async fn serve_public(
         &self,
         call: &RegistryCall<'_>,
@@ -99,17 +115,32 @@ impl RegistryFront {
             RequestedObject::Tags => return Err(not_served()),
         };
         let asked_at = Instant::now();
-        match self
+        let permit = self.pod_permit(call, false).await?;
+        let resolved = self
             .content
             .resolve(repository, &target, self.caller(call))
-            .await
-        {
+            .await;
+        drop(permit);
+        match resolved {
             Ok(list) if matches!(object, RequestedObject::Referrers(_)) => {
                 call.list(list.manifest_bytes(), HeaderMap::new(), None)
             }
             Ok(content) => {
                 self.record_lookup(call, &content, asked_at.elapsed());
-                self.send(call, &content).await
+                if !call.is_blob() || call.is_head() || self.content.is_stored(&content) {
+                    return self.send(call, &content).await;
+                }
+                let permit = self.pod_permit(call, true).await?;
+                let reply = self.send(call, &content).await?;
+                // The body owns the permit.
+                let keep = move |frame| {
+                    let _ = &permit;
+                    frame
+                };
+                Ok(Reply {
+                    response: reply.response.map(|body| Body::new(body.map_frame(keep))),
+                    ..reply
+                })
             }
             Err(error @ (ResolveError::Blocked | ResolveError::Unavailable(_))) => {
                 self.unresolved(call, error).await

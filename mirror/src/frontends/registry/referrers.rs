@@ -8,15 +8,15 @@
 pub(super) mod held;
 
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use darner_mirror_upstream::{
-    ForwardedList, MAX_MANIFEST, NO_REFERRERS, STALE_WARNING, fallback_tag, lacks_referrers,
+    ForwardedList, MAX_MANIFEST, NO_REFERRERS, RequestedObject, STALE_WARNING, fallback_tag,
+    lacks_referrers,
 };
 use darner_proto::digest::Digest;
 use serde_json::Value;
 
 use super::RegistryFront;
-use super::forward::UpstreamRequest;
 use super::refusal::RegistryRefusal;
 use super::serve::{CONTENT_DIGEST, RegistryCall};
 use crate::frontends::respond::Reply;
@@ -33,13 +33,7 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         digest: &Digest,
     ) -> Result<Reply, RegistryRefusal> {
-        let request = UpstreamRequest {
-            // Also for HEAD, since the length is known only after filtering.
-            method: Method::GET,
-            path: call.request.object.to_string(),
-            query: call.request.query.clone(),
-            accept: Some(HeaderValue::from_static(INDEX)),
-        };
+        let request = call.to_forwarded(call.request.object.clone());
         match self.ask_for_list(call, request).await? {
             ForwardedList::Response(forwarded) if forwarded.status().is_success() => {
                 let (headers, next) = (
@@ -68,12 +62,9 @@ impl RegistryFront {
         call: &RegistryCall<'_>,
         digest: &Digest,
     ) -> Result<Reply, RegistryRefusal> {
-        let request = UpstreamRequest {
-            method: Method::GET,
-            path: format!("manifests/{}", fallback_tag(digest)),
-            query: None,
-            accept: Some(HeaderValue::from_static(INDEX)),
-        };
+        let request = call.to_forwarded(RequestedObject::Manifest(
+            fallback_tag(digest).parse().map_err(|_| call.not_found())?,
+        ));
         let (mut list, mut headers) = (Bytes::from_static(NO_REFERRERS), HeaderMap::new());
         match self.ask_for_list(call, request).await? {
             ForwardedList::Response(forwarded) => match forwarded.status() {

@@ -46,6 +46,8 @@ pub(super) struct RegistryRefusal {
     pub(super) size: Option<u64>,
     /// Whether to close the connection after the response.
     pub(super) close: bool,
+    /// Whether it only sends the client to the registry, because the mirror has got no answer or no bytes.
+    pub(super) is_outage: bool,
 }
 
 impl RegistryRefusal {
@@ -56,6 +58,7 @@ impl RegistryRefusal {
             message: message.into(),
             size: None,
             close: false,
+            is_outage: false,
         }
     }
 

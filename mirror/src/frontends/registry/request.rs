@@ -6,8 +6,6 @@
 //! The registry comes from the parameter `ns`, else from a first path element that is a configured registry, else from
 //! the default. No router of axum does this, because a repository's name has slashes in the middle of the path.
 
-use std::fmt;
-
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use darner_mirror_limits::requests::MAX_URI;
 use darner_proto::digest::Digest;
@@ -35,25 +33,7 @@ pub(super) struct ContentRequest {
     pub(super) query: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RequestedObject {
-    Manifest(Reference),
-    Blob(Digest),
-    Tags,
-    Referrers(Digest),
-}
-
-/// The form in a path.
-impl fmt::Display for RequestedObject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Manifest(reference) => write!(f, "manifests/{reference}"),
-            Self::Blob(digest) => write!(f, "blobs/{digest}"),
-            Self::Tags => f.write_str("tags/list"),
-            Self::Referrers(digest) => write!(f, "referrers/{digest}"),
-        }
-    }
-}
+pub(super) use darner_mirror_upstream::RequestedObject;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KnownRegistries<'a, F> {

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::logins::SentLogin;
 use super::refusal::{OciErrorCode, RegistryRefusal, json_response};
-use super::request::{self, ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
-use super::{RegistryFront, challenge, holders};
+use super::request::{ContentRequest, KnownRegistries, RegistryRequest, RequestedObject};
+use super::{RegistryFront, challenge, holders, request, staying};
 use crate::content::downloads::ClientKind;
 use crate::content::pulls::PullRequest;
 use crate::content::service::{
@@ -27,7 +27,8 @@ use crate::content::service::{
 };
 use crate::frontends::accounting::metrics::{RequestFailure, RequestKind};
 use crate::frontends::accounting::{BUSY, pulls};
-use crate::frontends::respond::{self, ContentCall, Reply, conditions, insert};
+use crate::frontends::respond;
+use crate::frontends::respond::{ContentCall, Reply, conditions, insert};
 
 pub(super) const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 const BYTES: &str = "application/octet-stream";
@@ -122,10 +123,18 @@ impl RegistryFront {
         let reply = if let SentLogin::Invalid = sent {
             Ok(challenge::for_new_token(&parts, issues_tokens).into())
         } else if accounted.admit().await {
-            self.serve_content(&call).await
+            if self.stays(&call) {
+                Box::pin(self.serve_staying(&call)).await
+            } else {
+                self.serve_content(&call).await
+            }
         } else {
             call.record_problem(PullProblem::Busy, BUSY);
-            Err(call.unavailable(BUSY))
+            if self.stays(&call) {
+                Ok(staying::busy())
+            } else {
+                Err(call.unavailable(BUSY))
+            }
         };
         let mut reply = reply.unwrap_or_else(RegistryRefusal::into_reply);
         if reply.response.status() == StatusCode::UNAUTHORIZED {
@@ -176,7 +185,10 @@ impl RegistryFront {
         }
     }
 
-    async fn serve_content(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
+    pub(super) async fn serve_content(
+        &self,
+        call: &RegistryCall<'_>,
+    ) -> Result<Reply, RegistryRefusal> {
         if self.is_public_only {
             return Box::pin(self.serve_public(call)).await;
         }
@@ -199,15 +211,17 @@ impl RegistryFront {
         if !was_private && self.content.is_known_private(repository) {
             self.last_lists.forget(repository);
         }
-        let reply = match resolved {
+        match resolved {
             Ok(content) => {
                 self.record_lookup(call, &content, asked_at.elapsed());
                 self.send(call, &content).await
             }
-            Err(ResolveError::Blocked) => return Err(self.block(call)),
-            Err(error) => self.unresolved(call, error).await,
-        };
-        reply.or_else(|refusal| self.challenge_in_outage(call).ok_or(refusal))
+            Err(error) => {
+                let challenge = Box::pin(self.challenge_in_place_of(call, &error)).await;
+                let reply = self.unresolved(call, error).await;
+                challenge.map_or(reply, Ok)
+            }
+        }
     }
 
     pub(super) fn caller(&self, call: &RegistryCall<'_>) -> Caller {
@@ -221,6 +235,7 @@ impl RegistryFront {
             headers: call.upstream_headers(),
             login: call.sent.login().cloned(),
             issues_tokens: call.issues_tokens,
+            avoids_challenges: self.avoids_challenges(call),
             may_send_passwords: self.is_confidential,
             deadline: call.deadline,
         }
@@ -277,8 +292,7 @@ impl RegistryFront {
     ) -> Result<Reply, RegistryRefusal> {
         let mut described = describe(blob, BYTES);
         // Ollama reads a blob from the address that its first response names.
-        let agent = call.headers.get(header::USER_AGENT);
-        if agent.is_some_and(|agent| agent.as_bytes().starts_with(b"ollama/")) {
+        if call.agent().starts_with("ollama/") {
             insert(
                 &mut described,
                 header::LOCATION,
@@ -286,10 +300,12 @@ impl RegistryFront {
             );
         }
         // Docker names containerd too, if it uses its image store.
-        let client = match agent.and_then(|agent| agent.to_str().ok()) {
+        let client = match call.agent() {
+            _ if self.stays(call) => ClientKind::Staying,
+
             // A pod's layers do not end up in the node's runtime, so the store needs its own copy.
             _ if self.is_public_only => ClientKind::Verifying,
-            Some(agent) if agent.contains("containerd") => ClientKind::Containerd,
+            agent if agent.contains("containerd") => ClientKind::Containerd,
             _ => ClientKind::Verifying,
         };
         let wants_all = !call.is_head() && !call.headers.contains_key(header::RANGE);
@@ -422,10 +438,17 @@ impl RegistryCall<'_> {
         self.method == Method::HEAD
     }
 
+    pub(super) fn agent(&self) -> &str {
+        self.headers
+            .get(header::USER_AGENT)
+            .and_then(|agent| agent.to_str().ok())
+            .unwrap_or_default()
+    }
+
     /// The refusal on which all clients fall back to the registry.
     pub(super) fn unavailable(&self, message: &str) -> RegistryRefusal {
         self.record_problem(PullProblem::Unavailable, message);
-        match &self.request.object {
+        let refusal = match &self.request.object {
             RequestedObject::Blob(_) => RegistryRefusal::no_blob(message),
             RequestedObject::Manifest(_) => {
                 RegistryRefusal::unavailable(OciErrorCode::ManifestUnknown, message)
@@ -433,6 +456,10 @@ impl RegistryCall<'_> {
             RequestedObject::Tags | RequestedObject::Referrers(_) => {
                 RegistryRefusal::unavailable(OciErrorCode::NameUnknown, message)
             }
+        };
+        RegistryRefusal {
+            is_outage: true,
+            ..refusal
         }
     }
 

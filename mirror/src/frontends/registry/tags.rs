@@ -10,14 +10,13 @@ use std::borrow::Cow;
 use std::fmt;
 
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderValue, Method, Response, header};
+use axum::http::{HeaderValue, Response, header};
 use darner_mirror_limits::tags::{MAX_LIST, MAX_TAGS};
 use darner_mirror_upstream::ForwardedList;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::RegistryFront;
-use super::forward::UpstreamRequest;
 use super::refusal::RegistryRefusal;
 use super::serve::RegistryCall;
 use crate::frontends::respond::Reply;
@@ -91,13 +90,7 @@ impl RegistryFront {
     pub(super) async fn tags(&self, call: &RegistryCall<'_>) -> Result<Reply, RegistryRefusal> {
         let place = self.lists.enter(call.deadline).await;
         let place = place.ok_or_else(|| call.unavailable("too many lists are being served"))?;
-        let request = UpstreamRequest {
-            // Also for HEAD, since the length is known only after cutting.
-            method: Method::GET,
-            path: call.request.object.to_string(),
-            query: call.request.query.clone(),
-            accept: None,
-        };
+        let request = call.to_forwarded(call.request.object.clone());
         let ForwardedList::Response(forwarded) = self.ask_for_list(call, request).await? else {
             return Err(call.unavailable(
                 "the registry does not answer, and its mirrors do not have the list",

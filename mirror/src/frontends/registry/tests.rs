@@ -22,6 +22,7 @@ mod content;
 mod crowd;
 mod cut_off;
 mod expiry;
+mod failures;
 mod lists;
 mod logins;
 mod opened;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darner_proto::timeouts::SLOW_REGISTRY;
 use tokio::time::Instant;
 
 use super::failure::ConnectCause;
@@ -15,6 +16,12 @@ const RETRIED_FOR: Duration = Duration::from_secs(1);
 const REPORTED_FOR: Duration = Duration::from_secs(3600);
 /// A host that no request has needed for this long is no longer probed, and its failure is forgotten.
 const PROBED_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// The shortest waits for a host that is probably down. A pull resolves one tag, and may need dozens of digests.
+const MIN_TAG_WAIT: Duration = Duration::from_secs(1);
+const MIN_DIGEST_WAIT: Duration = Duration::from_millis(200);
+/// A new connection takes this many round trips until its response: DNS, TCP, TLS and HTTP.
+const ROUND_TRIPS: u32 = 4;
 
 /// One attempt that has got no connection.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -29,6 +36,8 @@ pub(crate) struct FailedAttempt {
 #[derive(Debug, Default)]
 pub(super) struct ContactState {
     answered_at: Option<Instant>,
+    /// The longest time of the recent responses.
+    usual: Duration,
     outage: Option<ContactOutage>,
 }
 
@@ -44,6 +53,19 @@ struct ContactOutage {
 impl ContactState {
     pub(super) fn answered(&mut self, now: Instant) {
         (self.answered_at, self.outage) = (Some(now), None);
+    }
+
+    pub(super) fn took(&mut self, time: Duration) {
+        self.usual = time.min(SLOW_REGISTRY).max(self.usual * 3 / 4);
+    }
+
+    pub(super) fn short_wait(&self, is_tag: bool) -> Duration {
+        let shortest = if is_tag {
+            MIN_TAG_WAIT
+        } else {
+            MIN_DIGEST_WAIT
+        };
+        (ROUND_TRIPS * self.usual).clamp(shortest, SLOW_REGISTRY)
     }
 
     /// The failure no longer holds, although the host has not answered.
@@ -71,7 +93,7 @@ impl ContactState {
         }
     }
 
-    /// The failure that a request gets in place of an attempt.
+    /// The failure of a host that is cut off. Notes that a request needs the host.
     pub(super) fn refuse(&mut self, now: Instant) -> Option<FailedAttempt> {
         let outage = self.outage.as_mut()?;
         outage.needed_at = now;

@@ -12,7 +12,7 @@ use url::Url;
 
 use super::Hub;
 use crate::Upstream;
-use crate::limit::{self, MAX_HUB_WAIT};
+use crate::failures::{MAX_HUB_WAIT, retry_after};
 use crate::quota::RateLimitQuota;
 
 const MAX_CALLERS: u64 = 10_000;
@@ -48,7 +48,7 @@ impl Upstream {
         url: &Url,
         headers: &HeaderMap,
     ) -> Option<HubApiCall<'_>> {
-        let hub = self.inner.registry.requester.transport.hub.as_ref()?;
+        let hub = self.inner.registry.transport.hub.as_ref()?;
         hub.api_call(method, url, headers)
     }
 }
@@ -102,9 +102,7 @@ impl HubApiCall<'_> {
             Some(quota) if quota.as_bytes().starts_with(API_QUOTA.as_bytes()) => {
                 RateLimitQuota::of(headers)?.wait()
             }
-            None if self.is_read && headers.contains_key(RETRY_AFTER) => {
-                Some(limit::wait(headers, MAX_HUB_WAIT))
-            }
+            None if self.is_read => Some(retry_after(headers)?.min(MAX_HUB_WAIT)),
             _ => None,
         }
     }

@@ -19,13 +19,15 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::super::Access;
-use super::{DEFAULT_WAIT, MAX_WAIT};
+use crate::failures::MAX_WAIT;
 
 /// Background downloads that start at once. Each answer allows one more, so a limit is met by one request and not by a burst.
 const FIRST_WINDOW: usize = 2;
 /// How long background downloads keep away from a limit that the registry has shown.
 const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
 
+/// How long a 429 without `Retry-After` lowers the slots. The other downloads go on meanwhile.
+const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// One in this many slots is kept for small blobs, if there are more than two.
 const SMALL_RESERVE: usize = 6;
 
@@ -217,7 +219,12 @@ impl DownloadSlots {
         let shown = ShownLimit {
             downloads: state.running.len().saturating_sub(1),
             at,
-            until: at + wait.min(MAX_WAIT),
+            until: at
+                + if wait.is_zero() {
+                    SHORT_WAIT
+                } else {
+                    wait.min(MAX_WAIT)
+                },
         };
         let until = match state.last_refusal {
             Some(last) if at < last.until => last.until.max(shown.until),
@@ -227,7 +234,7 @@ impl DownloadSlots {
         state.last_refusal = Some(ShownLimit { until, ..shown });
         let of_account = || state.running.values().filter(|one| one.account == account);
         let has_added = of_account().any(|one| one.is_background() || one.kind != SlotKind::Small);
-        if of_account().count() < 2 || (wait > DEFAULT_WAIT && !has_added) {
+        if of_account().count() < 2 || (wait > SHORT_WAIT && !has_added) {
             return false;
         }
         state.shown = Some(shown);
@@ -397,13 +404,13 @@ mod tests {
     async fn a_refusal_among_downloads_lowers_the_limit_and_stops_background_ones() {
         let slots = DownloadSlots::new(5);
         let running = fill(&slots, true);
-        assert!(slots.refused(ANONYMOUS, DEFAULT_WAIT));
+        assert!(slots.refused(ANONYMOUS, SHORT_WAIT));
         drop(running);
         let room = |is_awaited| fill(&slots, is_awaited).len();
         assert_eq!((room(true), room(false)), (4, 0));
         let started_at = Instant::now();
         drop(slots.take(request(false)).await);
-        assert_eq!(started_at.elapsed(), DEFAULT_WAIT);
+        assert_eq!(started_at.elapsed(), SHORT_WAIT);
         assert_eq!((room(true), room(false)), (5, 2));
         let mut clients = fill(&slots, true);
         clients.truncate(2);
@@ -414,9 +421,9 @@ mod tests {
     async fn a_lone_refusal_or_a_quota_is_no_limit_on_downloads() {
         let slots = DownloadSlots::new(4);
         let _first = slots.take(request(true)).await;
-        assert!(!slots.refused(ANONYMOUS, DEFAULT_WAIT));
+        assert!(!slots.refused(ANONYMOUS, SHORT_WAIT));
         let _second = slots.take(request(true)).await;
-        assert!(!slots.refused(Some(Access::Configured), DEFAULT_WAIT));
+        assert!(!slots.refused(Some(Access::Configured), SHORT_WAIT));
         assert!(!slots.refused(ANONYMOUS, MAX_WAIT));
         let _prefetch = slots.take(request(false)).await;
         assert!(slots.refused(ANONYMOUS, MAX_WAIT));

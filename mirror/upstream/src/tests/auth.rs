@@ -281,8 +281,8 @@ async fn secrets_are_in_no_debug_text() {
         .manifest(&repository(), &tag(), Access::Configured)
         .await;
     manifest.unwrap();
-    let requester = &client.upstream.inner.registry.requester;
-    let text = format!("{:?} {:?} {requester:?}", client.upstreams, client.upstream);
+    let endpoint = &client.upstream.inner.registry;
+    let text = format!("{:?} {:?} {endpoint:?}", client.upstreams, client.upstream);
     assert!(!text.contains(CANARY), "{text}");
     assert!(!client.exposition().contains(CANARY));
 }
@@ -308,13 +308,14 @@ async fn rejected_credentials_do_not_block_public_content() {
         assert_eq!(at(&seen, "/token").len(), 2, "{refusal}");
         assert_eq!(seen.len(), 6);
         // A request that needs them gets the reason.
-        let wrong = upstream.own_credential(&repository()).await.unwrap_err();
+        let wrong = upstream.operator_sign_in(&repository()).await.unwrap_err();
+        let wrong = upstream.inner.to_error(wrong);
         assert!(everything(&wrong).contains("have expired"), "{wrong}");
     }
 }
 
 #[tokio::test]
-async fn a_changed_password_takes_effect_immediately() {
+async fn a_changed_password_takes_effect_when_the_old_one_is_refused() {
     let registry =
         MockServer::start(|_| answer(401, &[("www-authenticate", r#"Basic realm="x""#)], ""));
     let path = file("one");
@@ -330,9 +331,14 @@ async fn a_changed_password_takes_effect_immediately() {
     for (password, header) in [("one", "Basic bWU6b25l"), ("two", "Basic bWU6dHdv")] {
         std::fs::write(&path, password).unwrap();
         for _ in 0..2 {
-            let credential = upstream.own_credential(&repository()).await.unwrap();
+            let credential = upstream.operator_sign_in(&repository()).await.unwrap();
             assert_eq!(credential.unwrap(), header);
         }
+        let request = RegistryRequest::get(&repository(), RequestedObject::Manifest(tag()));
+        upstream
+            .forward(request.authorized(header.parse().ok(), None))
+            .await
+            .unwrap();
     }
-    assert_eq!(registry.seen().len(), 2);
+    assert_eq!(registry.seen().len(), 3);
 }

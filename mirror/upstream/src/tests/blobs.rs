@@ -148,8 +148,9 @@ async fn a_body_of_another_length_ends_with_an_error() {
 }
 
 async fn open_as_client(registry: &MockServer, range: Range<u64>) -> BlobBody {
-    let caller = plain(registry).as_caller(Some(HeaderValue::from_static("Bearer t")));
-    let opened = caller.blob(&repository(), &digest(), range, 10).await;
+    let opened = plain(registry)
+        .download(blob_of_client(digest()), range, 10)
+        .await;
     opened.unwrap()
 }
 

@@ -15,8 +15,8 @@ async fn statuses_map_to_error_kinds_and_only_a_failed_head_falls_back_to_get() 
         (404, UpstreamErrorKind::NotFound, 1),
         (412, UpstreamErrorKind::Denied, 1),
         (405, UpstreamErrorKind::Invalid, 2),
-        (429, UpstreamErrorKind::Unavailable, 2),
         // Only these are retried.
+        (429, UpstreamErrorKind::Unavailable, 4),
         (500, UpstreamErrorKind::Unavailable, 4),
         (503, UpstreamErrorKind::Unavailable, 4),
     ] {
@@ -34,7 +34,15 @@ async fn a_transient_error_is_retried() {
         0 | 1 => answer(502, &[], ""),
         _ => answer(200, &[], r#"{"mediaType":"a/b"}"#),
     });
-    assert_eq!(head(&plain(&registry)).await.unwrap().media_type, "a/b");
+    assert_eq!(
+        head(&plain(&registry))
+            .await
+            .unwrap()
+            .manifest
+            .unwrap()
+            .media_type,
+        "a/b"
+    );
 }
 
 #[tokio::test]
@@ -222,10 +230,5 @@ fn futures_are_send() {
     sent(upstream.manifest(&repository, &tag, Access::Anonymous));
     sent(upstream.head_blob(&repository, &digest, Access::Anonymous));
     sent(upstream.blob(&repository, &digest, 0..1, 1));
-    sent(upstream.forward(ForwardedRequest {
-        method: Method::GET,
-        path: String::new(),
-        query: None,
-        headers: HeaderMap::new(),
-    }));
+    sent(upstream.forward(RegistryRequest::get(&repository, RequestedObject::Tags)));
 }

@@ -2,7 +2,7 @@ use futures_util::StreamExt as _;
 
 use super::*;
 
-fn request(path: &str) -> ForwardedRequest {
+fn request(path: &str) -> RegistryRequest {
     let mut headers = HeaderMap::new();
     for (name, value) in [
         ("accept", "a/b"),
@@ -13,21 +13,19 @@ fn request(path: &str) -> ForwardedRequest {
     ] {
         headers.insert(name, value.parse().unwrap());
     }
-    ForwardedRequest {
-        method: Method::GET,
-        path: path.to_owned(),
+    let (rest, last) = path.rsplit_once('/').unwrap();
+    let (repository, kind) = rest.rsplit_once('/').unwrap();
+    let object = match kind {
+        "manifests" => RequestedObject::Manifest(last.parse().unwrap()),
+        "blobs" => RequestedObject::Blob(last.parse().unwrap()),
+        "referrers" => RequestedObject::Referrers(last.parse().unwrap()),
+        _ => RequestedObject::Tags,
+    };
+    RegistryRequest {
         query: Some("n=2&last=a".to_owned()),
         headers,
+        ..RegistryRequest::get(&repository.parse().unwrap(), object)
     }
-}
-
-async fn text(forwarded: ForwardedResponse) -> String {
-    let mut body = forwarded.body;
-    let mut bytes = Vec::new();
-    while let Some(chunk) = body.next().await {
-        bytes.extend_from_slice(&chunk.unwrap());
-    }
-    String::from_utf8(bytes).unwrap()
 }
 
 #[tokio::test]
@@ -140,7 +138,7 @@ async fn heads_keep_the_length_of_what_they_leave_out() {
             }
         });
         let mut request = request("team/app/manifests/latest");
-        request.method = Method::HEAD;
+        request.is_head = true;
         let forwarded = plain(&registry).forward(request).await.unwrap();
         assert_eq!(forwarded.headers["content-length"], "13", "{declared}");
         assert_eq!(forwarded.headers["content-type"], TYPE, "{declared}");
@@ -155,7 +153,7 @@ async fn a_page_is_no_manifest_for_a_client_either() {
     let forwarded = plain(&registry);
     for method in [Method::GET, Method::HEAD] {
         let mut request = request("team/app/manifests/latest");
-        request.method = method;
+        request.is_head = method == Method::HEAD;
         let error = forwarded.forward(request).await.unwrap_err();
         assert_eq!(error.kind(), UpstreamErrorKind::Invalid);
     }
@@ -176,12 +174,35 @@ async fn forwarded_429_and_5xx_become_errors() {
 }
 
 #[tokio::test]
-async fn other_requests_are_not_passed_on() {
-    let registry = MockServer::start(|_| answer(200, &[], ""));
-    let upstream = plain(&registry);
-    let mut write = request("team/app/manifests/latest");
-    write.method = Method::PUT;
-    assert!(upstream.forward(write).await.is_err());
-    assert!(upstream.forward(request("_catalog")).await.is_err());
-    assert!(registry.seen().is_empty());
+async fn a_list_is_signed_in_for_with_the_scope_that_its_challenge_names() {
+    const SCOPE: &str = "repository:team/app:metadata_read";
+    let registry = MockServer::start(|seen| match seen.path.as_str() {
+        "/token"
+            if seen.parameter("scope").as_deref() == Some(SCOPE)
+                && !seen.header("authorization").is_empty() =>
+        {
+            answer(200, &[], r#"{"token":"lists"}"#)
+        }
+        _ if seen.header("authorization") == "Bearer lists" => answer(200, &[], "{}"),
+        _ => {
+            let challenge = format!(
+                r#"Bearer realm="http://{}/token",scope="{SCOPE}""#,
+                seen.header("host")
+            );
+            answer(401, &[("www-authenticate", &challenge)], "")
+        }
+    });
+    for (account, status) in [(None, 401), (RegistryAccount::new("me", CANARY), 200)] {
+        let list = request("team/app/tags/list").authorized(None, account.as_ref());
+        assert_eq!(plain(&registry).forward(list).await.unwrap().status, status);
+    }
+}
+
+async fn text(forwarded: ForwardedResponse) -> String {
+    let mut body = forwarded.body;
+    let mut bytes = Vec::new();
+    while let Some(chunk) = body.next().await {
+        bytes.extend_from_slice(&chunk.unwrap());
+    }
+    String::from_utf8(bytes).unwrap()
 }

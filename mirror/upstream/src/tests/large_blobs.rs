@@ -97,10 +97,10 @@ async fn a_storage_url_is_used_as_long_as_it_works() {
         let client = client(settings(registry.url()));
         let download = client.upstreams.for_download();
         let upstream = download.get(client.upstream.name()).unwrap();
-        let caller = upstream.as_caller(Some(HeaderValue::from_static("Bearer t")));
+
         for at in 0..10 {
-            let body = caller
-                .blob(&repository(), &Digest::sha256(b""), at..at + 1, 10)
+            let body = upstream
+                .download(blob_of_client(Digest::sha256(b"")), at..at + 1, 10)
                 .await;
             assert_eq!(body.unwrap().range, at..at + 1);
         }

@@ -175,3 +175,28 @@ async fn a_helper_that_hangs_is_given_up() {
     let error = ask_program(&program, "r.example", HELPER_TIMEOUT);
     assert!(matches!(error.await, Err(UpstreamFault::Credentials(_))));
 }
+
+#[tokio::test]
+async fn a_token_service_without_tls_gets_anonymous_requests_but_no_login() {
+    let tokens = MockServer::start(|_| answer(200, &[], r#"{"token":"t"}"#));
+    let upstream = client(settings("https://127.0.0.1:9".to_owned())).upstream;
+    let transport = &upstream.inner.registry.transport;
+    let (url, is_own) = transport.origin.any_token_service(&tokens.url()).unwrap();
+    let service = crate::challenge::TokenService {
+        url,
+        is_own,
+        service: None,
+        scope: None,
+    };
+    let fetch =
+        |access, login| crate::token_request::fetch(transport, None, access, &service, login);
+    for access in [None, Some(Access::Configured)] {
+        let login = RegistryAccount::new("me", CANARY).map(|it| it.to_credential());
+        assert!(matches!(
+            fetch(access, login).await,
+            Err(UpstreamFault::Realm(_))
+        ));
+    }
+    assert!(tokens.seen().is_empty());
+    fetch(Some(Access::Anonymous), None).await.unwrap();
+}

@@ -50,6 +50,7 @@ async fn a_manifest_comes_as_it_is() {
             .head_manifest(&repository(), &reference, Access::Anonymous)
             .await;
         let expected = ManifestHead {
+            manifest: None,
             digest: Some(expected.digest),
             media_type: INDEX.to_owned(),
             size: Some(BODY.len() as u64),
@@ -159,9 +160,7 @@ async fn a_manifest_fetched_in_place_of_head_is_reused() {
         (&*head.media_type, head.size),
         (INDEX, Some(BODY.len() as u64))
     );
-    let named = Reference::Digest(head.digest.unwrap());
-    let manifest = upstream.manifest(&repository, &named, Access::Anonymous);
-    assert_eq!(manifest.await.unwrap().bytes, BODY);
+    assert_eq!(head.manifest.unwrap().bytes, BODY);
     assert_eq!(registry.seen().len(), 2);
 }
 
@@ -185,7 +184,7 @@ async fn a_registry_that_hangs_up_on_head_is_asked_for_the_manifest() {
 }
 
 #[tokio::test]
-async fn a_type_that_head_does_not_say_is_found_out_once() {
+async fn a_type_that_head_does_not_say_costs_a_look_up_no_get() {
     let digest = digest_of(BODY);
     let registry = MockServer::start(move |seen| {
         let declared = ("docker-content-digest", digest.as_str());
@@ -195,9 +194,9 @@ async fn a_type_that_head_does_not_say_is_found_out_once() {
         }
     });
     let (upstream, repository, tag) = (plain(&registry), repository(), tag());
-    for requests in [2, 3, 4] {
+    for requests in [1, 2] {
         let head = upstream.head_manifest(&repository, &tag, Access::Anonymous);
-        assert_eq!(head.await.unwrap().media_type, INDEX);
+        assert_eq!(head.await.unwrap().media_type, "");
         assert_eq!(registry.seen().len(), requests);
     }
 }

@@ -61,7 +61,6 @@ async fn a_miss_at_a_mirror_falls_back_to_the_registry() {
     let upstream = with_mirrors(&registry, &[&limited]);
     let error = ask(&upstream).await.unwrap_err();
     assert_eq!(error.kind(), UpstreamErrorKind::NotFound);
-    assert_eq!(upstream.rate_limit_left(&repository()), Duration::ZERO);
 }
 
 #[tokio::test]
@@ -75,7 +74,7 @@ async fn a_mirror_in_backoff_is_the_last_resort() {
         ..settings(url)
     })
     .upstream;
-    upstream.inner.mirrors[0].record_health(true);
+    upstream.inner.mirrors[0].demote();
     ask(&upstream).await.unwrap();
     assert_eq!(mirror.seen().len(), 1);
 }
@@ -136,11 +135,13 @@ async fn the_registrys_credentials_are_not_shown_to_its_mirrors() {
 }
 
 #[tokio::test]
-async fn a_rate_limit_ends_the_backoff_of_an_outage() {
-    let registry = answering(429);
-    let upstream = plain(&registry);
-    upstream.inner.registry.record_health(true);
-    assert!(upstream.is_unreachable());
-    ask(&upstream).await.unwrap_err();
-    assert!(!upstream.is_unreachable());
+async fn a_status_without_retry_after_stops_no_later_request() {
+    for status in [429, 502] {
+        let registry = answering(status);
+        let upstream = plain(&registry);
+        for requests in [3, 6] {
+            ask(&upstream).await.unwrap_err();
+            assert_eq!(registry.seen().len(), requests);
+        }
+    }
 }

@@ -2,9 +2,9 @@
 
 use darner_proto::rules::Login;
 
-use super::super::limit::RateLimitClass;
 use super::super::metrics::UpstreamRequestKind;
 use super::*;
+use crate::failures::RateLimitClass;
 
 const MANIFEST: &str = r#"{"layers":[]}"#;
 
@@ -69,16 +69,26 @@ async fn an_unchanged_registry_keeps_its_rate_limit_state() {
     let upstreams = client(settings(registry.url())).upstreams;
     let upstream = || upstreams.get(&name()).expect("configured");
     let declared = upstream();
-    let transport = &declared.inner.registry.requester.transport;
+    let transport = &declared.inner.registry.transport;
     let manifests = RateLimitClass {
         kind: UpstreamRequestKind::Manifest,
         is_head: false,
         is_background: false,
         account: Access::Anonymous,
     };
-    transport.back_off(repository().as_str(), manifests, Duration::from_secs(30));
+    transport
+        .failures
+        .record_limit(repository().as_str(), manifests, Duration::from_secs(30));
     upstreams.replace(vec![UpstreamSetup::from(&settings(registry.url()))]);
-    assert!(upstream().rate_limit_left(&repository()) > Duration::from_secs(20));
+    assert!(
+        upstream()
+            .inner
+            .registry
+            .transport
+            .failures
+            .check_limit(repository().as_str(), manifests)
+            .is_err()
+    );
     let changed = settings::UpstreamSettings {
         tag_ttl: Duration::from_secs(7),
         ..settings(registry.url())

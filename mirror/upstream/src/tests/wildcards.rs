@@ -44,7 +44,10 @@ fn the_closest_name_counts_and_the_host_is_the_registry() {
             "{registry}"
         );
         let api = format!("https://{registry}/v2/");
-        assert_eq!(upstream.api().as_str(), api);
+        assert_eq!(
+            upstream.inner.registry.transport.origin.ping().as_str(),
+            api
+        );
         let url = format!("{api}a/manifests/b").parse().unwrap();
         assert_eq!(upstreams.registry_at(&url), Some(name));
     }
@@ -53,7 +56,10 @@ fn the_closest_name_counts_and_the_host_is_the_registry() {
         assert!(!upstreams.has(&name) && upstreams.get(&name).is_none());
     }
     let own = upstreams.get(&name("r.example")).unwrap();
-    assert_eq!(own.api().as_str(), "http://10.0.0.1/v2/");
+    assert_eq!(
+        own.inner.registry.transport.origin.ping().as_str(),
+        "http://10.0.0.1/v2/"
+    );
 }
 
 #[test]
@@ -99,6 +105,6 @@ async fn a_name_with_a_private_address_is_refused_with_advice() {
             factory.metrics.of(&inside.name),
         )
         .unwrap();
-    let refused = inner.registry.requester.ping().await.unwrap_err();
+    let refused = inner.registry.transport.ping(None).await.unwrap_err();
     assert!(refused.to_string().contains("private = true"), "{refused}");
 }

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use darner_mirror_exchange::download::LaterRequests;
 use darner_mirror_upstream::{
-    BlobBody, Upstream, UpstreamError, UpstreamErrorKind, Upstreams, parts,
+    BlobBody, RegistryRequest, RequestedObject, Upstream, UpstreamError, UpstreamErrorKind,
+    Upstreams, parts,
 };
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
@@ -142,14 +143,13 @@ impl BlobRangeRequest {
     async fn as_client(&self, credential: Option<HeaderValue>) -> Result<BlobBody, UpstreamError> {
         let request = self.clone();
         parts::open(self.range.clone(), self.size, move |part| {
-            let caller = request.upstream.as_caller(credential.clone());
+            let blob = RegistryRequest::get(
+                &request.repository.name,
+                RequestedObject::Blob(request.digest),
+            )
+            .authorized(credential.clone(), None);
             let it = request.clone();
-            async move {
-                caller
-                    .blob(&it.repository.name, &it.digest, part, it.size)
-                    .await
-            }
-            .boxed()
+            async move { it.upstream.download(blob, part, it.size).await }.boxed()
         })
         .await
     }

@@ -7,8 +7,13 @@ use darner_proto::id::Role;
 use http::StatusCode;
 use proptest::prelude::*;
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
 use super::*;
 use crate::content::downloads::ServedFrom;
+use crate::content::names::LookupRefusal;
+use crate::content::names::tests::with_paused_time;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// An owner that reports a slow registry does so at most this often.
@@ -31,12 +36,11 @@ struct World {
     head: (Verdict, u64),
     get: (Verdict, u64),
     last_known: (bool, u64),
-    is_down: bool,
 }
 
 #[derive(Debug)]
 struct Run {
-    actions: Vec<LookupAction>,
+    sources: String,
     /// Whether the registry has refused this node before the end.
     has_seen_refusal: bool,
     answer: LookupAnswer,
@@ -66,106 +70,110 @@ fn answer(verdict: Verdict, from: ServedFrom) -> Option<LookupAnswer> {
     })
 }
 
-fn plan(world: &World) -> LookupPlan {
-    LookupPlan {
-        is_tag: true,
-        reads_manifest: false,
-        checks_refusals: true,
-        accepts_removed: false,
-        owners: (0..world.owners.len())
-            .map(|n| host(&format!("{n}"), Role::Seed))
-            .collect(),
-        has_seeds: true,
-        is_for_peer: false,
-        head_start: 3 * SECOND,
-        check_time: 3 * SECOND,
-        starting_until: Duration::ZERO,
+struct WorldSources {
+    world: World,
+    asked: parking_lot::Mutex<Vec<String>>,
+    has_refused: AtomicBool,
+    has_failed: AtomicBool,
+}
+
+impl WorldSources {
+    async fn ask(&self, source: &str, (verdict, delay): (Verdict, u64)) -> Verdict {
+        self.asked.lock().push(source.to_owned());
+        let delay = Duration::from_millis(delay);
+        sleep(delay.min(timeouts::SLOW_REGISTRY)).await;
+        if delay > timeouts::SLOW_REGISTRY && source.parse::<usize>().is_err() {
+            self.has_failed.store(true, Relaxed);
+            darner_mirror_upstream::Overdue::report();
+        }
+        sleep(delay.saturating_sub(timeouts::SLOW_REGISTRY)).await;
+        self.has_failed
+            .fetch_or(matches!(verdict, Verdict::Failed | Verdict::Stale), Relaxed);
+        verdict
     }
+}
+
+impl LookupSources for WorldSources {
+    async fn ask_owner(&self, owner: &Host) -> Option<LookupAnswer> {
+        let id = owner.id.as_str();
+        let asked = self.asked.lock().iter().filter(|it| *it == id).count();
+        let reply = match self.world.owners[id.parse::<usize>().unwrap()] {
+            (Verdict::Pending, delay) if asked >= MAX_PENDING => (Verdict::Failed, delay),
+            other => other,
+        };
+        answer(self.ask(id, reply).await, ServedFrom::Seed)
+    }
+
+    async fn probe(&self) -> Result<(), FailureCause> {
+        match self.ask("probe", self.world.head).await {
+            Verdict::Failed => Err(FailureCause::Unreachable),
+            _ => Ok(()),
+        }
+    }
+
+    async fn check(&self, method: CheckMethod) -> LookupAnswer {
+        let reply = match method {
+            CheckMethod::Head => self.world.head,
+            CheckMethod::Get => self.world.get,
+        };
+        let verdict = self.ask(&format!("{method:?}"), reply).await;
+        self.has_refused
+            .fetch_or(matches!(verdict, Verdict::Refused(_)), Relaxed);
+        answer(verdict, ServedFrom::Upstream).unwrap()
+    }
+
+    async fn last_known(&self, _: FailureCause) -> Option<PublicContent> {
+        assert!(
+            self.has_failed.load(Relaxed),
+            "no request has failed: {:?}",
+            self.asked
+        );
+        self.ask("records", (Verdict::Found, self.world.last_known.1))
+            .await;
+        self.world
+            .last_known
+            .0
+            .then(|| content(ServedFrom::Store, true))
+    }
+
+    async fn removed(&self) -> Option<PublicContent> {
+        None
+    }
+
+    fn record_owners(&self, _: bool) {}
 }
 
 impl World {
-    /// The event that follows an action, and its delay. `asked` is the number of earlier requests to owners.
-    fn reaction(&self, action: &LookupAction, asked: usize) -> Option<(LookupEvent, u64)> {
-        Some(match action {
-            LookupAction::AskOwner(owner) => {
-                let (verdict, delay) = match self.owners
-                    [owner.id.as_str().parse::<usize>().unwrap()]
-                {
-                    (Verdict::Pending, delay) if asked >= MAX_PENDING => (Verdict::Failed, delay),
-                    other => other,
-                };
-                (LookupEvent::Owner(answer(verdict, ServedFrom::Seed)), delay)
-            }
-            LookupAction::Probe => (
-                LookupEvent::Probe(self.head.0 != Verdict::Failed),
-                self.head.1,
-            ),
-            LookupAction::AskRegistry(method) => {
-                let (verdict, delay) = if *method == CheckMethod::Get {
-                    self.get
-                } else {
-                    self.head
-                };
-                (
-                    LookupEvent::Registry(answer(verdict, ServedFrom::Upstream)?),
-                    delay,
-                )
-            }
-            LookupAction::FindLastKnown => {
-                let found = self.last_known.0.then(|| content(ServedFrom::Store, true));
-                (LookupEvent::LastKnown(found), self.last_known.1)
-            }
-            LookupAction::FindRemoved => (LookupEvent::Removed(None), self.last_known.1),
-            _ => return None,
-        })
-    }
-
-    fn run(&self, plan: LookupPlan) -> Run {
-        let (mut lookup, mut actions) = (Lookup::new(plan), Vec::new());
-        let (mut due, mut has_seen_refusal) = (vec![(Duration::ZERO, LookupEvent::Time)], false);
-        for _ in 0..100 {
-            due.sort_by_key(|(at, _)| *at);
-            let (now, event) = match (lookup.wake_at(), due.first()) {
-                (Some(wake), next) if next.is_none_or(|(at, _)| wake < *at) => {
-                    (wake, LookupEvent::Time)
-                }
-                (_, Some(_)) => due.remove(0),
-                (_, None) => panic!("the look-up waits for nothing: {actions:?}"),
+    fn run(&self, change: impl FnOnce(&mut Lookup<WorldSources>)) -> Run {
+        with_paused_time(async {
+            let began_at = Instant::now();
+            let mut lookup = Lookup {
+                sources: WorldSources {
+                    world: self.clone(),
+                    asked: Default::default(),
+                    has_refused: false.into(),
+                    has_failed: false.into(),
+                },
+                asker: Asker::Client,
+                is_tag: true,
+                reads_manifest: false,
+                owners: (0..self.owners.len())
+                    .map(|n| host(&format!("{n}"), Role::Seed))
+                    .collect(),
+                head_start: 3 * SECOND,
+                starting_until: began_at,
             };
-            has_seen_refusal |= matches!(event, LookupEvent::Registry(LookupAnswer::Refused(_)));
-            for action in lookup.apply(now, self.is_down, event) {
-                if let LookupAction::Finish(answer) = action {
-                    return Run {
-                        actions,
-                        has_seen_refusal,
-                        answer,
-                        took: now,
-                    };
-                }
-                let asked = actions
-                    .iter()
-                    .filter(|one| matches!(one, LookupAction::AskOwner(_)));
-                let reaction = self.reaction(&action, asked.count());
-                due.extend(
-                    reaction.map(|(event, delay)| (now + Duration::from_millis(delay), event)),
-                );
-                actions.push(action);
+            change(&mut lookup);
+            let answer = tokio::time::timeout(300 * SECOND, lookup.run())
+                .await
+                .unwrap();
+            Run {
+                answer,
+                took: began_at.elapsed(),
+                sources: lookup.sources.asked.into_inner().join(", "),
+                has_seen_refusal: lookup.sources.has_refused.into_inner(),
             }
-        }
-        panic!("the look-up does not end: {actions:?}");
-    }
-}
-
-impl Run {
-    fn sources(&self) -> String {
-        let sources = self.actions.iter().filter_map(|action| match action {
-            LookupAction::AskOwner(owner) => Some(owner.id.to_string()),
-            LookupAction::Probe => Some("probe".to_owned()),
-            LookupAction::AskRegistry(method) => Some(format!("{method:?}")),
-            LookupAction::FindLastKnown => Some("records".to_owned()),
-            _ => None,
-        });
-        sources.collect::<Vec<_>>().join(", ")
+        })
     }
 }
 
@@ -173,67 +181,52 @@ impl Run {
 fn sources_are_tried_in_order() {
     use Verdict::{Failed, Found, Pending, Refused, Silent, Stale};
     let (quick, missing) = ((Found, 10), (Refused(RefusalKind::NotFound), 10));
-    for (owners, head, is_down, expected) in [
-        (&[][..], quick, false, "Head"),
-        (&[quick, quick], quick, false, "0"),
-        (&[(Silent, 10), quick], quick, false, "0, 1"),
+    for (owners, head, expected) in [
+        (&[][..], quick, "Head"),
+        (&[quick, quick], quick, "0"),
+        (&[(Silent, 10), quick], quick, "0, 1"),
         (
             &[(Silent, 10), (Silent, 10)],
             (Failed, 10),
-            false,
             "0, 1, Head, records",
         ),
         // Bad news of an owner is checked, and the other owner would have the same.
-        (&[(Failed, 10), quick], quick, false, "0, Head"),
-        (&[(Stale, 10), quick], quick, false, "0, Head"),
-        (&[missing, quick], quick, false, "0, Head"),
-        (&[(Refused(RefusalKind::Repository), 10)], quick, false, "0"),
+        (&[(Failed, 10), quick], quick, "0, Head"),
+        (&[(Stale, 10), quick], quick, "0, Head"),
+        (&[missing, quick], quick, "0, Head"),
+        (&[(Refused(RefusalKind::Repository), 10)], quick, "0"),
         // A silent owner is overtaken, but not at a registry that is slow for all nodes.
-        (&[(Silent, 6000)], quick, false, "0, probe, Head"),
-        (&[(Found, 5000)], (Found, 2500), false, "0, probe"),
+        (&[(Silent, 6000)], quick, "0, probe, Head"),
+        (&[(Found, 5000)], (Found, 2500), "0, probe"),
         (
             &[(Pending, 5500)],
             (Found, 20_000),
-            false,
-            "0, probe, records, 0, 0, 0, Head",
+            "0, probe, 0, records, 0, 0, Head, records",
         ),
-        (&[], (Found, 7000), false, "Head, records"),
-        // A registry that was out of reach a moment ago.
-        (&[], quick, true, "records, Head"),
-        (&[(Silent, 10)], quick, true, "0, records, Head"),
+        (&[], (Found, 7000), "Head, records"),
     ] {
         let world = World {
             owners: owners.to_vec(),
             head,
             get: quick,
             last_known: (false, 1),
-            is_down,
         };
-        assert_eq!(world.run(plan(&world)).sources(), expected, "{world:?}");
+        assert_eq!(world.run(|_| {}).sources.as_str(), expected, "{world:?}");
     }
 }
 
 #[test]
-fn a_node_does_not_wait_for_another_mirror_to_find_the_registry_silent_too() {
-    for (has_record, is_down, expected) in [
-        (true, true, "records"),
-        (false, true, "records, 0"),
-        (true, false, "0"),
-    ] {
-        let world = World {
-            owners: vec![(Verdict::Found, 10)],
-            head: (Verdict::Found, 10),
-            get: (Verdict::Found, 10),
-            last_known: (has_record, 1),
-            is_down,
-        };
-        let run = world.run(LookupPlan {
-            is_tag: false,
-            has_seeds: false,
-            ..plan(&world)
-        });
-        assert_eq!(run.sources(), expected, "{world:?}");
-    }
+fn a_tag_that_has_not_left_the_queue_is_not_served_from_a_record() {
+    let world = World {
+        owners: Vec::new(),
+        head: (Verdict::Pending, 4000),
+        get: (Verdict::Found, 10),
+        last_known: (true, 1),
+    };
+    assert!(matches!(
+        world.run(|_| {}).answer,
+        LookupAnswer::Unavailable(_)
+    ));
 }
 
 #[test]
@@ -250,13 +243,9 @@ fn only_a_client_that_has_sent_get_causes_one_after_a_refusal() {
             head: missing,
             get: missing,
             last_known: (true, 1),
-            is_down: false,
         };
-        let run = world.run(LookupPlan {
-            reads_manifest,
-            ..plan(&world)
-        });
-        assert_eq!(run.sources(), expected);
+        let run = world.run(|lookup| lookup.reads_manifest = reads_manifest);
+        assert_eq!(run.sources.as_str(), expected);
     }
 }
 
@@ -287,15 +276,12 @@ fn worlds() -> impl Strategy<Value = World> {
         0..3,
     );
     let last_known = (any::<bool>(), 0..1000u64);
-    (owners, registry(), registry(), last_known, any::<bool>()).prop_map(
-        |(owners, head, get, last_known, is_down)| World {
-            owners,
-            head,
-            get,
-            last_known,
-            is_down,
-        },
-    )
+    (owners, registry(), registry(), last_known).prop_map(|(owners, head, get, last_known)| World {
+        owners,
+        head,
+        get,
+        last_known,
+    })
 }
 
 proptest! {
@@ -307,14 +293,20 @@ proptest! {
         is_tag: bool,
         reads_manifest: bool,
         checks_refusals: bool,
-        accepts_removed: bool,
-        has_seeds: bool,
         starting_ms in 0..2000u64,
     ) {
         let starting_until = Duration::from_millis(starting_ms);
-        let run = world.run(LookupPlan { is_tag, reads_manifest, checks_refusals, accepts_removed, has_seeds, starting_until, ..plan(&world) });
-        let sources = run.sources();
-        for (request, most) in [("probe", 1), ("Head", 1), ("Get", usize::from(reads_manifest))] {
+        let run = world.run(|lookup| {
+            (lookup.is_tag, lookup.reads_manifest) = (is_tag, reads_manifest);
+            lookup.starting_until += starting_until;
+            if !checks_refusals {
+                lookup.asker = Asker::ClientWithOwnRequest;
+            }
+        });
+        let sources = run.sources.as_str();
+        // A check that was to overtake an owner is joined again when that owner answers.
+        let heads = 1 + sources.matches("probe").count();
+        for (request, most) in [("probe", 1), ("Head", heads), ("Get", usize::from(reads_manifest))] {
             prop_assert!(sources.matches(request).count() <= most, "{sources}");
         }
         let is_stale = matches!(&run.answer, LookupAnswer::Found(found) if found.stale);
@@ -327,8 +319,8 @@ proptest! {
 
     #[test]
     fn a_quick_registry_answers_in_time_whatever_the_owners_do(world in worlds(), delay in 0..200u64) {
-        let world = World { head: (Verdict::Found, delay), is_down: false, ..world };
-        let run = world.run(plan(&world));
+        let world = World { head: (Verdict::Found, delay),  ..world };
+        let run = world.run(|_| {});
         prop_assert!(run.took < timeouts::SLOW_REGISTRY, "{run:?}");
     }
 }

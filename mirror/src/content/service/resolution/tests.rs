@@ -8,6 +8,7 @@ use super::*;
 use crate::content::access::checker::{AccessRequest, KnownContent};
 use crate::content::downloads::ServedFrom;
 use crate::content::names::LookupRefusal;
+use crate::content::names::tests::with_paused_time;
 
 /// What the registry answers to one request; digests are numbered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -121,44 +122,97 @@ impl World {
                     ..refusal(401)
                 })
             }
-            Answer::Outage(FailureCause::TimedOut) => return OwnReply::Slow,
+
             Answer::Outage(cause) => OwnAnswer::Outage(cause),
         })
     }
 
     fn resolve(&self, facts: ResolutionFacts) -> (Resolved, Vec<Need>) {
-        let (mut resolution, mut needs) = (
-            Resolution {
-                facts,
-                ..Resolution::default()
-            },
-            Vec::new(),
-        );
-        loop {
-            let need = match resolution.decide() {
-                Ok(resolved) => return (resolved, needs),
-                Err(need) => need,
-            };
-            assert!(!needs.contains(&need), "{need:?} after {needs:?}");
-            needs.push(need);
-            match need {
-                Need::LookUp | Need::Recheck => {
-                    assert!(resolution.shared.replace(self.shared()).is_none())
-                }
-                Need::LastKnown => {
-                    resolution.last_known = Some(
-                        self.record
-                            .map(|number| public(number, Some(FailureCause::Other), false)),
-                    )
-                }
-                Need::Own => resolution.own = Some(self.own()),
-                Need::LateOwn => resolution.late_own = Some(self.own()),
-                Need::Grant => resolution.grant = Some(self.grant.map(granted)),
-                Need::TokenService => {
-                    resolution.token_service_works = Some(self.token_service_works)
-                }
+        let sources = WorldSources {
+            world: *self,
+            needs: Default::default(),
+        };
+        let resolved = with_paused_time(async {
+            let began_at = Instant::now();
+            let resolved = Resolution::new(facts, &sources).run().await;
+            assert!(matches!(resolved, Resolved::Failed(_)) || began_at.elapsed() < DEADLINE);
+            resolved
+        });
+        (resolved, sources.needs.into_inner())
+    }
+}
+
+const DEADLINE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    LookUp,
+    Own,
+    TokenService,
+    AnonymousRequest,
+    Withdraw,
+}
+
+struct WorldSources {
+    world: World,
+    needs: parking_lot::Mutex<Vec<Need>>,
+}
+
+impl WorldSources {
+    fn give<T: Send + 'static>(&self, need: Need, value: T) -> BoxFuture<'_, T> {
+        let mut needs = self.needs.lock();
+        assert!(!needs.contains(&need), "{need:?} after {needs:?}");
+        needs.push(need);
+        let silent = Answer::Outage(FailureCause::TimedOut);
+        Box::pin(async move {
+            if need == Need::Own && self.world.own == silent && self.world.failed_login.is_none() {
+                sleep(timeouts::SLOW_REGISTRY).await;
+                darner_mirror_upstream::Overdue::report();
+                sleep(DEADLINE - timeouts::SLOW_REGISTRY).await;
+            } else if need == Need::AnonymousRequest && self.world.anonymous == silent {
+                sleep(timeouts::SLOW_REGISTRY).await;
             }
-        }
+            value
+        })
+    }
+}
+
+impl AnswerSources for WorldSources {
+    fn look_up(&self, _: &ResolutionFacts, _: LookupPurpose) -> BoxFuture<'_, SharedAnswer> {
+        self.give(Need::LookUp, self.world.shared())
+    }
+
+    fn ask(&self) -> BoxFuture<'_, OwnReply> {
+        self.give(Need::Own, self.world.own())
+    }
+
+    fn grant(&self) -> BoxFuture<'_, Option<Box<GrantedContent>>> {
+        Box::pin(async { self.world.grant.map(granted) })
+    }
+
+    fn token_service_fails(&self) -> BoxFuture<'_, bool> {
+        self.give(Need::TokenService, !self.world.token_service_works)
+    }
+
+    fn anonymous_request_fails(&self) -> BoxFuture<'_, bool> {
+        self.give(
+            Need::AnonymousRequest,
+            matches!(self.world.anonymous, Answer::Outage(_)),
+        )
+    }
+
+    fn unchecked_blob(&self) -> BoxFuture<'_, Option<Resolved>> {
+        Box::pin(async { None })
+    }
+
+    fn withdraw(&self) -> BoxFuture<'_, ()> {
+        self.give(Need::Withdraw, ())
+    }
+}
+
+impl World {
+    fn fails_anonymous_clients(&self) -> bool {
+        !self.token_service_works || matches!(self.anonymous, Answer::Outage(_))
     }
 }
 
@@ -180,7 +234,7 @@ fn seen(resolved: &Resolved) -> Option<Answer> {
         Resolved::Failed(ResolveError::Refused(refusal)) => {
             Some(Answer::Status(refusal.status.as_u16()))
         }
-        Resolved::Failed(_) => None,
+        Resolved::Failed(_) | Resolved::Unchecked(..) => None,
     }
 }
 
@@ -188,6 +242,7 @@ fn of_tag(view: ClientView) -> ResolutionFacts {
     ResolutionFacts {
         view,
         resolves_name: true,
+        is_tag: true,
         expects_challenge: true,
         ..ResolutionFacts::default()
     }
@@ -245,7 +300,7 @@ proptest! {
     fn a_client_with_credentials_gets_the_registrys_answer_to_it(world in worlds(), facts in memories(ClientView::Credentials)) {
         let (resolved, needs) = world.resolve(facts);
         match (world.own, &resolved) {
-            (Answer::Outage(_), Resolved::Public(found)) => prop_assert!(facts.private_digest.is_none_or(|own| own == found.digest)),
+            (Answer::Outage(_), Resolved::Public(found)) => prop_assert!(world.fails_anonymous_clients() && facts.private_digest.is_none_or(|own| own == found.digest)),
             (Answer::Outage(_), resolved) => prop_assert_eq!(seen(resolved), world.grant.map(Answer::Digest)),
             (own, resolved) => prop_assert_eq!(seen(resolved), Some(own)),
         }
@@ -269,7 +324,7 @@ proptest! {
     }
 
     #[test]
-    fn a_failed_login_gets_a_public_image_only_if_no_client_gets_a_token(
+    fn a_failed_login_gets_a_public_image_only_if_anonymous_clients_fail_too(
         world in worlds(),
         facts in memories(ClientView::Credentials),
         failure in prop::sample::select(vec![
@@ -279,11 +334,11 @@ proptest! {
         ]),
     ) {
         let (resolved, needs) = World { failed_login: Some(failure), ..world }.resolve(facts);
-        prop_assert!(!needs.contains(&Need::LookUp) && !needs.contains(&Need::Recheck));
+        prop_assert!(world.fails_anonymous_clients() || !needs.contains(&Need::LookUp));
         match resolved {
             Resolved::Failed(_) => {}
             _ if !matches!(failure, LoginFailure::TokenService(_)) => prop_assert!(false, "{resolved:?}"),
-            Resolved::Public(found) => prop_assert!(found.stale && !world.token_service_works),
+            Resolved::Public(_) => prop_assert!(world.fails_anonymous_clients()),
             _ => prop_assert_eq!(seen(&resolved), world.grant.map(Answer::Digest)),
         }
     }
@@ -304,8 +359,8 @@ proptest! {
         memory in memories(ClientView::Anonymous),
         flags: [bool; 6],
     ) {
-        let [resolves_name, is_same_for_all, confirms_stale, is_unreachable, keeps_removed, is_cached_tag] = flags;
-        let facts = ResolutionFacts { view, resolves_name, is_same_for_all, confirms_stale, is_unreachable, keeps_removed, is_cached_tag, ..memory };
+        let [resolves_name, is_same_for_all, confirms_stale, avoids_challenges, keeps_removed, is_cached_tag] = flags;
+        let facts = ResolutionFacts { view, resolves_name, is_same_for_all, confirms_stale, avoids_challenges, keeps_removed, is_cached_tag, ..memory };
         let (resolved, _) = world.resolve(facts);
         let is_private = matches!(resolved, Resolved::Private(_) | Resolved::PrivateInOutage(_));
         prop_assert!(!is_private || matches!(view, ClientView::WithoutLogin | ClientView::Credentials | ClientView::Operator));
@@ -315,7 +370,7 @@ proptest! {
 #[test]
 fn common_requests_take_these_steps() {
     use ClientView::{Anonymous, BeforeChallenge, Credentials, WithoutLogin};
-    use Need::{LastKnown, LookUp, Own, TokenService};
+    use Need::{LookUp, Own, TokenService};
     let public = World {
         anonymous: Answer::Digest(0),
         own: Answer::Digest(0),
@@ -371,7 +426,7 @@ fn common_requests_take_these_steps() {
                 ..challenging
             },
             Answer::Digest(0),
-            &[Own, TokenService, LastKnown],
+            &[Own, TokenService, LookUp],
         ),
         (
             of_tag(Credentials),
@@ -399,23 +454,21 @@ fn common_requests_take_these_steps() {
 #[test]
 fn an_anonymous_refusal_of_the_content_contradicts_a_record() {
     let contradicts = |view, status| {
-        let refusal = UpstreamRefusal::of_status(StatusCode::from_u16(status).unwrap());
-        let held = PublicContent::new(Digest::sha256(b""), 0, ServedFrom::Store, 0);
-        let resolution = Resolution {
-            facts: ResolutionFacts {
-                view,
-                ..ResolutionFacts::default()
-            },
-            own: Some(OwnReply::Answer(OwnAnswer::Refused(refusal))),
-            shared: Some(SharedAnswer {
-                answer: LookupAnswer::Found(held),
-                was_challenged: false,
-                needed_token: false,
-                lacks_token_service: false,
-            }),
-            ..Resolution::default()
+        let world = World {
+            anonymous: Answer::Digest(0),
+            own: Answer::Status(status),
+            record: None,
+            grant: None,
+            token_service_works: true,
+            failed_login: None,
         };
-        resolution.contradicts_record()
+        world
+            .resolve(ResolutionFacts {
+                has_public_record: true,
+                ..of_tag(view)
+            })
+            .1
+            .contains(&Need::Withdraw)
     };
     assert!(contradicts(ClientView::BeforeChallenge, 412));
     assert!(contradicts(ClientView::BeforeChallenge, 404));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, header};
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_upstream::STALE_WARNING;
+use darner_mirror_upstream::{STALE_WARNING, Watched};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::Manifest;
@@ -49,12 +49,11 @@ impl RegistryFront {
             let lost = |_| call.unavailable("no node has delivered an imported referrer");
             return call.list(imported.map_err(lost)?, HeaderMap::new(), None);
         }
-        let upstream = self.upstreams.get(&repository.registry);
-        let is_unreachable = upstream.is_some_and(|upstream| upstream.all_endpoints_down());
-        if is_unreachable && let Some(held) = self.held_referrers(call, subject).await {
-            return Ok(held);
-        }
-        match self.referrers(call, subject).await {
+        let held = async { self.held_referrers(call, subject).await.map(Ok) };
+        match Watched::new(self.referrers(call, subject))
+            .or_substitute(held)
+            .await
+        {
             Ok(reply) if reply.is_stale() => Ok(reply),
             Ok(reply) => self.learn_from(call, subject, reply).await,
             Err(refusal) if refusal.status.is_client_error() => Err(refusal),

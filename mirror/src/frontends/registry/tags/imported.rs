@@ -88,12 +88,9 @@ impl RegistryFront {
         )
     }
 
-    /// A closed network may drop all packets, so the wait is short, and is not repeated during the registry's back-off.
+    /// A closed network may drop all packets, so the wait is short.
     async fn registry_page(&self, call: &RegistryCall<'_>, page: &MergedPage) -> Option<Reply> {
-        let (upstream, started) = (
-            self.upstreams.get(&call.request.repository.registry)?,
-            Instant::now(),
-        );
+        self.upstreams.get(&call.request.repository.registry)?;
         let request = ContentRequest {
             query: to_query(&page.for_registry),
             ..call.request.clone()
@@ -101,18 +98,11 @@ impl RegistryFront {
         let call = RegistryCall {
             request: &request,
             method: &Method::GET,
-            deadline: call.deadline.min(started + SLOW_REGISTRY),
+            deadline: call.deadline.min(Instant::now() + SLOW_REGISTRY),
             pull: None,
             ..*call
         };
-        if upstream.all_endpoints_down() {
-            return self.cached_list(&call).await;
-        }
-        let reply = self.registry_tag_list(&call).await;
-        if Instant::now() >= call.deadline {
-            upstream.record_abandoned(started);
-        }
-        reply.ok()
+        self.registry_tag_list(&call).await.ok()
     }
 }
 

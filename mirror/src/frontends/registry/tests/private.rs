@@ -233,7 +233,7 @@ async fn revoked_credential_does_not_shadow_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_with_a_grant_does_not_wait_again_for_a_registry_that_is_down() {
+async fn client_with_a_grant_gets_a_stale_tag_only_after_its_own_request_has_failed() {
     let (fake, front, [image, _]) = tenants().await;
     pull(&front, "alice/app", &image.layer, ALICE).await;
     fake.fail(Some(StatusCode::BAD_GATEWAY));
@@ -245,10 +245,8 @@ async fn client_with_a_grant_does_not_wait_again_for_a_registry_that_is_down() {
     };
     assert!(stale().await);
     let request_count = fake.asked("");
-    for _ in 0..5 {
-        assert!(stale().await);
-    }
-    assert_eq!(fake.asked(""), request_count);
+    assert!(stale().await);
+    assert!(fake.asked("") >= request_count + 2);
     // The registry may grant access to another client now, so it is asked for each of its requests.
     let other = front.send(Method::GET, tag, &[BOB]).await;
     assert_eq!(other.status(), 503);

@@ -6,7 +6,7 @@
 
 use http::StatusCode;
 
-use super::Access;
+use crate::Access;
 
 /// What a request was sent with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

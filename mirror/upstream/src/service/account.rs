@@ -1,0 +1,119 @@
+//! Decides when the operator's account reads content that all clients will get.
+//!
+//! A blob is requested anonymously, so the read itself shows that it is public. The account is the fallback where that
+//! is rate limited, and at a mirror of the registry that demands credentials. It reads only a blob that the registry
+//! has offered anonymously. Other content of the repository proves nothing: a manifest can list any blob, and a
+//! repository can turn private at any moment.
+//!
+//! An anonymous offer counts for ten minutes, or until the registry refuses that blob.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_mirror_limits::cache::LazyCache;
+use darner_proto::digest::Digest;
+use darner_proto::name::{Reference, RepositoryName};
+
+use crate::endpoint::Endpoint;
+use crate::error::{UpstreamErrorKind, UpstreamFault};
+use crate::request::{
+    EndpointChoice, RegistryRequest, RequestAccount, RequestedObject, UpstreamResponse,
+};
+use crate::service::{RegistryResult, RegistryService};
+use crate::{Access, validate};
+
+/// How long a download can go on with the account before the registry is asked again.
+const PUBLIC_FOR: Duration = Duration::from_secs(10 * 60);
+const MAX_PUBLIC_BLOBS: u64 = 10_000;
+
+/// Blobs that the registry has recently offered anonymously.
+pub(super) struct PublicBlobs {
+    offered: LazyCache<(RepositoryName, Digest), ()>,
+    registry: RegistryService,
+}
+
+impl PublicBlobs {
+    pub(super) fn new(registry: RegistryService) -> Self {
+        Self {
+            offered: LazyCache::expiring(MAX_PUBLIC_BLOBS, PUBLIC_FOR),
+            registry,
+        }
+    }
+}
+
+pub(super) async fn send(
+    (endpoint, public): (Arc<Endpoint>, Arc<PublicBlobs>),
+    request: RegistryRequest,
+    next: RegistryService,
+) -> RegistryResult {
+    let reads_for_all = request.route == EndpointChoice::CachesFirst
+        && !request.is_head
+        && matches!(request.account, RequestAccount::Node(Access::Anonymous));
+    match request.object {
+        _ if !reads_for_all || !endpoint.tokens.has_credentials() => next.send(request).await,
+        RequestedObject::Blob(digest) => blob(&endpoint, &public, digest, request, next).await,
+        _ => manifest(request, next).await,
+    }
+}
+
+async fn manifest(mut request: RegistryRequest, next: RegistryService) -> RegistryResult {
+    let mut anonymous = request.clone();
+    anonymous.policy.retries_limits = false;
+    let limit = match next.send(anonymous).await {
+        Err(fault) if fault.is_limit() => fault,
+        result => return result,
+    };
+    let head = next
+        .send(request.clone().head())
+        .await
+        .and_then(UpstreamResponse::successful);
+    let public = head.ok().and_then(|head| match &request.object {
+        RequestedObject::Manifest(reference) => validate::head(reference, &head.headers)?.digest,
+        _ => None,
+    });
+    // By digest, since a tag may resolve to another manifest for the account.
+    request.object = RequestedObject::Manifest(Reference::Digest(public.ok_or(limit)?));
+    next.send(request.by_node(Access::Configured)).await
+}
+
+async fn blob(
+    endpoint: &Endpoint,
+    public: &PublicBlobs,
+    digest: Digest,
+    request: RegistryRequest,
+    next: RegistryService,
+) -> RegistryResult {
+    let key = (request.repository.clone(), digest);
+    let is_denied = |fault: &UpstreamFault| fault.kind() == UpstreamErrorKind::Denied;
+    let fault = match next.send(request.clone()).await {
+        Err(fault) if fault.is_limit() || is_denied(&fault) && endpoint.is_cache => fault,
+        Ok(response) if !endpoint.is_cache => {
+            public.offered.insert(key, ()).await;
+            return Ok(response);
+        }
+        Err(fault) if is_denied(&fault) => {
+            public.offered.invalidate(&key).await;
+            return Err(fault);
+        }
+        result => return result,
+    };
+    if !public.offered.contains_key(&key) {
+        let mut head = RegistryRequest::get(&request.repository, request.object.clone())
+            .head()
+            .anonymous();
+        head.policy.retries_limits = false;
+        let offer = public
+            .registry
+            .send(head)
+            .await
+            .and_then(UpstreamResponse::successful);
+        match offer.map(|offer| offer.blob_size()) {
+            Ok(size) if size == request.download.as_ref().map(|it| it.size) => {
+                public.offered.insert(key, ()).await
+            }
+            Err(refusal) if is_denied(&refusal) => return Err(refusal),
+            _ => return Err(fault),
+        }
+    }
+    next.send(request.by_node(Access::Configured)).await
+}

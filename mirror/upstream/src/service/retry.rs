@@ -1,0 +1,149 @@
+//! Repeats a request after a transient failure. The pauses begin at 200 ms, unless `Retry-After` names a longer one.
+//!
+//! A download waits out rate limits in its reader, which tells the other nodes why it waits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_proto::timeouts::SLOW_REGISTRY;
+use darner_service::telemetry::with_causes;
+use http::header::RANGE;
+use tokio::time::{Instant, sleep};
+
+use crate::endpoint::Endpoint;
+use crate::error::UpstreamFault;
+use crate::metrics::UpstreamRequestKind;
+use crate::overdue::Overdue;
+use crate::request::{RegistryRequest, RequestAccount};
+use crate::service::{RegistryResult, RegistryService};
+use crate::timeouts;
+
+/// Retries of a blob after a 429: they span about three seconds.
+const LIMITED_BLOB_RETRIES: usize = 4;
+/// The sum of the pauses for a manifest, a list or a token. A seed, a mirror and the client's own account may try in turn.
+const MAX_PAUSES: Duration = Duration::from_millis(1500);
+/// The same for the check of a blob.
+const MAX_BLOB_PAUSES: Duration = Duration::from_secs(8);
+
+/// The pauses of one request. Pure.
+#[derive(Debug, Default)]
+pub(crate) struct RetryPauses {
+    retries: usize,
+    backoff: Duration,
+    total: Duration,
+}
+
+impl RetryPauses {
+    /// The pause before a sign-in is repeated; `None` if `fault` is final.
+    pub(crate) fn of_sign_in(&mut self, fault: &UpstreamFault) -> Option<Duration> {
+        let may_pass = fault.is_transient() || fault.is_limit();
+        self.next(fault.retry_after(), usize::from(may_pass), MAX_PAUSES)
+    }
+
+    /// `is_requeued` says that a 429 has lowered the number of slots for downloads.
+    fn of_request(
+        &mut self,
+        request: &RegistryRequest,
+        fault: &UpstreamFault,
+        is_requeued: bool,
+    ) -> Option<Duration> {
+        let (policy, is_download) = (request.policy, request.download.is_some());
+        let get_follows = request.is_head
+            && (request.kind() == UpstreamRequestKind::Manifest
+                || matches!(request.account, RequestAccount::Node(_)));
+        let retries = match fault {
+            _ if is_requeued => return self.next(None, LIMITED_BLOB_RETRIES, MAX_BLOB_PAUSES),
+            // The layer above falls back to another request.
+            _ if get_follows && fault.should_try_get() => 0,
+            _ if request.headers.contains_key(RANGE) && fault.is_refusal() => 0,
+            // Another node may reach the registry sooner.
+            _ if is_download && fault.is_timed_out() => 0,
+            _ if fault.is_limit() && (is_download || !policy.retries_limits) => 0,
+            _ if fault.is_limit() && request.kind() == UpstreamRequestKind::Blob => {
+                return self.next(fault.retry_after(), LIMITED_BLOB_RETRIES, MAX_BLOB_PAUSES);
+            }
+            _ if fault.is_limit() || fault.is_transient() => policy.retries,
+            // A single refused connection must not make a tag stale.
+            _ if request.is_for_tag() && fault.is_quick_connect_failure() => policy.retries.min(1),
+            _ => 0,
+        };
+        self.next(fault.retry_after(), retries, MAX_PAUSES)
+    }
+
+    fn next(
+        &mut self,
+        named: Option<Duration>,
+        max_retries: usize,
+        max_total: Duration,
+    ) -> Option<Duration> {
+        self.backoff = timeouts::RETRY_DELAYS.after(self.backoff);
+        let pause = self.backoff.max(named.unwrap_or_default());
+        self.retries += 1;
+        self.total += pause;
+        (self.retries <= max_retries && self.total <= max_total).then_some(pause)
+    }
+}
+
+pub(super) async fn send(
+    endpoint: Arc<Endpoint>,
+    request: RegistryRequest,
+    next: RegistryService,
+) -> RegistryResult {
+    let (mut pauses, began_at) = (RetryPauses::default(), Instant::now());
+    loop {
+        let sent_at = Instant::now();
+        let fault = match next.send(request.clone()).await {
+            Ok(response) => return Ok(response),
+            Err(fault) => fault,
+        };
+        let is_requeued = matches!(fault, UpstreamFault::Limited(_))
+            && request.as_download().is_some()
+            && endpoint.transport.slots.were_lowered_since(sent_at);
+        let Some(pause) = pauses.of_request(&request, &fault, is_requeued) else {
+            return Err(fault);
+        };
+        // Content by digest cannot be outdated, so held content need not wait for all retries.
+        let has_had_its_time = if request.is_for_tag() {
+            began_at.elapsed() + sent_at.elapsed() >= SLOW_REGISTRY
+        } else {
+            pause > timeouts::RETRY_DELAYS.first
+        };
+        if has_had_its_time {
+            Overdue::report();
+        }
+        tracing::debug!(registry = %endpoint.transport.registry(), fault = %with_causes(&fault), delay = ?pause, "retrying an upstream request");
+        sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RequestedObject;
+
+    #[test]
+    fn only_the_registry_names_a_long_pause() {
+        let blob = RequestedObject::Blob(darner_proto::digest::Digest::sha256(b""));
+        let tag = RequestedObject::Manifest("v1".parse().unwrap());
+        let limited = |seconds| UpstreamFault::Limited(Duration::from_secs(seconds));
+        for (object, fault, expected) in [
+            (&tag, limited(0), &[200, 400][..]),
+            (&tag, limited(1), &[1000]),
+            (&tag, limited(30), &[]),
+            (
+                &tag,
+                UpstreamFault::Status(http::StatusCode::BAD_GATEWAY),
+                &[200, 400],
+            ),
+            (&tag, UpstreamFault::Large, &[]),
+            (&blob, limited(0), &[200, 400, 800, 1600]),
+            (&blob, limited(3), &[3000, 3000]),
+        ] {
+            let request = RegistryRequest::get(&"app".parse().unwrap(), object.clone());
+            let mut pauses = RetryPauses::default();
+            let all = std::iter::from_fn(|| pauses.of_request(&request, &fault, false));
+            let all: Vec<_> = all.map(|pause| pause.as_millis()).collect();
+            assert_eq!(all, expected, "{object}: {fault}");
+        }
+    }
+}
