@@ -11,9 +11,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::machine;
 use crate::scene::Scene;
 use crate::wait::{self, WAIT_LIMIT};
+use crate::{machine, process};
 
 /// The browser reads messages from descriptor 3, and writes its own to 4.
 const START: &str = "exec \"$0\" \"$@\" 3<&0 4>&1 >/dev/null 2>\"$LOG\"";
@@ -32,6 +32,15 @@ pub struct Browser {
     pub errors: Vec<String>,
 }
 
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // The child is only Debian's shell script.
+        if let Some(script) = self.child.id() {
+            process::kill_tree(script);
+        }
+    }
+}
+
 impl Browser {
     /// Starts a browser with an empty profile.
     pub async fn start(scene: &Scene) -> Result<Self> {
@@ -46,7 +55,7 @@ impl Browser {
         command.arg(format!("--user-data-dir={}", profile.display()));
         command.env("LOG", scene.path("browser.log"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.kill_on_drop(true).spawn()?;
+        let mut child = command.spawn()?;
         let stdin = child
             .stdin
             .take()

@@ -1,6 +1,7 @@
 //! A process of a scene. It ends with the scene, and its output goes to a file.
 
 use std::fs::File;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -12,8 +13,9 @@ use crate::wait::{self, WAIT_LIMIT};
 
 /// The time that a process has to stop by itself when it is dropped.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const PARENT_FIELD: Range<usize> = 4..5;
 
-/// A running process. Stopped when dropped.
+/// A running process. Stopped when dropped, with its descendants.
 #[derive(Debug)]
 pub struct TestProcess {
     name: String,
@@ -110,15 +112,45 @@ impl TestProcess {
 
 impl Drop for TestProcess {
     fn drop(&mut self) {
-        if self.graceful && self.signal(Signal::TERM).is_ok() {
+        if self.graceful && self.is_running() && self.signal(Signal::TERM).is_ok() {
             let started = Instant::now();
             while started.elapsed() < GRACE_PERIOD && self.is_running() {
                 std::thread::sleep(Duration::from_millis(10));
             }
         }
-        let _ = self.child.kill();
+        if self.is_running() {
+            kill_tree(self.id());
+        }
         let _ = self.child.wait();
     }
+}
+
+/// Kills a process that has not been waited for, and all its descendants. They stay in the test's process group, so that
+/// Ctrl-C reaches them too.
+pub(crate) fn kill_tree(root: u32) {
+    let send = |process: u32, signal| {
+        // It may have ended.
+        let _ = Pid::from_raw(process.cast_signed()).map(|pid| kill_process(pid, signal));
+    };
+    // A stopped process starts no further child, and remains the parent of the others.
+    send(root, Signal::STOP);
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter(|process| stat_sum(*process, PARENT_FIELD) == Some(root.into()))
+        .for_each(kill_tree);
+    send(root, Signal::KILL);
+}
+
+/// The sum of these fields of `/proc/PID/stat`, numbered as in proc(5).
+fn stat_sum(process: u32, fields: Range<usize>) -> Option<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    // The second field is the name, in parentheses.
+    let values = stat.rsplit_once(") ")?.1.split(' ').skip(fields.start - 3);
+    values
+        .take(fields.len())
+        .map(|it| it.parse::<u64>().ok())
+        .sum()
 }
 
 /// Runs a quick command without output. Returns whether it exits with 0.

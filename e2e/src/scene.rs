@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use crate::image::{TestImages, images};
 use crate::machine;
+use crate::wait::WAIT_LIMIT;
 
 /// Only tests that hang take this long, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(1200);
@@ -66,8 +67,7 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         machine::append_line("times.log", &format!("{seconds:4} s  {name}"))?;
         match test_result {
             Ok(result) => {
-                fs::remove_dir_all(&scene.directory)
-                    .context("cannot remove the scene's directory")?;
+                remove(&scene.directory).context("cannot remove the scene's directory")?;
                 Ok(result)
             }
             Err(error) => {
@@ -78,6 +78,19 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         }
     });
     outcome.unwrap_or_else(|error| panic!("{name}: {error:?}"))
+}
+
+/// A killed process finishes its system call, and the orphans of a daemon end after it. So files may appear for a moment.
+fn remove(directory: &Path) -> std::io::Result<()> {
+    let started = Instant::now();
+    loop {
+        match fs::remove_dir_all(directory) {
+            Err(_) if started.elapsed() < WAIT_LIMIT => {
+                std::thread::sleep(Duration::from_millis(50))
+            }
+            removed => return removed,
+        }
+    }
 }
 
 fn prepare(name: &str) -> Result<PathBuf> {

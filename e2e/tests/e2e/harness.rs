@@ -4,9 +4,10 @@
 use anyhow::{Result, ensure};
 use darner_e2e::client::{TestClient, WRONG_BYTES};
 use darner_e2e::containerd::{Containerd, Platforms};
-use darner_e2e::scene;
+use darner_e2e::process::TestProcess;
 use darner_e2e::skopeo::Skopeo;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::{scene, wait};
 
 #[test]
 fn a_pull_through_the_proxy_is_counted_to_the_byte() {
@@ -25,6 +26,21 @@ fn a_pull_through_the_proxy_is_counted_to_the_byte() {
         upstream.on().await?;
         client.pull(&upstream.images.multi).await?;
         client.pull(&upstream.images.tiny).await.map(drop)
+    });
+}
+
+#[test]
+fn the_descendants_of_a_process_end_with_it() {
+    scene::run("rig_descendants", async |scene| {
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", "(sleep 600 & echo $!; wait); true"]);
+        let mut shell = TestProcess::start("shell", command, &scene.path("shell.log"))?;
+        let id = |output: &str| output.strip_suffix('\n').map(str::to_owned);
+        let grandchild = shell.wait_output("a process ID", id).await?;
+        let is_running = || std::fs::read_link(format!("/proc/{grandchild}/exe")).is_ok();
+        ensure!(is_running());
+        drop(shell);
+        wait::until_true("the grandchild to end", || !is_running()).await
     });
 }
 
