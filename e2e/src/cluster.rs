@@ -1,5 +1,7 @@
 //! A cluster of separate processes on this machine.
 
+mod builder;
+
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 
@@ -7,11 +9,11 @@ use crate::client::{PullStats, TestClient};
 use crate::darner::{Darner, TestSettings};
 use crate::image::TestImage;
 use crate::machine;
-use crate::members;
 use crate::scene::Scene;
 use crate::upstream::{NAME, TestUpstream};
 use crate::wait;
-use crate::web::Web;
+
+pub use builder::ClusterBuilder;
 
 /// The number and kind of nodes.
 #[derive(Debug, Clone, Copy)]
@@ -56,165 +58,26 @@ pub struct TestCluster {
     pub mirrors: Vec<Darner>,
 }
 
-/// How processes join a cluster.
-#[derive(Debug)]
-struct Joining<'a> {
-    scene: &'a Scene,
-    manager: &'a Darner,
-    plain: bool,
-    /// A host whose files are shared.
-    web: Option<String>,
-}
-
-impl Joining<'_> {
-    /// Adds the settings of a member in `role`.
-    fn member(&self, settings: TestSettings, role: &str) -> Result<TestSettings> {
-        let address = self.manager.address("manager")?;
-        if self.plain {
-            let settings = settings.set("manager.address", format!("http://{address}"));
-            return Ok(in_plain_text(settings));
-        }
-        let token = self.scene.path(format!("{role}.token"));
-        if !token.exists() {
-            self.manager.join_token(role)?;
-        }
-        Ok(settings
-            .set("manager.address", format!("https://{address}"))
-            .set("identity.token_file", token.display().to_string()))
-    }
-
-    async fn scheduler(&self, name: &str) -> Result<Darner> {
-        let settings = node(self.scene, name)?.set("scheduler.listen", machine::fixed_port()?);
-        let settings = self.member(settings, "scheduler")?;
-        Darner::start(self.scene, name, "scheduler", &settings).await
-    }
-
-    async fn nodes(
-        &self,
-        upstream: &TestUpstream,
-        shape: ClusterShape,
-    ) -> Result<(Vec<Darner>, Vec<Darner>)> {
-        let start = |role: &'static str, count: usize| {
-            let names = (1..=count).map(move |number| format!("{role}-{number}"));
-            try_join_all(names.map(|name| self.mirror(upstream, role, name)))
-        };
-        let seeds = start("seed", shape.seeds).await?;
-        Ok((seeds, start("mirror", shape.mirrors).await?))
-    }
-
-    async fn mirror(&self, upstream: &TestUpstream, role: &str, name: String) -> Result<Darner> {
-        let mut settings = mirror_settings(self.scene, upstream, &name)?;
-        if let Some(host) = &self.web {
-            settings = settings.route(host).set("proxy.listen", "127.0.0.1:0");
-        }
-        self.mirror_with(settings, role, name).await
-    }
-
-    async fn mirror_with(
-        &self,
-        settings: TestSettings,
-        role: &str,
-        name: String,
-    ) -> Result<Darner> {
-        let settings = self.member(settings.set("mirror.role", role), role)?;
-        Darner::start(self.scene, &name, "mirror", &settings).await
-    }
-}
-
 impl TestCluster {
-    /// Starts all processes, first the manager. The others join with its tokens.
+    /// Starts a cluster with the default settings for the test registry.
     pub async fn start(
         scene: &Scene,
         upstream: &TestUpstream,
         shape: ClusterShape,
     ) -> Result<Self> {
-        let mut settings = manager_settings(scene)?;
-        if shape.plain {
-            settings = in_plain_text(settings);
-        }
-        Self::start_with(scene, upstream, shape, &settings).await
+        Self::builder(scene, shape).upstream(upstream).start().await
     }
 
-    /// As [`TestCluster::start`], with a web server whose files are shared.
-    pub async fn start_with_web(
-        scene: &Scene,
-        upstream: &TestUpstream,
-        shape: ClusterShape,
-        web: &Web,
-    ) -> Result<Self> {
-        Self::start_with_route(scene, upstream, shape, web.host()).await
+    pub fn builder(scene: &Scene, shape: ClusterShape) -> ClusterBuilder<'_> {
+        ClusterBuilder::new(scene, shape)
     }
 
-    /// As [`TestCluster::start`], with a host whose files are shared.
-    pub async fn start_with_route(
-        scene: &Scene,
-        upstream: &TestUpstream,
-        shape: ClusterShape,
-        host: String,
-    ) -> Result<Self> {
-        let settings = manager_settings(scene)?;
-        let manager = Darner::start(scene, "manager", "manager", &settings).await?;
-        let joining = Joining {
-            scene,
-            manager: &manager,
-            plain: shape.plain,
-            web: Some(host),
-        };
-        let scheduler = joining.scheduler("scheduler").await?;
-        let (seeds, mirrors) = joining.nodes(upstream, shape).await?;
-        let cluster = Self {
-            seeds,
-            mirrors,
-            scheduler,
-            manager,
-        };
-        cluster.wait_for_nodes().await?;
-        Ok(cluster)
-    }
-
-    /// As [`TestCluster::start`], with these settings for the manager.
-    pub async fn start_with(
-        scene: &Scene,
-        upstream: &TestUpstream,
-        shape: ClusterShape,
-        manager: &TestSettings,
-    ) -> Result<Self> {
-        let manager = Darner::start(scene, "manager", "manager", manager).await?;
-        let joining = Joining {
-            scene,
-            manager: &manager,
-            plain: shape.plain,
-            web: None,
-        };
-        let scheduler = joining.scheduler("scheduler").await?;
-        let (seeds, mirrors) = joining.nodes(upstream, shape).await?;
-        let cluster = Self {
-            seeds,
-            mirrors,
-            scheduler,
-            manager,
-        };
-        cluster.wait_for_nodes().await?;
-        Ok(cluster)
-    }
-
-    /// Starts another mirror, which uses gossip in addition to the manager.
-    pub async fn gossiping_mirror(
-        &self,
-        scene: &Scene,
-        upstream: &TestUpstream,
-        name: &str,
-        contact: Option<&Darner>,
-    ) -> Result<Darner> {
-        let joining = Joining {
-            scene,
-            manager: &self.manager,
-            plain: false,
-            web: None,
-        };
-        let settings = mirror_settings(scene, upstream, name)?.set("mirror.role", "mirror");
-        let settings = joining.member(members::gossiping(settings, contact)?, "mirror")?;
-        Darner::start(scene, name, "mirror", &settings).await
+    /// How often the scheduler has replaced a reader as silent or slow. The next reader repeats what that one had requested.
+    /// A lack of CPU time can cause that in a healthy cluster.
+    pub async fn replaced_readers(&self) -> Result<u64> {
+        let metrics = self.scheduler.metrics().await?;
+        let count = |event| metrics.sum("darner_scheduler_leases_total", event) as u64;
+        Ok(count("expired") + count("revoked"))
     }
 
     /// Waits until the scheduler knows every seed and mirror.
@@ -254,15 +117,11 @@ pub async fn wait_for_nodes(scheduler: &Darner, nodes: usize) -> Result<()> {
     .await
 }
 
-/// Starts another scheduler in the cluster of `manager`.
+/// Starts a scheduler in the cluster of `manager`.
 pub async fn add_scheduler(scene: &Scene, manager: &Darner, name: &str) -> Result<Darner> {
-    let joining = Joining {
-        scene,
-        manager,
-        plain: false,
-        web: None,
-    };
-    joining.scheduler(name).await
+    let settings = node(scene, name)?.set("scheduler.listen", machine::fixed_port()?);
+    let settings = member_settings(scene, manager, settings, "scheduler")?;
+    Darner::start(scene, name, "scheduler", &settings).await
 }
 
 /// Starts another mirror in the cluster of `manager`.
@@ -272,13 +131,8 @@ pub async fn join_mirror(
     manager: &Darner,
     name: &str,
 ) -> Result<Darner> {
-    let joining = Joining {
-        scene,
-        manager,
-        plain: false,
-        web: None,
-    };
-    joining.mirror(upstream, "mirror", name.to_owned()).await
+    let settings = mirror_settings(scene, upstream, name)?;
+    join_with(scene, manager, settings, "mirror", name).await
 }
 
 /// Starts another node in the cluster of `manager`, in `role`, with these settings.
@@ -289,41 +143,29 @@ pub async fn join_with(
     role: &str,
     name: &str,
 ) -> Result<Darner> {
-    join_by(scene, manager, false, settings, role, name).await
+    let settings = member_settings(scene, manager, settings.set("mirror.role", role), role)?;
+    Darner::start(scene, name, "mirror", &settings).await
 }
 
-/// As [`join_with`], for a cluster with or without certificates (`plain`).
-pub async fn join_by(
-    scene: &Scene,
-    manager: &Darner,
-    plain: bool,
-    settings: TestSettings,
-    role: &str,
-    name: &str,
-) -> Result<Darner> {
-    let joining = Joining {
-        scene,
-        manager,
-        plain,
-        web: None,
-    };
-    joining.mirror_with(settings, role, name.to_owned()).await
-}
-
-/// Adds the settings of a member in `role`, for a process that the test starts itself.
+/// Adds what a process in `role` needs to join the cluster of `manager`.
 pub fn member_settings(
     scene: &Scene,
     manager: &Darner,
     settings: TestSettings,
     role: &str,
 ) -> Result<TestSettings> {
-    let joining = Joining {
-        scene,
-        manager,
-        plain: false,
-        web: None,
-    };
-    joining.member(settings, role)
+    let address = manager.address("manager")?;
+    if manager.is_plain {
+        let settings = settings.set("manager.address", format!("http://{address}"));
+        return Ok(in_plain_text(settings));
+    }
+    let token = scene.path(format!("{role}.token"));
+    if !token.exists() {
+        manager.join_token(role)?;
+    }
+    Ok(settings
+        .set("manager.address", format!("https://{address}"))
+        .set("identity.token_file", token.display().to_string()))
 }
 
 /// The settings of a scene's manager.
@@ -341,8 +183,16 @@ pub fn in_plain_text(settings: TestSettings) -> TestSettings {
 
 /// The settings of a mirror of the test registry, without scheduler or manager.
 pub fn mirror_settings(scene: &Scene, upstream: &TestUpstream, name: &str) -> Result<TestSettings> {
-    let settings = settings_without_upstream(scene, name)?.set("registry.default_upstream", NAME);
-    Ok(settings.upstream(NAME, &upstream.url()))
+    Ok(with_test_registry(
+        settings_without_upstream(scene, name)?,
+        &upstream.url(),
+    ))
+}
+
+fn with_test_registry(settings: TestSettings, url: &str) -> TestSettings {
+    settings
+        .set("registry.default_upstream", NAME)
+        .upstream(NAME, url)
 }
 
 /// The settings of a mirror without the test registry.
@@ -369,9 +219,7 @@ pub fn up_settings_at(scene: &Scene, url: &str) -> Result<TestSettings> {
     ] {
         settings = settings.set(listener, "127.0.0.1:0");
     }
-    Ok(settings
-        .set("registry.default_upstream", NAME)
-        .upstream(NAME, url))
+    Ok(with_test_registry(settings, url))
 }
 
 /// Starts `darner up` for the test registry.
@@ -382,5 +230,8 @@ pub async fn start_up(scene: &Scene, upstream: &TestUpstream) -> Result<Darner> 
 /// The settings of any process of a scene.
 pub fn node(scene: &Scene, name: &str) -> Result<TestSettings> {
     let data = scene.make_directory(format!("data-{name}"))?;
-    Ok(TestSettings::new(&data).set("node.id", name))
+    // Beside a kubelet or a runtime, the default would make tests depend on how full the machine's disk is.
+    Ok(TestSettings::new(&data)
+        .set("node.id", name)
+        .set("store.keep_free", 0))
 }

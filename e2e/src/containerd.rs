@@ -32,6 +32,16 @@ pub struct Containerd {
     _sockets: Arc<TempDir>,
 }
 
+/// Whether a plain `./test` can start containerd here. If not, the test is reported as skipped, and returns early.
+pub fn is_available() -> bool {
+    let is_available =
+        rustix::process::geteuid().is_root() && machine::tool("containerd").is_some();
+    if !is_available {
+        darner_mock::report_skipped("containerd and root");
+    }
+    is_available && darner_mock::is_isolated()
+}
+
 pub type ContainerdLogin<'a> = Option<(&'a str, &'a str)>;
 
 /// The paths of a containerd that is not running yet.

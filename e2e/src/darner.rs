@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::machine;
-use crate::process::TestProcess;
+use crate::process::{self, TestProcess};
 use crate::scene::Scene;
 
 /// The query parameters of signatures: those of the tests' web server, and of Amazon's, Google's
@@ -51,6 +51,16 @@ impl TestSettings {
                 }
             }
         }
+        self
+    }
+
+    /// Lets the store keep its default share of the disk free, for a test that has mounted a disk of its own.
+    pub fn with_default_reserve(mut self) -> Self {
+        let store = self
+            .table
+            .get_mut("store")
+            .and_then(toml::Value::as_table_mut);
+        store.and_then(|store| store.remove("keep_free"));
         self
     }
 
@@ -120,6 +130,8 @@ pub struct Darner {
     name: String,
     subcommand: String,
     directory: PathBuf,
+    /// Whether it was started without TLS between processes.
+    pub(crate) is_plain: bool,
     starts: u32,
     process: TestProcess,
     addresses: BTreeMap<String, SocketAddr>,
@@ -156,17 +168,20 @@ impl Darner {
         name: &str,
         subcommand: &str,
         settings: &TestSettings,
-        mut command: Command,
+        command: Command,
     ) -> Result<Self> {
-        // Darner would refuse it as an unknown setting.
-        command.env_remove("DARNER_BIN");
         let directory = scene.path("");
         std::fs::write(directory.join(format!("{name}.toml")), settings.text())?;
         let process = spawn(command, &directory, name, subcommand, 1)?;
+        let insecure = settings
+            .table
+            .get("identity")
+            .and_then(|it| it.get("insecure"));
         let mut new = Self {
             name: name.to_owned(),
             subcommand: subcommand.to_owned(),
             directory,
+            is_plain: insecure == Some(&true.into()),
             starts: 1,
             process,
             addresses: BTreeMap::new(),
@@ -329,11 +344,7 @@ fn spawn(
 /// The tested binary, without environment variables that change its settings.
 pub fn command() -> Result<Command> {
     let mut command = Command::new(machine::darner()?);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("DARNER_") {
-            command.env_remove(name);
-        }
-    }
+    process::hide_test_variables(&mut command);
     Ok(command)
 }
 

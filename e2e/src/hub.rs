@@ -30,12 +30,11 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-use crate::cluster::{self, ClusterShape, TestCluster, seeds};
+use crate::cluster::{ClusterShape, TestCluster};
 use crate::darner::{Darner, TestSettings};
 use crate::machine;
 use crate::noise::noise;
 use crate::scene::Scene;
-use crate::upstream::TestUpstream;
 pub use repository::MockFile;
 use repository::MockRepository;
 
@@ -338,28 +337,10 @@ impl ModelHub {
 
     /// A cluster whose nodes read models from this hub.
     pub async fn cluster(&self, scene: &Scene, shape: ClusterShape) -> Result<TestCluster> {
-        let upstream = TestUpstream::start(scene).await?;
-        let none = ClusterShape {
-            plain: shape.plain,
-            ..seeds(0)
-        };
-        let mut cluster = TestCluster::start(scene, &upstream, none).await?;
-        for (role, count) in [("seed", shape.seeds), ("mirror", shape.mirrors)] {
-            for number in 1..=count {
-                let name = format!("{role}-{number}");
-                let settings =
-                    self.add_as_upstream(cluster::settings_without_upstream(scene, &name)?);
-                let node =
-                    cluster::join_by(scene, &cluster.manager, shape.plain, settings, role, &name)
-                        .await?;
-                match role {
-                    "seed" => cluster.seeds.push(node),
-                    _ => cluster.mirrors.push(node),
-                }
-            }
-        }
-        cluster.wait_for_nodes().await?;
-        Ok(cluster)
+        TestCluster::builder(scene, shape)
+            .settings(|_, settings| self.add_as_upstream(settings))
+            .start()
+            .await
     }
 
     /// Adds this hub to the settings. Branches are soon stale, so that tests meet the hub's failures.

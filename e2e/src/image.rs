@@ -1,22 +1,16 @@
-//! The images for tests. They are generated once, identically on every machine, and pushed to a
-//! registry's storage under `target/e2e`, with a description.
+//! The images for tests. They are identical on every machine.
 
 mod layer;
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-
 use anyhow::{Context as _, Result};
-use bytes::Bytes;
+use darner_mock::{BLOB, INDEX, MANIFEST, RegistryContent};
 use darner_proto::digest::Digest;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::machine;
-use crate::registry::{DistributionRegistry, Pusher};
-use layer::GeneratedLayer;
+pub use layer::GeneratedLayer;
 
-/// Part of the storage's path. Every machine generates the images again when it changes.
-const VERSION: u32 = 5;
+const TAG: &str = "v1";
 const MIB: u64 = 1 << 20;
 
 /// An image in the upstream registry.
@@ -43,6 +37,10 @@ pub struct TestBlob {
 }
 
 impl TestBlob {
+    fn descriptor(&self) -> Value {
+        json!({"mediaType": self.media_type, "digest": self.digest.to_string(), "size": self.size})
+    }
+
     fn is_config(&self) -> bool {
         self.media_type.contains("config") || self.media_type.contains("container.image")
     }
@@ -103,312 +101,196 @@ impl TestImage {
     }
 }
 
+/// The images that all scenes share. A test takes the smallest that shows its point.
 #[derive(Debug, Clone)]
 pub struct TestImages {
-    /// The directory that a read-only registry serves.
-    pub storage: PathBuf,
-    /// OCI, six gzip layers, 144 MB unpacked.
+    /// Their bytes. A test that changes content has a [`RegistryContent`] of its own.
+    pub content: RegistryContent,
+    /// OCI, six layers, 62 MB. The largest are read in parallel ranges.
     pub big: TestImage,
-    /// Docker schema 2, three layers, some tens of MB.
+    /// Docker schema 2, three layers, 21 MB: for pulls that are interrupted or lack room.
     pub middle: TestImage,
-    /// An OCI index with three platforms.
+    /// Docker schema 2, three layers of several pieces each, 4 MB.
+    pub small: TestImage,
+    /// An OCI index with three platforms, 2 MB.
     pub multi: TestImage,
     /// OCI, one layer of some KB.
     pub tiny: TestImage,
 }
 
-/// The images of this machine. Generates them if they do not exist.
-pub async fn images() -> Result<TestImages> {
-    let root = machine::target()?.join(format!("e2e/images-{VERSION}"));
-    fs::create_dir_all(&root)?;
-    let list = root.join("images.json");
-    let lock = File::create(root.join("lock"))?;
-    let _lock_guard = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock)).await??;
-    if !list.exists() {
-        let generated = generate(&root)
-            .await
-            .context("cannot generate the test images")?;
-        let new = root.join("images.json.new");
-        fs::write(&new, serde_json::to_vec_pretty(&generated)?)?;
-        fs::rename(&new, &list)?;
+impl TestImages {
+    pub(crate) fn shared() -> Result<Self> {
+        static SHARED: Mutex<Option<TestImages>> = Mutex::new(None);
+        match &mut *SHARED.lock() {
+            Some(images) => Ok(images.clone()),
+            none => Ok(none.insert(Self::generate()?).clone()),
+        }
     }
-    let text = fs::read(&list)?;
-    read(root.join("storage"), &serde_json::from_slice(&text)?)
-}
 
-async fn generate(root: &Path) -> Result<Value> {
-    let storage = root.join("storage");
-    if storage.exists() {
-        fs::remove_dir_all(&storage)?;
+    pub(crate) fn all(&self) -> [&TestImage; 5] {
+        [
+            &self.big,
+            &self.middle,
+            &self.small,
+            &self.multi,
+            &self.tiny,
+        ]
     }
-    let work = tempfile::tempdir_in(root)?;
-    let registry = DistributionRegistry::start(work.path(), &storage, false).await?;
-    let mut maker = ImageMaker {
-        pusher: registry.pusher(),
-        work: work.path().to_owned(),
-        layers: 0,
-    };
-    let big = [60, 40, 24, 12, 6, 2].map(|mib| mib * MIB);
-    let middle = [32, 14, 4].map(|mib| mib * MIB);
-    Ok(json!({
-        "middle": maker.single("test/middle", TestImageFormat::Docker, &middle).await?,
-        "big": maker.single("test/big", TestImageFormat::Oci, &big).await?,
-        "multi": maker.index("test/multi").await?,
-        "tiny": maker.single("test/tiny", TestImageFormat::Oci, &[8 << 10]).await?,
-    }))
+
+    fn generate() -> Result<Self> {
+        let content = RegistryContent::default();
+        let mut numbers = 1..;
+        let mut layers = |unit: u64, sizes: &[u64]| -> Result<Vec<_>> {
+            let numbered = sizes.iter().zip(&mut numbers);
+            numbered
+                .map(|(size, number)| GeneratedLayer::files(number, size * unit, ""))
+                .collect()
+        };
+        let oci = |repository| ImageMaker::new(&content, repository);
+        let docker = |repository| ImageMaker {
+            is_docker: true,
+            ..oci(repository)
+        };
+        Ok(Self {
+            middle: docker("test/middle").push(TAG, &layers(MIB, &[32, 14, 4])?),
+            big: oci("test/big").push(TAG, &layers(MIB, &[60, 40, 24, 12, 6, 2])?),
+            multi: oci("test/multi").push_index(&layers(MIB, &[2, 1, 1, 1])?),
+            tiny: oci("test/tiny").push(TAG, &layers(1 << 10, &[8])?),
+            small: docker("test/small").push(TAG, &layers(MIB, &[6, 2, 1])?),
+            content,
+        })
+    }
 }
 
-/// An image of `mib` MiB in four layers without files, which cannot be unpacked, in a registry of
-/// the scene.
-pub async fn of_size(directory: &Path, mib: u64) -> Result<(DistributionRegistry, TestImage)> {
-    let storage = directory.join("storage-of-size");
-    let registry = DistributionRegistry::start(directory, &storage, false).await?;
-    let maker = ImageMaker {
-        pusher: registry.pusher(),
-        work: directory.to_owned(),
-        layers: 0,
-    };
-    let length = usize::try_from(mib * MIB / 4)?;
-    let layers = (1..=4).map(|number| GeneratedLayer::noise(number, length));
-    let layers: Vec<_> = layers.collect();
-    let part = maker.part("test/of-size", TestImageFormat::Oci, "amd64", &layers, TAG);
-    let part = part.await?;
-    let description = describe("test/of-size", &part.manifest, &[&part]);
-    Ok((registry, read_image(&description)?))
+/// An image of `mib` MiB in four layers.
+pub fn of_size(mib: usize) -> (RegistryContent, TestImage) {
+    let content = RegistryContent::default();
+    let layers = ["a", "b", "c", "d"].map(|name| GeneratedLayer::file(name, (mib << 20) / 4));
+    let image = ImageMaker::new(&content, "test/of-size").push(TAG, &layers);
+    (content, image)
 }
 
-/// Images of one repository, each with one layer of two fifths of `mib` MiB, in a registry of the scene. The second has one more file than the
-/// first. The third has nothing in common with them.
-pub async fn releases(
-    directory: &Path,
-    mib: u64,
-) -> Result<(DistributionRegistry, [TestImage; 3])> {
-    let storage = directory.join("storage-of-releases");
-    let registry = DistributionRegistry::start(directory, &storage, false).await?;
-    let maker = ImageMaker {
-        pusher: registry.pusher(),
-        work: directory.to_owned(),
-        layers: 0,
-    };
-    let release = async |tag: &str, number, added: &[u8]| {
-        let layers = [GeneratedLayer::files_with(number, mib * MIB, directory, added).await?];
-        let part = maker.part("test/app", TestImageFormat::Oci, "amd64", &layers, tag);
-        let part = part.await?;
-        let image = read_image(&describe("test/app", &part.manifest, &[&part]))?;
-        let tag = tag.to_owned();
-        anyhow::Ok(TestImage { tag, ..image })
+/// Images of one repository, each with one layer of two fifths of `mib` MiB. The second has one more file than the first. The
+/// third has nothing in common with them.
+pub fn releases(mib: u64) -> Result<(RegistryContent, [TestImage; 3])> {
+    let content = RegistryContent::default();
+    let release = |tag, number, added| {
+        let layer = GeneratedLayer::files(number, mib * MIB, added)?;
+        anyhow::Ok(ImageMaker::new(&content, "test/app").push(tag, &[layer]))
     };
     let images = [
-        release("1", 1, b"").await?,
-        release("2", 1, b"a change").await?,
-        release("other", 2, b"").await?,
+        release("1", 1, "")?,
+        release("2", 1, "a change")?,
+        release("other", 2, "")?,
     ];
-    Ok((registry, images))
+    Ok((content, images))
 }
 
-/// The family of a manifest's media types.
-#[derive(Debug, Clone, Copy)]
-enum TestImageFormat {
-    Oci,
-    Docker,
+/// Adds images to a repository of the mock registry.
+#[derive(Debug)]
+pub struct ImageMaker<'a> {
+    content: &'a RegistryContent,
+    repository: &'a str,
+    /// Docker's media types, in place of OCI's.
+    is_docker: bool,
 }
 
-impl TestImageFormat {
-    fn types(self) -> [&'static str; 3] {
-        match self {
-            Self::Oci => [
-                "application/vnd.oci.image.manifest.v1+json",
-                "application/vnd.oci.image.config.v1+json",
-                "application/vnd.oci.image.layer.v1.tar+gzip",
-            ],
-            Self::Docker => [
+impl<'a> ImageMaker<'a> {
+    pub fn new(content: &'a RegistryContent, repository: &'a str) -> Self {
+        Self {
+            content,
+            repository,
+            is_docker: false,
+        }
+    }
+
+    /// Adds an image for amd64.
+    pub fn push(&self, tag: &str, layers: &[GeneratedLayer]) -> TestImage {
+        let (manifest, blobs) = self.platform("amd64", layers);
+        self.tagged(tag, vec![manifest], blobs)
+    }
+
+    /// Adds an index of three platforms. Each has the first layer, and one of the others.
+    fn push_index(&self, layers: &[GeneratedLayer]) -> TestImage {
+        let (mut entries, mut manifests, mut blobs) = (Vec::new(), Vec::new(), Vec::new());
+        for (architecture, own) in ["amd64", "arm64", "arm"].into_iter().zip(&layers[1..]) {
+            let (manifest, mut new) =
+                self.platform(architecture, &[layers[0].clone(), own.clone()]);
+            let mut entry = manifest.descriptor();
+            entry["platform"] = json!({"os": "linux", "architecture": architecture});
+            if architecture == "arm" {
+                entry["platform"]["variant"] = "v7".into();
+            }
+            entries.push(entry);
+            manifests.push(manifest);
+            new.retain(|blob| !blobs.contains(blob));
+            blobs.extend(new);
+        }
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries});
+        manifests.insert(0, self.put(INDEX, INDEX, format!("{index:#}").as_bytes()));
+        self.tagged(TAG, manifests, blobs)
+    }
+
+    /// Returns the manifest and the blobs of one platform.
+    fn platform(&self, architecture: &str, layers: &[GeneratedLayer]) -> (TestBlob, Vec<TestBlob>) {
+        let [manifest_type, config_type, gzip_type] = if self.is_docker {
+            [
                 "application/vnd.docker.distribution.manifest.v2+json",
                 "application/vnd.docker.container.image.v1+json",
                 "application/vnd.docker.image.rootfs.diff.tar.gzip",
-            ],
-        }
-    }
-}
-
-const TAG: &str = "v1";
-const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-
-struct ImageMaker {
-    pusher: Pusher,
-    work: PathBuf,
-    /// The number of layers so far, since no two may be equal.
-    layers: u32,
-}
-
-/// The pushed image of one platform.
-struct PlatformImage {
-    manifest: Value,
-    blobs: Vec<Value>,
-}
-
-impl ImageMaker {
-    async fn layer(&mut self, size: u64) -> Result<GeneratedLayer> {
-        self.layers += 1;
-        GeneratedLayer::files(self.layers, size, &self.work).await
-    }
-
-    /// An image with one manifest, and a layer of about each of `sizes` bytes before compression.
-    async fn single(
-        &mut self,
-        repository: &str,
-        image_format: TestImageFormat,
-        sizes: &[u64],
-    ) -> Result<Value> {
-        let mut layers = Vec::new();
-        for size in sizes {
-            layers.push(self.layer(*size).await?);
-        }
-        let part = self
-            .part(repository, image_format, "amd64", &layers, TAG)
-            .await?;
-        Ok(describe(repository, &part.manifest, &[&part]))
-    }
-
-    /// An image for three platforms that share a layer.
-    async fn index(&mut self, repository: &str) -> Result<Value> {
-        let shared = self.layer(2 * MIB).await?;
-        let mut parts = Vec::new();
-        for architecture in ["amd64", "arm64", "arm"] {
-            let own = self.layer(MIB).await?;
-            let layers = [shared.clone(), own];
-            let part = self.part(repository, TestImageFormat::Oci, architecture, &layers, "");
-            parts.push((architecture, part.await?));
-        }
-        let manifests: Vec<_> = parts
-            .iter()
-            .map(|(architecture, part)| {
-                let mut manifest = part.manifest.clone();
-                manifest["platform"] = json!({"os": "linux", "architecture": architecture});
-                if *architecture == "arm" {
-                    manifest["platform"]["variant"] = "v7".into();
-                }
-                manifest
-            })
-            .collect();
-        let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests});
-        let index = self.manifest(repository, TAG, INDEX, &index).await?;
-        let parts: Vec<_> = parts.iter().map(|(_, part)| part).collect();
-        Ok(describe(repository, &index, &parts))
-    }
-
-    async fn part(
-        &self,
-        repository: &str,
-        image_format: TestImageFormat,
-        architecture: &str,
-        layers: &[GeneratedLayer],
-        reference: &str,
-    ) -> Result<PlatformImage> {
-        let [manifest_type, config_type, layer_type] = image_format.types();
-        let mut blobs = Vec::new();
-        for layer in layers {
-            let digest = self.pusher.blob(repository, layer.bytes.clone()).await?;
-            blobs.push(descriptor(layer_type, &digest, layer.bytes.len()));
-        }
+            ]
+        } else {
+            [
+                MANIFEST,
+                "application/vnd.oci.image.config.v1+json",
+                "application/vnd.oci.image.layer.v1.tar+gzip",
+            ]
+        };
+        let put_layer = |layer: &GeneratedLayer| match layer.bytes[..] {
+            [0x1f, 0x8b, ..] => self.put(gzip_type, BLOB, &layer.bytes),
+            _ => self.put("application/vnd.oci.image.layer.v1.tar", BLOB, &layer.bytes),
+        };
+        let mut blobs: Vec<_> = layers.iter().map(put_layer).collect();
         let ids: Vec<_> = layers.iter().map(|layer| layer.id.to_string()).collect();
         let config = json!({
             "architecture": architecture,
             "os": "linux",
             "config": {"Cmd": ["/bin/true"]},
             "rootfs": {"type": "layers", "diff_ids": ids},
-            "history": layers.iter().map(|_| json!({"created_by": "files"})).collect::<Vec<_>>(),
+            "history": vec![json!({"created_by": "files"}); layers.len()],
         });
-        let config = Bytes::from(serde_json::to_vec(&config)?);
-        let length = config.len();
-        let digest = self.pusher.blob(repository, config).await?;
-        let config = descriptor(config_type, &digest, length);
+        let config = self.put(config_type, BLOB, config.to_string().as_bytes());
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": manifest_type,
-            "config": config,
-            "layers": blobs,
+            "config": config.descriptor(),
+            "layers": blobs.iter().map(TestBlob::descriptor).collect::<Vec<_>>(),
         });
         blobs.push(config);
-        let manifest = self
-            .manifest(repository, reference, manifest_type, &manifest)
-            .await?;
-        Ok(PlatformImage { manifest, blobs })
+        let manifest = format!("{manifest:#}");
+        (
+            self.put(manifest_type, manifest_type, manifest.as_bytes()),
+            blobs,
+        )
     }
 
-    /// Pushes a manifest with the tag `reference`, or by digest if that is empty.
-    async fn manifest(
-        &self,
-        repository: &str,
-        reference: &str,
-        media_type: &str,
-        manifest: &Value,
-    ) -> Result<Value> {
-        let bytes = Bytes::from(serde_json::to_vec_pretty(manifest)?);
-        let digest = Digest::sha256(&bytes).to_string();
-        let reference = if reference.is_empty() {
-            &digest
-        } else {
-            reference
-        };
-        let length = bytes.len();
-        let pushed = self
-            .pusher
-            .manifest(repository, reference, media_type, bytes);
-        Ok(descriptor(media_type, &pushed.await?, length))
-    }
-}
-
-fn descriptor(media_type: &str, digest: &Digest, size: usize) -> Value {
-    json!({"mediaType": media_type, "digest": digest.to_string(), "size": size})
-}
-
-fn describe(repository: &str, top: &Value, parts: &[&PlatformImage]) -> Value {
-    let mut manifests = vec![top.clone()];
-    let mut blobs: Vec<Value> = Vec::new();
-    for part in parts {
-        if part.manifest != *top {
-            manifests.push(part.manifest.clone());
-        }
-        for blob in &part.blobs {
-            if !blobs.contains(blob) {
-                blobs.push(blob.clone());
-            }
+    fn put(&self, media_type: &str, served_as: &str, bytes: &[u8]) -> TestBlob {
+        TestBlob {
+            digest: self.content.put(self.repository, served_as, bytes),
+            size: bytes.len() as u64,
+            media_type: media_type.to_owned(),
         }
     }
-    json!({"repository": repository, "tag": TAG, "manifests": manifests, "blobs": blobs})
-}
 
-fn read(storage: PathBuf, list: &Value) -> Result<TestImages> {
-    let image = |name: &str| read_image(&list[name]).with_context(|| format!("image {name}"));
-    Ok(TestImages {
-        storage,
-        big: image("big")?,
-        middle: image("middle")?,
-        multi: image("multi")?,
-        tiny: image("tiny")?,
-    })
-}
-
-fn read_image(image: &Value) -> Result<TestImage> {
-    let text = |value: &Value| value.as_str().map(str::to_owned).context("not text");
-    let blobs = |list: &Value| -> Result<Vec<TestBlob>> {
-        let list = list.as_array().context("not a list")?;
-        list.iter()
-            .map(|blob| {
-                Ok(TestBlob {
-                    digest: text(&blob["digest"])?.parse()?,
-                    size: blob["size"].as_u64().context("no size")?,
-                    media_type: text(&blob["mediaType"])?,
-                })
-            })
-            .collect()
-    };
-    let manifests = blobs(&image["manifests"])?;
-    Ok(TestImage {
-        repository: text(&image["repository"])?,
-        tag: text(&image["tag"])?,
-        digest: manifests.first().context("no manifest")?.digest,
-        manifests,
-        blobs: blobs(&image["blobs"])?,
-    })
+    fn tagged(&self, tag: &str, manifests: Vec<TestBlob>, blobs: Vec<TestBlob>) -> TestImage {
+        let digest = manifests[0].digest;
+        self.content.tag(self.repository, tag, digest);
+        TestImage {
+            repository: self.repository.to_owned(),
+            tag: tag.to_owned(),
+            digest,
+            manifests,
+            blobs,
+        }
+    }
 }

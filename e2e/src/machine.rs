@@ -17,6 +17,15 @@ pub fn target() -> Result<PathBuf> {
     Ok(profile.parent().context("no target directory")?.to_owned())
 }
 
+/// A directory that outlasts the run, and a lock that keeps other tests out of it.
+pub(crate) fn cache_directory(name: &str) -> Result<(PathBuf, std::fs::File)> {
+    let directory = target()?.join("e2e/cache").join(name);
+    std::fs::create_dir_all(&directory)?;
+    let lock = std::fs::File::open(&directory)?;
+    lock.lock()?;
+    Ok((directory, lock))
+}
+
 /// Adds a line to one of the files that `./test` sums up.
 pub(crate) fn append_line(name: &str, line: &str) -> Result<()> {
     let path = target()?.join("e2e").join(name);
@@ -28,9 +37,9 @@ pub(crate) fn append_line(name: &str, line: &str) -> Result<()> {
     Ok(file.write_all(format!("{line}\n").as_bytes())?)
 }
 
-/// The tested `darner`: `DARNER_BIN`, or the binary built with the same profile.
+/// The tested `darner`: `DARNER_PROGRAM`, or the binary built with the same profile.
 pub fn darner() -> Result<PathBuf> {
-    let path = match setting("DARNER_BIN") {
+    let path = match setting("DARNER_PROGRAM") {
         Some(path) => PathBuf::from(path),
         None => {
             let executable_path = std::env::current_exe().context("the test's own executable")?;
@@ -57,7 +66,12 @@ pub fn tool(name: &str) -> Option<PathBuf> {
         .find(|candidate| candidate.is_file())
 }
 
+/// Fails in a plain `./test` even if the tool is there, since that must pass on a machine without it.
 pub fn required_tool(name: &str) -> Result<PathBuf> {
+    ensure!(
+        setting("DARNER_TEST_BASIC").is_none() || name == "containerd",
+        "mark this test with #[ignore = \"./test extended: needs {name}\"]"
+    );
     tool(name).with_context(|| format!("{name} is not installed; run `./test all install` as root"))
 }
 

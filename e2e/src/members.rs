@@ -7,7 +7,7 @@ use darner_service::gossip::members::KEEPERS;
 use futures_util::future::try_join_all;
 
 use crate::client::TestClient;
-use crate::cluster::mirror_settings;
+use crate::cluster::{TestCluster, mirror_settings, seeds};
 use crate::darner::{Darner, TestSettings};
 use crate::image::TestImage;
 use crate::machine;
@@ -20,13 +20,9 @@ const KEY: &str = "6e6f7420612073656372657420627574206f6620612074657374206f6e6c7
 
 /// Starts `member-1` and so on, which all join through the first one.
 pub async fn start(scene: &Scene, upstream: &TestUpstream, count: usize) -> Result<Vec<Darner>> {
-    let first = join(scene, upstream, "member-1", None).await?;
-    let names = (2..=count).map(|number| format!("member-{number}"));
-    let others = names.map(async |name| join(scene, upstream, &name, Some(&first)).await);
-    let others = try_join_all(others).await?;
-    let members: Vec<_> = std::iter::once(first).chain(others).collect();
-    settled(&members.iter().collect::<Vec<_>>()).await?;
-    Ok(members)
+    let names = (1..=count).map(|number| format!("member-{number}"));
+    let cluster = TestCluster::builder(scene, seeds(0)).nodes(names);
+    cluster.upstream(upstream).start_without_servers().await
 }
 
 /// Starts a member that joins through `contact`.
@@ -46,9 +42,14 @@ pub fn settings(
     name: &str,
     contact: Option<&Darner>,
 ) -> Result<TestSettings> {
-    let key = key(scene)?.display().to_string();
     let settings = mirror_settings(scene, upstream, name)?;
-    gossiping(settings.set("identity.cluster_key_file", key), contact)
+    gossiping(with_key(scene, settings)?, contact)
+}
+
+/// Adds the scene's cluster key.
+pub fn with_key(scene: &Scene, settings: TestSettings) -> Result<TestSettings> {
+    let file = key(scene)?.display().to_string();
+    Ok(settings.set("identity.cluster_key_file", file))
 }
 
 /// The file with the cluster key of a scene.

@@ -1,5 +1,6 @@
 //! A process of a scene. It ends with the scene, and its output goes to a file.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,30 @@ use crate::wait::{self, WAIT_LIMIT};
 /// The time that a process has to stop by itself when it is dropped.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 const PARENT_FIELD: Range<usize> = 4..5;
+/// The user and system time of a process, and of the children that it has waited for.
+const CPU_FIELDS: Range<usize> = 14..18;
+
+thread_local! {
+    /// Of the processes that this test has ended.
+    static CPU_TICKS: Cell<u64> = const { Cell::new(0) };
+}
+
+/// The CPU seconds of the [`TestProcess`]es that this thread has dropped since the last call.
+pub(crate) fn take_cpu_seconds() -> f64 {
+    CPU_TICKS.take() as f64 / rustix::param::clock_ticks_per_second() as f64
+}
+
+/// Removes what only the tests' own program may see. Darner gets the stacks that users have, and would take the tests'
+/// variables for settings.
+pub(crate) fn hide_test_variables(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        let is_for_tests =
+            name == "RUST_MIN_STACK" || name.to_string_lossy().starts_with("DARNER_");
+        if is_for_tests && command.get_envs().all(|(own, _)| own != name) {
+            command.env_remove(name);
+        }
+    }
+}
 
 /// A running process. Stopped when dropped, with its descendants.
 #[derive(Debug)]
@@ -22,6 +47,7 @@ pub struct TestProcess {
     log: PathBuf,
     child: Child,
     graceful: bool,
+    cpu_ticks: u64,
 }
 
 impl TestProcess {
@@ -32,6 +58,7 @@ impl TestProcess {
             .append(true)
             .open(log)
             .with_context(|| format!("log {}", log.display()))?;
+        hide_test_variables(&mut command);
         let child = command
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
@@ -43,6 +70,7 @@ impl TestProcess {
             log: log.to_owned(),
             child,
             graceful: false,
+            cpu_ticks: 0,
         })
     }
 
@@ -67,7 +95,7 @@ impl TestProcess {
         let started = Instant::now();
         loop {
             // In this order, so that the last output of a process is read too.
-            let ended = self.child.try_wait()?;
+            let ended = self.try_wait()?;
             if let Some(found) = find(&self.output()) {
                 return Ok(found);
             }
@@ -83,10 +111,15 @@ impl TestProcess {
 
     pub async fn wait(&mut self) -> Result<ExitStatus> {
         let what = format!("end of {}", self.name);
-        let child = &mut self.child;
-        wait::until(&what, async || child.try_wait().transpose())
+        wait::until(&what, async || self.try_wait().transpose())
             .await?
             .context(what)
+    }
+
+    /// Also notes the CPU time, which the kernel forgets once the process has been waited for.
+    fn try_wait(&mut self) -> std::io::Result<Option<ExitStatus>> {
+        self.cpu_ticks = stat_sum(self.id(), CPU_FIELDS).unwrap_or(self.cpu_ticks);
+        self.child.try_wait()
     }
 
     pub fn id(&self) -> u32 {
@@ -94,11 +127,12 @@ impl TestProcess {
     }
 
     pub fn is_running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
+        matches!(self.try_wait(), Ok(None))
     }
 
     /// `kill -9`; waits until the process has ended.
     pub fn kill(&mut self) -> Result<()> {
+        self.try_wait()?;
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
@@ -122,6 +156,7 @@ impl Drop for TestProcess {
             kill_tree(self.id());
         }
         let _ = self.child.wait();
+        CPU_TICKS.set(CPU_TICKS.get() + self.cpu_ticks);
     }
 }
 
@@ -178,6 +213,7 @@ pub async fn run(command: Command) -> Result<Output> {
 /// Runs a command without blocking the scene, whatever its exit status is.
 pub async fn finish(mut command: Command) -> Result<Output> {
     let description = format!("{command:?}");
+    hide_test_variables(&mut command);
     tokio::task::spawn_blocking(move || command.stdin(Stdio::null()).output())
         .await?
         .with_context(|| description)

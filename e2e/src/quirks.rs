@@ -24,6 +24,7 @@ use darner_mock::{MockRequest, MockResponse, MockServer, RegistryContent};
 use darner_proto::digest::Digest;
 use parking_lot::Mutex;
 
+pub use busy_time::with_busy_time;
 pub use gates::{ACCOUNT, ACCOUNT_TOKEN, GATES};
 pub use list::LIST;
 pub use request::QuirkRequest;
@@ -80,9 +81,10 @@ impl QuirkyRegistry {
     pub fn start(quirk: Quirk) -> Result<Self> {
         let content = RegistryContent::default();
         let images = [
-            content::image(&content, quirk.name, quirk.layer, &FIRST)?,
-            content::image(&content, quirk.name, quirk.layer / 2, &["v2"])?,
+            content::image(&content, quirk.name, &[1000, quirk.layer], FIRST[0]),
+            content::image(&content, quirk.name, &[1000, quirk.layer / 2], "v2"),
         ];
+        content.tag(content::REPOSITORY, FIRST[1], images[0].digest);
         let state = Arc::new(QuirkState {
             quirk,
             content,

@@ -1,4 +1,4 @@
-//! The upstream registry: Debian's `docker-registry` with a storage directory.
+//! The real registry: Debian's `docker-registry` with a storage directory.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -6,12 +6,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
 use http::StatusCode;
 
 use crate::authority::Pair;
+use crate::image::TestImage;
 use crate::machine;
 use crate::process::TestProcess;
+use crate::scene::Scene;
 
 /// The clients that may read.
 #[derive(Debug, Clone, Default)]
@@ -86,6 +89,24 @@ pub struct DistributionRegistry {
 }
 
 impl DistributionRegistry {
+    /// Starts a read-only registry with the scene's images. They are pushed once on each machine.
+    pub async fn with_images(scene: &Scene, name: &str, access: &RegistryAccess) -> Result<Self> {
+        let images = scene.images();
+        let digests = images.all().map(|image| image.digest.hex()[..8].to_owned());
+        let (storage, lock) = machine::cache_directory(&format!("registry-{}", digests.concat()))?;
+        let complete = storage.join("complete");
+        if !complete.exists() {
+            let writable =
+                Self::start(&scene.make_directory("first-push")?, &storage, false).await?;
+            for image in images.all() {
+                writable.pusher().image(&images.content, image).await?;
+            }
+            std::fs::write(complete, "")?;
+        }
+        drop(lock);
+        Self::start_as(&scene.path(""), name, &storage, true, access).await
+    }
+
     /// Starts a registry with this storage. Its configuration and log are in `directory`.
     pub async fn start(directory: &Path, storage: &Path, read_only: bool) -> Result<Self> {
         let name = "docker-registry";
@@ -151,6 +172,26 @@ pub struct Pusher {
 }
 
 impl Pusher {
+    /// Copies an image from the mock registry.
+    async fn image(&self, content: &RegistryContent, image: &TestImage) -> Result<()> {
+        let repository = &image.repository;
+        let bytes = |digest| content.get(repository, digest).context("no such content");
+        for blob in &image.blobs {
+            self.blob(repository, bytes(&blob.digest)?).await?;
+        }
+        for manifest in image.manifests.iter().rev() {
+            let digest = &manifest.digest;
+            let reference = if *digest == image.digest {
+                &image.tag
+            } else {
+                &digest.to_string()
+            };
+            self.manifest(repository, reference, &manifest.media_type, bytes(digest)?)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Pushes a blob in one request.
     pub async fn blob(&self, repository: &str, bytes: Bytes) -> Result<Digest> {
         let digest = Digest::sha256(&bytes);

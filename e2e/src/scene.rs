@@ -1,5 +1,7 @@
 //! Runs a test with a directory and a time limit, and prints the logs if it fails.
 
+mod admission;
+
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,9 +12,10 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use memchr::memmem;
 use parking_lot::Mutex;
 
-use crate::image::{TestImages, images};
-use crate::machine;
+use crate::image::TestImages;
 use crate::wait::WAIT_LIMIT;
+use crate::{machine, process};
+use admission::ScenePermit;
 
 /// Only tests that hang take this long, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(1200);
@@ -49,13 +52,14 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         // Fails only if a provider is installed already.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     });
+    let _permit = ScenePermit::acquire();
     let outcome = prepare(name).and_then(|directory| {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build()?;
         // Not part of the time limit: the first test on a machine creates the images.
-        let images = runtime.block_on(images())?;
+        let images = TestImages::shared()?;
         let scene = Scene { directory, images };
         let started = Instant::now();
         let test_result = runtime.block_on(async {
@@ -64,7 +68,11 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         });
         runtime.shutdown_timeout(SHUTDOWN_LIMIT);
         let seconds = started.elapsed().as_secs();
-        machine::append_line("times.log", &format!("{seconds:4} s  {name}"))?;
+        let cpu = process::take_cpu_seconds();
+        machine::append_line(
+            "times.log",
+            &format!("{seconds:4} s {cpu:5.1} s of CPU in servers  {name}"),
+        )?;
         match test_result {
             Ok(result) => {
                 remove(&scene.directory).context("cannot remove the scene's directory")?;

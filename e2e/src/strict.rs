@@ -49,15 +49,7 @@ pub struct StrictRegistry {
 impl StrictRegistry {
     /// Starts a registry with all images. `access` applies in addition to client certificates.
     pub async fn start(scene: &Scene, access: &RegistryAccess, other: SecondHost) -> Result<Self> {
-        let directory = scene.path("");
-        let registry = DistributionRegistry::start_as(
-            directory.as_path(),
-            "registry-strict",
-            &scene.images().storage,
-            true,
-            access,
-        )
-        .await?;
+        let registry = DistributionRegistry::with_images(scene, "registry-strict", access).await?;
         let address: SocketAddr = machine::fixed_port()?.parse()?;
         let second_address = SocketAddr::from(([127, 0, 0, 2], address.port()));
         let authority = TestAuthority::new(scene, "strict-authority")?;

@@ -1,37 +1,32 @@
-//! The upstream registry of mirrors: a proxy in front of a real registry. It counts requests and
-//! bytes, injects faults, and can be switched off.
+//! The upstream registry of most tests: the mock registry with the scene's images, or a proxy for the real one. It counts
+//! requests and bytes, injects faults, and can be switched off.
 //!
 //! It has two listeners: the registry, and the other host to which [`InjectedFault::Redirect`] redirects.
 
-mod body;
 mod guard;
 mod request_log;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
-use axum::body::Body;
-use darner_mock::{InjectionRules, MockResponse};
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use anyhow::{Result, ensure};
+use darner_mock::{
+    InjectionRules, MockLink, MockRequest, MockResponse, MockServer, RegistryContent,
+};
+use http::header;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
 
 pub use darner_mock::{InjectedFault, InjectionRule};
 pub use guard::{TOKEN, TestUpstreamAuth};
 pub use request_log::{ProxiedRequest, RequestLog};
 
 use crate::image::{TestImage, TestImages};
-use crate::machine;
 use crate::registry::DistributionRegistry;
 use crate::scene::Scene;
-use body::ProxyLink;
+use crate::{machine, wait};
 
 /// The name that clients use for the registry. No such host exists, so requests that bypass the
 /// mirror fail.
@@ -39,39 +34,31 @@ pub const NAME: &str = "registry.test";
 /// Grants access to the target of a redirect, like the signed URLs of storage services.
 pub const SIGNATURE: &str = "canary-signature-of-an-address";
 
-/// A registry with a proxy in front of it.
+/// A running registry. It is switched off when dropped.
 #[derive(Debug)]
 pub struct TestUpstream {
     pub images: TestImages,
-    _registry: DistributionRegistry,
-    state: Arc<ProxyState>,
-    front: ProxyListener,
-    other: ProxyListener,
+    state: Arc<UpstreamState>,
+    /// The registry, and the other host.
+    hosts: [MockServer; 2],
+    _real: Option<DistributionRegistry>,
 }
 
 #[derive(Debug)]
-struct ProxyListener {
-    address: SocketAddr,
-    connections: JoinSet<()>,
-}
-
-#[derive(Debug)]
-struct ProxyState {
-    http: reqwest::Client,
-    registry: SocketAddr,
+struct UpstreamState {
+    backend: UpstreamBackend,
     request_log: RequestLog,
     rules: Mutex<InjectionRules>,
     guard: Mutex<TestUpstreamAuth>,
-    link: Arc<ProxyLink>,
-    /// The addresses of the proxy's two hosts: the registry and the other one.
+    link: MockLink,
     front: SocketAddr,
     other: SocketAddr,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ProxyHost {
-    Front,
-    Other,
+#[derive(Debug)]
+enum UpstreamBackend {
+    Mock(RegistryContent),
+    Real(reqwest::Client, SocketAddr),
 }
 
 impl TestUpstream {
@@ -94,42 +81,58 @@ impl TestUpstream {
         Ok(())
     }
 
-    /// Starts the registry with all images, and the proxy without faults.
+    /// Starts the mock registry with the scene's images.
     pub async fn start(scene: &Scene) -> Result<Self> {
-        let storage = &scene.images().storage;
-        let registry = DistributionRegistry::start(&scene.path(""), storage, true).await?;
-        Self::in_front_of(scene, registry).await
+        Self::serving(scene, &scene.images().content).await
     }
 
-    /// As [`TestUpstream::start`], for a registry that has the same images already. It receives the
-    /// credentials of requests, unless the proxy itself requires some.
+    /// Starts the mock registry with the test's own content, which may change meanwhile.
+    pub async fn serving(scene: &Scene, content: &RegistryContent) -> Result<Self> {
+        Self::of(scene, UpstreamBackend::Mock(content.clone()), None).await
+    }
+
+    /// Starts a proxy for the real registry. That receives the credentials of requests, unless the proxy itself requires some.
     pub async fn in_front_of(scene: &Scene, registry: DistributionRegistry) -> Result<Self> {
-        let images = scene.images().clone();
-        // The port must be free again after the proxy was off.
+        let http = reqwest::Client::builder().no_proxy().build()?;
+        Self::of(
+            scene,
+            UpstreamBackend::Real(http, registry.address()),
+            Some(registry),
+        )
+        .await
+    }
+
+    async fn of(
+        scene: &Scene,
+        backend: UpstreamBackend,
+        real: Option<DistributionRegistry>,
+    ) -> Result<Self> {
+        // The ports must be free again after the registry was off.
         let front = machine::listener().await?;
         let other = machine::listener().await?;
-        let state = Arc::new(ProxyState {
-            http: reqwest::Client::builder().no_proxy().build()?,
-            registry: registry.address(),
+        let state = Arc::new(UpstreamState {
+            backend,
             request_log: RequestLog::default(),
             rules: Mutex::default(),
             guard: Mutex::default(),
-            link: Arc::default(),
+            link: MockLink::default(),
             front: front.local_addr()?,
             other: other.local_addr()?,
         });
         Ok(Self {
-            images,
-            _registry: registry,
-            front: ProxyListener::on(front, ProxyHost::Front, &state)?,
-            other: ProxyListener::on(other, ProxyHost::Other, &state)?,
+            images: scene.images().clone(),
+            hosts: [
+                state.clone().serve(front, false),
+                state.clone().serve(other, true),
+            ],
             state,
+            _real: real,
         })
     }
 
     /// For `[[upstream]] url`.
     pub fn url(&self) -> String {
-        format!("http://{}", self.front.address)
+        self.hosts[0].url()
     }
 
     pub fn request_log(&self) -> &RequestLog {
@@ -162,161 +165,111 @@ impl TestUpstream {
 
     /// Closes all connections and refuses new ones.
     pub fn off(&mut self) {
-        self.front.connections.abort_all();
-        self.other.connections.abort_all();
+        self.hosts.iter().for_each(MockServer::abort);
     }
 
     /// Accepts connections again, on the same ports.
     pub async fn on(&mut self) -> Result<()> {
-        for (listening, host) in [
-            (&mut self.front, ProxyHost::Front),
-            (&mut self.other, ProxyHost::Other),
-        ] {
-            // The ports are free after the connections have ended.
-            listening.connections.shutdown().await;
-            let listener = TcpListener::bind(listening.address).await?;
-            *listening = ProxyListener::on(listener, host, &self.state)?;
+        for (host, is_other) in self.hosts.iter_mut().zip([false, true]) {
+            host.stop().await;
+            // A program that another test is starting holds the old listener until it runs.
+            let bind = async || TcpListener::bind(host.address()).await.ok();
+            let listener = wait::until("the registry's port", bind).await?;
+            *host = self.state.clone().serve(listener, is_other);
         }
         Ok(())
     }
 }
 
-impl ProxyListener {
-    fn on(listener: TcpListener, host: ProxyHost, state: &Arc<ProxyState>) -> Result<Self> {
-        let address = listener.local_addr()?;
-        let mut connections = JoinSet::new();
-        connections.spawn(accept(listener, host, state.clone()));
-        Ok(Self {
-            address,
-            connections,
+impl Drop for TestUpstream {
+    fn drop(&mut self) {
+        self.off();
+    }
+}
+
+impl UpstreamState {
+    fn serve(self: Arc<Self>, listener: TcpListener, is_other: bool) -> MockServer {
+        MockServer::serve(listener, move |request| {
+            self.clone().respond(request, is_other)
         })
     }
-}
 
-/// Accepts connections. They end with this future.
-async fn accept(listener: TcpListener, host: ProxyHost, state: Arc<ProxyState>) {
-    let mut connections = JoinSet::new();
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            Some(_) = connections.join_next() => continue,
+    async fn respond(self: Arc<Self>, mut request: MockRequest, is_other: bool) -> MockResponse {
+        let logged = self.request_log.begin(&request, is_other);
+        let checked = if is_other {
+            Continue(None)
+        } else {
+            self.check(&request)
         };
-        let Ok((stream, _)) = accepted else {
-            continue;
+        let mut response = match checked {
+            Break(response) => response,
+            Continue(fault) => {
+                if fault == Some(InjectedFault::IgnoreRange) {
+                    request.headers.remove(header::RANGE);
+                }
+                let normal = self.normal_response(request).await;
+                let mut normal =
+                    normal.unwrap_or_else(|error| MockResponse::new(502, error.to_string()));
+                normal.link = Some((self.link.clone(), self.request_log.counter(logged)));
+                normal.with_fault(fault)
+            }
         };
-        let state = state.clone();
-        connections.spawn(async move {
-            let service = service_fn(move |request| {
-                let state = state.clone();
-                async move { Ok::<_, Infallible>(answer(&state, host, request).await) }
-            });
-            // Half of the faults end a connection early.
-            let _ = hyper::server::conn::http1::Builder::new()
-                .serve_connection(TokioIo::new(stream), service)
-                .await;
-        });
-    }
-}
-
-async fn answer(state: &ProxyState, host: ProxyHost, request: Request<Incoming>) -> Response<Body> {
-    let logged = state.request_log.begin(&request, host == ProxyHost::Other);
-    let answered = match host {
-        ProxyHost::Front => front(state, &request, logged).await,
-        ProxyHost::Other => forward(state, &request, logged, None).await,
-    };
-    let response = answered.unwrap_or_else(|error| {
-        let mut response = Response::new(Body::from(format!("{error:#}")));
-        *response.status_mut() = StatusCode::BAD_GATEWAY;
+        if !response.after.is_zero() {
+            tokio::time::sleep(std::mem::take(&mut response.after)).await;
+        }
+        self.request_log.answered(logged, response.status);
         response
-    });
-    state.request_log.answered(logged, response.status());
-    response
-}
+    }
 
-/// The registry's host: first faults for all clients, then the check of credentials, then other
-/// faults, then the registry's answer.
-async fn front(
-    state: &ProxyState,
-    request: &Request<Incoming>,
-    logged: usize,
-) -> Result<Response<Body>> {
-    let take = |early| {
-        state
-            .rules
-            .lock()
-            .take(request.method(), request.uri().path(), early)
-    };
-    let early = take(true);
-    let guard = state.guard.lock().clone();
-    if early.is_none()
-        && let Some(refusal) = guard.answer(request, state.front)
-    {
-        return Ok(refusal);
+    /// First faults for all clients, then the check of credentials, then other faults.
+    fn check(&self, request: &MockRequest) -> ControlFlow<MockResponse, Option<InjectedFault>> {
+        let MockRequest {
+            method,
+            path,
+            query,
+            ..
+        } = request;
+        let take = |early| self.rules.lock().take(method, path, early);
+        let early = take(true);
+        if early.is_none()
+            && let Some(response) = self.guard.lock().answer(request, self.front)
+        {
+            return Break(response);
+        }
+        match early.or_else(|| take(false)) {
+            Some(InjectedFault::Redirect) => {
+                let separator = if query.is_empty() { "" } else { "&" };
+                let location = format!(
+                    "http://{}{path}?{query}{separator}signature={SIGNATURE}",
+                    self.other
+                );
+                Break(MockResponse::new(307, "").with("location", location))
+            }
+            fault => Continue(fault),
+        }
     }
-    let fault = early.or_else(|| take(false));
-    match fault {
-        Some(InjectedFault::Status(status)) => {
-            let mut response = Response::new(Body::from(MockResponse::refusal(status).body));
-            *response.status_mut() = StatusCode::from_u16(status)?;
-            let json = HeaderValue::from_static("application/json");
-            response.headers_mut().insert(header::CONTENT_TYPE, json);
-            Ok(response)
-        }
-        Some(InjectedFault::Redirect) => {
-            let separator = if request.uri().query().is_some() {
-                '&'
-            } else {
-                '?'
-            };
-            let (other, requested) = (state.other, request.uri());
-            let location = format!("http://{other}{requested}{separator}signature={SIGNATURE}");
-            Ok(Response::builder()
-                .status(StatusCode::TEMPORARY_REDIRECT)
-                .header(header::LOCATION, location)
-                .body(Body::empty())?)
-        }
-        Some(InjectedFault::Silent) => std::future::pending().await,
-        Some(InjectedFault::Late(seconds)) => {
-            tokio::time::sleep(Duration::from_secs(seconds)).await;
-            forward(state, request, logged, None).await
-        }
-        fault => forward(state, request, logged, fault).await,
-    }
-}
 
-async fn forward(
-    state: &ProxyState,
-    request: &Request<Incoming>,
-    logged: usize,
-    fault: Option<InjectedFault>,
-) -> Result<Response<Body>> {
-    let path = request.uri().path_and_query().context("no path")?;
-    let url = format!("http://{}{path}", state.registry);
-    let open = matches!(*state.guard.lock(), TestUpstreamAuth::Open);
-    let mut requested = state.http.request(request.method().clone(), url);
-    for (name, value) in request.headers() {
-        let dropped = name == header::HOST
-            || (name == header::AUTHORIZATION && !open)
-            || (name == header::RANGE && fault == Some(InjectedFault::IgnoreRange));
-        if !dropped {
-            requested = requested.header(name, value);
+    async fn normal_response(&self, mut request: MockRequest) -> reqwest::Result<MockResponse> {
+        let (http, address) = match &self.backend {
+            UpstreamBackend::Mock(content) => return Ok(content.respond(&request)),
+            UpstreamBackend::Real(http, address) => (http, address),
+        };
+        request.headers.remove(header::HOST);
+        if !matches!(*self.guard.lock(), TestUpstreamAuth::Open) {
+            request.headers.remove(header::AUTHORIZATION);
         }
+        let url = format!("http://{address}{}?{}", request.path, request.query);
+        let response = http
+            .request(request.method, url)
+            .headers(request.headers)
+            .send()
+            .await?;
+        let mut headers = response.headers().clone();
+        headers.remove(header::CONNECTION);
+        headers.remove(header::TRANSFER_ENCODING);
+        Ok(MockResponse {
+            headers,
+            ..MockResponse::new(response.status().as_u16(), response.bytes().await?)
+        })
     }
-    let answer = requested.send().await.context("the registry")?;
-    let mut response = Response::builder().status(answer.status());
-    for (name, value) in answer.headers() {
-        if name != header::CONNECTION && name != header::TRANSFER_ENCODING {
-            response = response.header(name, value);
-        }
-    }
-    if let Some(InjectedFault::Quota(remaining)) = fault {
-        let quota = format!("limit=100, remaining={remaining}, reset=3600");
-        response = response.header("ratelimit", quota);
-    }
-    if request.method() == Method::HEAD {
-        return Ok(response.body(Body::empty())?);
-    }
-    let counter = state.request_log.counter(logged);
-    let body = body::send(answer, fault, state.link.clone(), counter);
-    Ok(response.body(Body::from_stream(body))?)
 }

@@ -10,6 +10,8 @@ use crate::machine;
 
 /// Enough for any single step on a busy machine.
 pub const WAIT_LIMIT: Duration = Duration::from_secs(60);
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(400);
 
 /// Fails unless `took` is less than `limit`.
 #[track_caller]
@@ -48,6 +50,7 @@ pub async fn until_within<T>(
 ) -> Result<T> {
     let started = Instant::now();
     loop {
+        let polled = Instant::now();
         if let Some(value) = condition().await {
             note_if_close(started.elapsed(), timeout, what)?;
             return Ok(value);
@@ -55,7 +58,9 @@ pub async fn until_within<T>(
         if started.elapsed() > timeout {
             bail!("waited {timeout:?} for: {what}");
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        // Many conditions run a command, which must not take the CPU from the processes that it waits for.
+        let pause = (10 * polled.elapsed()).min(started.elapsed() / 4);
+        tokio::time::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
 }
 

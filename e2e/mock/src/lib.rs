@@ -5,6 +5,7 @@
 //! - [`MockRegistry`] is such a server with the read side of the distribution API, private repositories and faults.
 
 mod fault;
+mod link;
 mod network;
 mod registry;
 mod request;
@@ -14,6 +15,7 @@ mod skip;
 mod values;
 
 pub use fault::{InjectedFault, InjectionRule, InjectionRules};
+pub use link::MockLink;
 pub use network::is_isolated;
 pub use registry::{BLOB, INDEX, MANIFEST, MockImage, MockRegistry, RegistryContent};
 pub use request::MockRequest;

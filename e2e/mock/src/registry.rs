@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use darner_proto::digest::Digest;
@@ -215,23 +214,12 @@ impl RegistryState {
         let fault = early.or_else(|| self.rules.take(method, path, false));
         let whole = self.find(path).unwrap_or_else(|| unknown(request));
         let has_ranges = request.is_blob() && fault != Some(InjectedFault::IgnoreRange);
-        let mut normal = if has_ranges && whole.status == 200 {
+        let normal = if has_ranges && whole.status == 200 {
             whole.ranged(request)
         } else {
             whole
         };
-        match fault {
-            None | Some(InjectedFault::IgnoreRange) => normal,
-            Some(InjectedFault::Status(status)) => MockResponse::refusal(status),
-            Some(InjectedFault::Cut(at)) => normal.cut_after(at as usize),
-            Some(InjectedFault::Stall(at)) => normal.stall_after(at as usize),
-            Some(InjectedFault::Corrupt) => normal.corrupted(),
-            Some(InjectedFault::Late(seconds)) => {
-                normal.after = Duration::from_secs(seconds);
-                normal
-            }
-            Some(fault) => panic!("only the proxy of the end-to-end tests has the fault {fault:?}"),
-        }
+        normal.with_fault(fault)
     }
 
     /// The response to a request that lacks the credentials for a private repository.

@@ -1,11 +1,13 @@
 //! A response, and how it is sent.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::MockRequest;
+use crate::{InjectedFault, MockLink, MockRequest};
 
 #[derive(Debug, Clone)]
 pub struct MockResponse {
@@ -19,6 +21,10 @@ pub struct MockResponse {
     /// The time without data in the middle of the body.
     pub pause: Duration,
     pub end: BodyEnd,
+    /// The link that carries the body, and the counter of its sent bytes. Without it the body is sent at once.
+    pub link: Option<(MockLink, Arc<AtomicU64>)>,
+    /// Closes the connection instead of responding.
+    pub disconnects: bool,
 }
 
 /// How a body ends, and after how many bytes.
@@ -39,6 +45,8 @@ impl MockResponse {
             after: Duration::ZERO,
             pause: Duration::ZERO,
             end: BodyEnd::Complete,
+            link: None,
+            disconnects: false,
         }
     }
 
@@ -102,10 +110,41 @@ impl MockResponse {
         self
     }
 
+    /// What a fault makes of this response.
+    ///
+    /// # Panics
+    /// For a redirect, which needs a second host.
+    pub fn with_fault(self, fault: Option<InjectedFault>) -> Self {
+        match fault {
+            // The range is removed from the request.
+            None | Some(InjectedFault::IgnoreRange) => self,
+            Some(InjectedFault::Status(status)) => Self::refusal(status),
+            Some(InjectedFault::Cut(at)) => self.cut_after(at as usize),
+            Some(InjectedFault::Stall(at)) => self.stall_after(at as usize),
+            Some(InjectedFault::Corrupt) => self.corrupted(),
+            Some(InjectedFault::Late(seconds)) => Self {
+                after: Duration::from_secs(seconds),
+                ..self
+            },
+            Some(InjectedFault::Silent) => Self {
+                after: Duration::MAX,
+                ..self
+            },
+            Some(InjectedFault::Quota(remaining)) => self.with(
+                "ratelimit",
+                format!("limit=100, remaining={remaining}, reset=3600"),
+            ),
+            Some(InjectedFault::Redirect) => panic!("this server has no second host"),
+        }
+    }
+
     /// The part of the body that `request` asks for. `If-Range` is not evaluated.
     pub fn ranged(mut self, request: &MockRequest) -> Self {
         let size = self.body.len();
-        match request.range() {
+        let suffix = request.header("range").strip_prefix("bytes=-");
+        let suffix =
+            suffix.and_then(|length| Some((size.saturating_sub(length.parse().ok()?), size)));
+        match request.range().or(suffix) {
             None => self.with("accept-ranges", "bytes"),
             Some((first, last)) if first >= size || first > last => {
                 Self::new(416, "").with("content-range", format!("bytes */{size}"))

@@ -1,6 +1,5 @@
 //! An HTTP/1.1 server on a loopback port that answers by a script.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -8,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::future::{self, BoxFuture, FutureExt as _};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http::header::CONTENT_LENGTH;
 use http::{Request, Response, StatusCode};
@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use crate::response::BodyEnd;
 use crate::{MockRequest, MockResponse};
 
-type Script = dyn Fn(&MockRequest) -> MockResponse + Send + Sync;
+type Script = dyn Fn(MockRequest) -> BoxFuture<'static, MockResponse> + Send + Sync;
 type MockBody = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
 
 /// A running server. Clones share it. It ends with the test's runtime, so a helper need not keep it alive.
@@ -40,7 +40,17 @@ pub struct MockServer {
 impl MockServer {
     /// Needs a tokio runtime.
     pub fn start(script: impl Fn(&MockRequest) -> MockResponse + Send + Sync + 'static) -> Self {
-        let (listener, address) = bind().expect("a loopback port is free");
+        let listener = bind().expect("a loopback port is free");
+        Self::serve(listener, move |request| future::ready(script(&request)))
+    }
+
+    /// As [`MockServer::start`], on this listener and with a script that may wait.
+    pub fn serve<F: Future<Output = MockResponse> + Send + 'static>(
+        listener: TcpListener,
+        script: impl Fn(MockRequest) -> F + Send + Sync + 'static,
+    ) -> Self {
+        let address = listener.local_addr().expect("the listener is bound");
+        let script = move |request| script(request).boxed();
         let seen = Arc::default();
         #[allow(clippy::disallowed_methods, reason = "the runtime of the test owns it")]
         let task = tokio::spawn(accept(listener, Arc::new(script), Arc::clone(&seen)));
@@ -69,6 +79,11 @@ impl MockServer {
         self.seen.lock().clone()
     }
 
+    /// As [`MockServer::stop`], without waiting for the port to be free.
+    pub fn abort(&self) {
+        self.listener.lock().iter().for_each(JoinHandle::abort);
+    }
+
     /// Closes the port and all connections.
     pub async fn stop(&self) {
         let listener = self.listener.lock().take();
@@ -79,11 +94,10 @@ impl MockServer {
     }
 }
 
-fn bind() -> io::Result<(TcpListener, SocketAddr)> {
+fn bind() -> io::Result<TcpListener> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     listener.set_nonblocking(true)?;
-    let address = listener.local_addr()?;
-    Ok((TcpListener::from_std(listener)?, address))
+    TcpListener::from_std(listener)
 }
 
 async fn accept(listener: TcpListener, script: Arc<Script>, seen: Arc<Mutex<Vec<MockRequest>>>) {
@@ -106,9 +120,12 @@ async fn serve(stream: TcpStream, script: Arc<Script>, seen: Arc<Mutex<Vec<MockR
     let service = service_fn(|request| {
         let (script, seen, flushed) = (script.clone(), seen.clone(), flushed.clone());
         async move {
-            let response = script(&record(request, &seen).await);
+            let response = script(record(request, &seen).await).await;
             sleep(response.after).await;
-            Ok::<_, Infallible>(encode(response, flushed))
+            if response.disconnects {
+                return Err(io::Error::other("disconnected"));
+            }
+            Ok(encode(response, flushed))
         }
     });
     // Faults end a connection with an error.
@@ -139,6 +156,7 @@ fn encode(response: MockResponse, flushed: Arc<Notify>) -> Response<MockBody> {
         mut body,
         pause,
         end,
+        link,
         ..
     } = response;
     if !response.is_chunked {
@@ -152,7 +170,12 @@ fn encode(response: MockResponse, flushed: Arc<Notify>) -> Response<MockBody> {
         sleep(pause).await;
         half
     });
-    let frames = stream::iter([body]).chain(second_half);
+    let frames = stream::iter([body])
+        .chain(second_half)
+        .flat_map(move |part| match link.clone() {
+            Some((link, sent)) => link.carry(part, sent).boxed(),
+            None => stream::iter([part]).boxed(),
+        });
     let end = match end {
         BodyEnd::Complete => stream::empty().boxed(),
         BodyEnd::Stall(_) => stream::pending().boxed(),

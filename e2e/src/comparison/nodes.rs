@@ -1,12 +1,10 @@
 //! Nodes that mirror simulated registries. A registry records each node under its name.
 
 use anyhow::Result;
-use futures_util::future::try_join_all;
 
 use super::registry::SimulatedRegistry;
 use crate::cluster::{
-    add_scheduler, in_plain_text, join_with, manager_settings, settings_without_upstream,
-    wait_for_nodes,
+    TestCluster, in_plain_text, seeds, settings_without_upstream, wait_for_nodes,
 };
 use crate::darner::{Darner, TestSettings};
 use crate::scene::Scene;
@@ -44,14 +42,22 @@ pub fn node_settings(
     name: &str,
     registries: &[&SimulatedRegistry],
 ) -> Result<TestSettings> {
-    let mut settings = settings_without_upstream(scene, name)?;
+    let settings = settings_without_upstream(scene, name)?;
+    Ok(with_registries(settings, name, registries))
+}
+
+fn with_registries(
+    mut settings: TestSettings,
+    name: &str,
+    registries: &[&SimulatedRegistry],
+) -> TestSettings {
     for registry in registries {
         settings = settings.upstream(&registry.name, &registry.url(name));
         if let Some(is_public) = registry.public_registry {
             settings = settings.of_upstream("public_registry", is_public);
         }
     }
-    Ok(settings)
+    settings
 }
 
 /// Starts a mirror without manager and scheduler.
@@ -74,21 +80,16 @@ impl ComparedNodes {
                 _manager: None,
             });
         }
-        let manager = Darner::start(scene, "manager", "manager", &manager_settings(scene)?).await?;
-        let scheduler = add_scheduler(scene, &manager, "scheduler").await?;
-        let mirrors = (1..=shape.mirrors()).map(|number| ("mirror", format!("mirror-{number}")));
-        let seed = matches!(shape, NodesShape::WithSeed(_)).then(|| ("seed", "seed".to_owned()));
-        let nodes = try_join_all(mirrors.chain(seed).map(async |(role, name)| {
-            let settings = node_settings(scene, &name, registries)?;
-            join_with(scene, &manager, settings, role, &name).await
-        }));
-        let nodes = nodes.await?;
-        wait_for_nodes(&scheduler, nodes.len()).await?;
+        let cluster = TestCluster::builder(scene, seeds(0).mirrors(shape.mirrors()))
+            .nodes(matches!(shape, NodesShape::WithSeed(_)).then_some("seed"))
+            .settings(|name, settings| with_registries(settings, name, registries))
+            .start()
+            .await?;
         Ok(Self {
-            nodes,
+            nodes: cluster.mirrors.into_iter().chain(cluster.seeds).collect(),
             shape,
-            scheduler: Some(scheduler),
-            _manager: Some(manager),
+            scheduler: Some(cluster.scheduler),
+            _manager: Some(cluster.manager),
         })
     }
 

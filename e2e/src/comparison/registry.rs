@@ -1,42 +1,29 @@
 //! Serves a [`RegistryState`] with its token service, and records each request with its sender.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
-use axum::body::Body;
+use anyhow::Result;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use darner_mock::{BLOB, MockLink, MockRequest, MockResponse, MockServer};
 use darner_proto::digest::Digest;
-use futures_util::{StreamExt as _, stream};
-use http::request::Parts;
-use http::{Method, Request, Response, header, response};
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use http::Method;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
 
 use super::image::{MANIFEST_TYPE, SimulatedImage, is_layer};
-use super::state::{
-    AuthScheme, ContentRequest, RegistryOutage, RegistryRefusal, RegistryState, Requester, Wanted,
-};
+use super::state::{AuthScheme, ContentRequest, RegistryOutage, RegistryState, Requester, Wanted};
 
 /// The accounts of every simulated registry.
 pub const ACCOUNTS: [&str; 3] = ["alice", "bob", "carol"];
 /// Names the sender of a request. Without it the first path element does, which is another for each node.
 pub(super) const SENDER: &str = "x-test-sender";
-const CHUNK: usize = 64 << 10;
 
 pub fn password(account: &str) -> String {
     format!("password-of-{account}")
@@ -55,8 +42,8 @@ pub struct BlobDelivery {
     pub omits_length: bool,
     /// Before the headers of each response for a blob.
     pub latency: Duration,
-    /// Before each 64 KiB, so that a client which hangs up is sent little.
-    pub pause: Duration,
+    /// Of each response, so that a client which hangs up is sent little.
+    pub bytes_per_second: Option<u64>,
     /// Answers each sender's first `GET` of a layer with 429.
     pub throttles_once: bool,
 }
@@ -136,7 +123,7 @@ struct SharedRegistry {
     tokens: Mutex<HashMap<String, (Option<&'static str>, String)>>,
     throttled_senders: Mutex<HashSet<String>>,
     log: Mutex<Vec<RegistryLogEntry>>,
-    blob_bytes: AtomicUsize,
+    blob_bytes: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -145,33 +132,30 @@ pub struct SimulatedRegistry {
     pub name: String,
     /// The value of `public_registry` for the nodes; None for its default.
     pub public_registry: Option<bool>,
-    address: SocketAddr,
+    server: MockServer,
     shared: Arc<SharedRegistry>,
-    _server: JoinSet<()>,
 }
 
 impl SimulatedRegistry {
     pub async fn start(name: &str, state: RegistryState) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let address = listener.local_addr()?;
         let shared = Arc::new(SharedRegistry {
             state: Mutex::new(state),
             ..SharedRegistry::default()
         });
-        let mut server = JoinSet::new();
-        server.spawn(serve(listener, shared.clone()));
+        let served = shared.clone();
+        let script = move |request| std::future::ready(served.answer(&request));
         Ok(Self {
             name: name.to_owned(),
             public_registry: None,
-            address,
+            server: MockServer::serve(listener, script),
             shared,
-            _server: server,
         })
     }
 
     /// The URL at which requests are recorded as those of `sender`.
     pub fn url(&self, sender: &str) -> String {
-        format!("http://{}/{sender}", self.address)
+        format!("{}/{sender}", self.server.url())
     }
 
     pub fn state(&self) -> MutexGuard<'_, RegistryState> {
@@ -211,29 +195,6 @@ impl SimulatedRegistry {
     }
 }
 
-async fn serve(listener: TcpListener, shared: Arc<SharedRegistry>) {
-    let mut connections = JoinSet::new();
-    while let Ok((socket, _)) = listener.accept().await {
-        while connections.try_join_next().is_some() {}
-        // Fails only for a connection that is closed already.
-        let _ = socket.set_nodelay(true);
-        let shared = shared.clone();
-        let service = service_fn(move |request| shared.clone().answer(request));
-        connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(socket), service));
-    }
-}
-
-fn header_text(parts: &Parts, name: &str) -> Option<String> {
-    Some(parts.headers.get(name)?.to_str().ok()?.to_owned())
-}
-
-fn form_field(form: &str, name: &str) -> Option<String> {
-    let mut pairs = form.split('&').filter_map(|pair| pair.split_once('='));
-    let (_, value) = pairs.find(|(key, _)| *key == name)?;
-    let value = percent_encoding::percent_decode_str(value);
-    Some(value.decode_utf8_lossy().into_owned())
-}
-
 fn parse_request(method: &Method, path: &str) -> Option<ContentRequest> {
     let (rest, reference) = path.strip_prefix("v2/")?.rsplit_once('/')?;
     let (repository, kind) = rest.rsplit_once('/')?;
@@ -246,80 +207,51 @@ fn parse_request(method: &Method, path: &str) -> Option<ContentRequest> {
     Some(ContentRequest::new(method.clone(), repository, wanted))
 }
 
-/// The bytes of a `Range` header with one range that lies within `size`.
-fn parse_range(range: &str, size: usize) -> Option<std::ops::Range<usize>> {
-    let range = match range.strip_prefix("bytes=")?.split_once('-')? {
-        ("", length) => size.saturating_sub(length.parse().ok()?)..size,
-        (first, "") => first.parse().ok()?..size,
-        (first, last) => first.parse().ok()?..size.min(last.parse::<usize>().ok()? + 1),
-    };
-    (!range.is_empty()).then_some(range)
-}
-
-fn error(builder: response::Builder, refusal: RegistryRefusal) -> Result<Response<Body>> {
-    let body = json!({"errors": [{"code": refusal.code, "message": refusal.reason}]});
-    let builder = builder.header(header::CONTENT_TYPE, "application/json");
-    let builder = builder.status(refusal.status);
-    Ok(builder.body(body.to_string().into())?)
-}
-
-fn plain_error(status: u16, code: &'static str, reason: &'static str) -> Result<Response<Body>> {
-    let mut builder = Response::builder();
-    if status == 429 {
-        builder = builder.header(header::RETRY_AFTER, 1);
+fn error(status: u16, code: &str, reason: &str) -> MockResponse {
+    let body = json!({"errors": [{"code": code, "message": reason}]});
+    let response = MockResponse::typed(status, "application/json", body.to_string());
+    match status {
+        429 => response.with("retry-after", "1"),
+        _ => response,
     }
-    let refusal = RegistryRefusal {
-        status,
-        code,
-        reason,
-    };
-    error(builder, refusal)
 }
 
 impl SharedRegistry {
-    /// An error closes the connection.
-    async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>> {
-        let (parts, body) = request.into_parts();
-        let body = body.collect().await?.to_bytes();
-        let path = parts.uri.path().trim_start_matches('/');
+    fn answer(&self, received: &MockRequest) -> MockResponse {
+        let header = |name| Some(received.headers.get(name)?.to_str().ok()?.to_owned());
+        let field = |name| received.parameter(name).or_else(|| received.field(name));
+        let path = received.path.trim_start_matches('/');
         let (prefix, path) = path.split_once('/').unwrap_or((path, ""));
-        let query = parts.uri.query().unwrap_or_default();
-        let form = format!("{query}&{}", String::from_utf8_lossy(&body));
-        let request = parse_request(&parts.method, path);
+        let request = parse_request(&received.method, path);
         let repository = match &request {
             Some(request) => Some(request.repository.clone()),
-            None => form_field(&form, "scope")
-                .and_then(|scope| scope.split(':').nth(1).map(str::to_owned)),
+            None => field("scope").and_then(|scope| scope.split(':').nth(1).map(str::to_owned)),
         };
         let mut entry = RegistryLogEntry {
             time: Instant::now(),
-            sender: header_text(&parts, SENDER).unwrap_or_else(|| prefix.to_owned()),
+            sender: header(SENDER).unwrap_or_else(|| prefix.to_owned()),
             repository: repository.unwrap_or_default(),
             request,
             is_for_token: path == "token",
             requester: Requester::NoCredential,
-            authorization: header_text(&parts, "authorization"),
-            range: header_text(&parts, "range"),
+            authorization: header("authorization"),
+            range: header("range"),
             status: None,
             digest: None,
             is_public: false,
             is_layer: false,
         };
         // containerd posts its password to the token service.
-        if let Some((user, secret)) =
-            form_field(&form, "username").zip(form_field(&form, "password"))
-        {
+        if let Some((user, secret)) = field("username").zip(field("password")) {
             let pair = BASE64_STANDARD.encode(format!("{user}:{secret}"));
             entry.authorization = Some(format!("Basic {pair}"));
         }
-        let host = header_text(&parts, "host").context("no Host header")?;
-        let response = self.respond(&mut entry, &format!("http://{host}/{prefix}/token"));
-        entry.status = response.as_ref().ok().map(|sent| sent.status().as_u16());
-        let is_blob = entry.request.as_ref().map(|one| one.wanted.is_blob());
+        let realm = format!("http://{}/{prefix}/token", received.header("host"));
+        let mut response = self.respond(received, &mut entry, &realm);
+        entry.status = (!response.disconnects).then_some(response.status);
         self.log.lock().push(entry);
-        let latency = self.delivery.lock().latency;
-        if is_blob == Some(true) && !latency.is_zero() {
-            tokio::time::sleep(latency).await;
+        if received.is_blob() {
+            response.after = self.delivery.lock().latency;
         }
         response
     }
@@ -345,19 +277,25 @@ impl SharedRegistry {
     }
 
     fn respond(
-        self: &Arc<Self>,
+        &self,
+        received: &MockRequest,
         entry: &mut RegistryLogEntry,
         realm: &str,
-    ) -> Result<Response<Body>> {
+    ) -> MockResponse {
         let state = self.state.lock();
         entry.requester = self.identify(&state, entry);
         match state.outage {
-            Some(RegistryOutage::Disconnects) => bail!("the registry disconnects"),
+            Some(RegistryOutage::Disconnects) => {
+                return MockResponse {
+                    disconnects: true,
+                    ..MockResponse::refusal(502)
+                };
+            }
             Some(RegistryOutage::Status(status)) => {
-                return plain_error(status, "UNAVAILABLE", "the registry is down");
+                return error(status, "UNAVAILABLE", "the registry is down");
             }
             Some(RegistryOutage::TokenService) if entry.is_for_token => {
-                return plain_error(503, "UNAVAILABLE", "the token service is down");
+                return error(503, "UNAVAILABLE", "the token service is down");
             }
             _ => {}
         }
@@ -366,25 +304,22 @@ impl SharedRegistry {
         }
         let Some(request) = entry.request.clone() else {
             if state.scheme == AuthScheme::None || entry.requester != Requester::NoCredential {
-                return Ok(Response::new("{}".into()));
+                return MockResponse::new(200, "{}");
             }
-            let builder = Response::builder().status(401);
             let challenge = challenge(state.scheme, entry, realm);
-            let builder = builder.header(header::WWW_AUTHENTICATE, challenge);
-            return Ok(builder.body(Body::empty())?);
+            return MockResponse::new(401, "").with("www-authenticate", challenge);
         };
         if state.is_throttled(entry.requester, &request) {
-            return plain_error(429, "TOOMANYREQUESTS", "the quota is used up");
+            return error(429, "TOOMANYREQUESTS", "the quota is used up");
         }
         let (digest, bytes) = match state.verdict(entry.requester, &request) {
             Ok(content) => content,
             Err(refusal) => {
-                let mut builder = Response::builder();
-                if refusal.status == 401 {
-                    let challenge = challenge(state.scheme, entry, realm);
-                    builder = builder.header(header::WWW_AUTHENTICATE, challenge);
-                }
-                return error(builder, refusal);
+                let response = error(refusal.status, refusal.code, refusal.reason);
+                return match refusal.status {
+                    401 => response.with("www-authenticate", challenge(state.scheme, entry, realm)),
+                    _ => response,
+                };
             }
         };
         let delivery = *self.delivery.lock();
@@ -394,24 +329,23 @@ impl SharedRegistry {
             && request.method == Method::GET
             && self.throttled_senders.lock().insert(entry.sender.clone())
         {
-            return plain_error(429, "TOOMANYREQUESTS", "the registry is busy");
+            return error(429, "TOOMANYREQUESTS", "the registry is busy");
         }
         entry.digest = Some(digest);
         entry.is_public = state.is_public(&request.repository, &request.wanted, digest);
-        let builder = Response::builder().header("docker-content-digest", digest.to_string());
-        if request.wanted.is_blob() {
-            return self.send_blob(builder, entry.range.as_deref(), bytes, delivery);
-        }
-        let builder = builder.header(header::CONTENT_TYPE, MANIFEST_TYPE);
-        let builder = builder.header(header::CONTENT_LENGTH, bytes.len());
-        Ok(builder.body(bytes.into())?)
+        let response = if request.wanted.is_blob() {
+            self.send_blob(received, bytes, delivery)
+        } else {
+            MockResponse::typed(200, MANIFEST_TYPE, bytes)
+        };
+        response.with("docker-content-digest", digest.to_string())
     }
 
-    fn issue_token(&self, entry: &RegistryLogEntry) -> Result<Response<Body>> {
+    fn issue_token(&self, entry: &RegistryLogEntry) -> MockResponse {
         let account = match entry.requester {
             Requester::Account(account) => Some(account),
             Requester::Invalid => {
-                return plain_error(401, "UNAUTHORIZED", "the credential is not valid");
+                return error(401, "UNAUTHORIZED", "the credential is not valid");
             }
             Requester::NoCredential | Requester::AnonymousToken => None,
         };
@@ -420,46 +354,24 @@ impl SharedRegistry {
         let scope = entry.repository.clone();
         tokens.insert(format!("Bearer {token}"), (account, scope));
         let body = json!({"token": token, "access_token": token, "expires_in": 300});
-        let builder = Response::builder().header(header::CONTENT_TYPE, "application/json");
-        Ok(builder.body(body.to_string().into())?)
+        MockResponse::typed(200, "application/json", body.to_string())
     }
 
     fn send_blob(
-        self: &Arc<Self>,
-        builder: response::Builder,
-        range: Option<&str>,
-        mut bytes: Bytes,
+        &self,
+        received: &MockRequest,
+        bytes: Bytes,
         delivery: BlobDelivery,
-    ) -> Result<Response<Body>> {
-        let mut builder = builder.header(header::CONTENT_TYPE, "application/octet-stream");
+    ) -> MockResponse {
+        let mut response = MockResponse::typed(200, BLOB, bytes);
         if !delivery.ignores_range {
-            builder = builder.header(header::ACCEPT_RANGES, "bytes");
-            if let Some(range) = range.and_then(|range| parse_range(range, bytes.len())) {
-                let text = format!("bytes {}-{}/{}", range.start, range.end - 1, bytes.len());
-                builder = builder.status(206).header(header::CONTENT_RANGE, text);
-                bytes = bytes.slice(range);
-            } else if range.is_some() {
-                let text = format!("bytes */{}", bytes.len());
-                builder = builder.status(416).header(header::CONTENT_RANGE, text);
-                bytes = Bytes::new();
-            }
+            response = response.ranged(received).with("accept-ranges", "bytes");
         }
-        if !delivery.omits_length {
-            builder = builder.header(header::CONTENT_LENGTH, bytes.len());
-        }
-        let shared = self.clone();
-        let chunks = stream::iter((0..bytes.len()).step_by(CHUNK)).then(move |start| {
-            let chunk = bytes.slice(start..bytes.len().min(start + CHUNK));
-            let shared = shared.clone();
-            async move {
-                if !delivery.pause.is_zero() {
-                    tokio::time::sleep(delivery.pause).await;
-                }
-                shared.blob_bytes.fetch_add(chunk.len(), Ordering::Relaxed);
-                Ok::<_, Infallible>(chunk)
-            }
-        });
-        Ok(builder.body(Body::from_stream(chunks))?)
+        let link = MockLink::default();
+        link.throttle(delivery.bytes_per_second);
+        response.link = Some((link, self.blob_bytes.clone()));
+        response.is_chunked = delivery.omits_length;
+        response
     }
 }
 

@@ -157,24 +157,19 @@ impl<'a> CompanySite<'a> {
 
     /// Starts a cluster with a mirror on each of `nodes`.
     pub async fn install(&self, nodes: &[CompanyNode]) -> Result<TestCluster> {
-        let settings = cluster::manager_settings(self.scene)?;
-        let manager = Darner::start(self.scene, "manager", "manager", &settings).await?;
-        let scheduler = cluster::add_scheduler(self.scene, &manager, "scheduler").await?;
-        let mut seeds = Vec::new();
+        let mut cluster = TestCluster::builder(self.scene, cluster::seeds(0))
+            .start()
+            .await?;
+        let manager = &cluster.manager;
         if self.environment.has_seeds {
             for name in ["seed-1", "seed-2"] {
                 let settings = cluster::settings_without_upstream(self.scene, name)?;
-                seeds.push(self.join(&manager, name, "seed", settings).await?);
+                let seed = self.join(manager, name, "seed", settings).await?;
+                cluster.seeds.push(seed);
             }
         }
-        let mirrors =
-            try_join_all(nodes.iter().map(|node| self.install_on(node, &manager))).await?;
-        let cluster = TestCluster {
-            manager,
-            scheduler,
-            seeds,
-            mirrors,
-        };
+        cluster.mirrors =
+            try_join_all(nodes.iter().map(|node| self.install_on(node, manager))).await?;
         cluster.wait_for_nodes().await?;
         Ok(cluster)
     }
@@ -203,8 +198,7 @@ impl<'a> CompanySite<'a> {
         role: &str,
         settings: TestSettings,
     ) -> Result<Darner> {
-        // The machine's disk may have less than the default free.
-        let mut settings = settings.set("mirror.role", role).set("store.keep_free", 5);
+        let mut settings = settings.set("mirror.role", role);
         if let registry @ RegistryKind::Named = self.environment.registry {
             settings = settings.upstream(registry.name(), &format!("https://{}", registry.host()));
         }

@@ -1,119 +1,112 @@
-//! Layers: tar archives of generated files, compressed with gzip. They are identical on every
-//! machine.
+//! Layers: tar archives of generated files.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use darner_proto::digest::Digest;
 
+use crate::machine;
 use crate::noise::noise;
-use crate::process;
 
+/// Part of the path of compressed layers. Change it with their content.
+const VERSION: u32 = 1;
 /// Large files, so that runtimes spend little time on unpacking.
 const FILE: usize = 1 << 20;
 /// The first [`NOISE`] bytes of each block of this size are random and the rest are zero, so that the layers compress
 /// about as well as real ones.
 const BLOCK: usize = 10 << 10;
 const NOISE: usize = 4 << 10;
+const TAR_BLOCK: usize = 512;
+const TAR_END: [u8; 2 * TAR_BLOCK] = [0; _];
 
 #[derive(Debug, Clone)]
-pub(super) struct GeneratedLayer {
+pub struct GeneratedLayer {
     /// The digest of the uncompressed archive.
     pub(super) id: Digest,
-    /// The compressed archive.
     pub(super) bytes: Bytes,
 }
 
 impl GeneratedLayer {
-    /// Bytes that do not compress and are not an archive.
-    pub(super) fn noise(seed: u64, length: usize) -> Self {
-        let bytes = noise(seed, length);
+    /// Exactly these bytes, which need not be an archive.
+    pub fn of(bytes: impl Into<Bytes>) -> Self {
+        let bytes = bytes.into();
         Self {
             id: Digest::sha256(&bytes),
-            bytes: bytes.into(),
+            bytes,
         }
     }
 
-    /// An archive of about `size` bytes of files, which compress to two fifths. Its content depends
-    /// on `number`.
-    pub(super) async fn files(number: u32, size: u64, work: &Path) -> Result<Self> {
-        Self::files_with(number, size, work, &[]).await
+    /// An uncompressed archive with one file of random bytes, which depend on both arguments.
+    pub fn file(name: &str, length: usize) -> Self {
+        let name = format!("{name}-{length}");
+        let mut content = vec![0; length];
+        blake3::Hasher::new()
+            .update(name.as_bytes())
+            .finalize_xof()
+            .fill(&mut content);
+        Self::of([&tar_entry(&name, &content)[..], &TAR_END].concat())
     }
 
-    /// The same, after one more file unless `added` is empty.
-    pub(super) async fn files_with(
-        number: u32,
-        size: u64,
-        work: &Path,
-        added: &[u8],
-    ) -> Result<Self> {
-        let directory = work.join(format!("layer-{number}"));
-        fs::create_dir_all(&directory)?;
-        if !added.is_empty() {
-            fs::write(directory.join("added"), added)?;
+    /// An archive of `size` bytes of files that depend on `number`, compressed to two fifths. They follow one more file, unless
+    /// `added` is empty.
+    pub(super) fn files(number: u64, size: u64, added: &str) -> Result<Self> {
+        let name = format!("layer-{VERSION}-{number}-{size}-{added}");
+        let (directory, _lock) = machine::cache_directory(&name)?;
+        let id_file = directory.join("id");
+        if !id_file.exists() {
+            let archive = archive(number, usize::try_from(size)?, added);
+            fs::write(directory.join("tar"), &archive)?;
+            // An unoptimised library would take minutes.
+            let mut gzip = Command::new("gzip");
+            gzip.args(["-1nf", "tar"]).current_dir(&directory);
+            ensure!(gzip.status().context("gzip")?.success(), "gzip failed");
+            fs::write(&id_file, Digest::sha256(&archive).to_string())?;
         }
-        let mut left = usize::try_from(size)?;
-        for file in 0_u32.. {
-            let length = left.min(FILE);
-            let seed = u64::from(number) << 32 | u64::from(file);
-            fs::write(
-                directory.join(format!("file-{file:04}")),
-                content(seed, length),
-            )?;
-            left -= length;
-            if left == 0 {
-                break;
-            }
+        Ok(Self {
+            id: fs::read_to_string(id_file)?.parse()?,
+            bytes: fs::read(directory.join("tar.gz"))?.into(),
+        })
+    }
+}
+
+fn archive(number: u64, size: usize, added: &str) -> Vec<u8> {
+    let mut entries = Vec::new();
+    if !added.is_empty() {
+        entries.push(tar_entry("added", added.as_bytes()));
+    }
+    for (file, start) in (0..).zip((0..size).step_by(FILE)) {
+        let mut content = noise(number << 32 | file, FILE.min(size - start));
+        for block in content.chunks_mut(BLOCK) {
+            block.get_mut(NOISE..).unwrap_or_default().fill(0);
         }
-        let layer = archive(&directory, work).await;
-        fs::remove_dir_all(&directory)?;
-        layer
+        entries.push(tar_entry(
+            &format!("layer-{number}/file-{file:04}"),
+            &content,
+        ));
     }
+    entries.push(TAR_END.to_vec());
+    entries.concat()
 }
 
-fn content(seed: u64, length: usize) -> Vec<u8> {
-    let mut bytes = noise(seed, length);
-    for block in bytes.chunks_mut(BLOCK) {
-        block.iter_mut().skip(NOISE).for_each(|byte| *byte = 0);
-    }
-    bytes
-}
-
-/// Archives the directory under its own name, without owners and times.
-async fn archive(directory: &Path, work: &Path) -> Result<GeneratedLayer> {
-    let tar = work.join("layer.tar");
-    let name = directory
-        .file_name()
-        .context("a directory without a name")?;
-    let mut command = Command::new("tar");
-    command.args(["--create", "--sort=name", "--format=ustar", "--mtime=@0"]);
-    command.args([
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-        "--mode=u=rwX,go=rX",
-    ]);
-    command.arg("--file").arg(&tar);
-    command.arg("--directory").arg(work).arg(name);
-    process::run(command).await?;
-    let id = {
-        let tar = tar.clone();
-        tokio::task::spawn_blocking(move || digest_of(&tar)).await??
-    };
-    let mut command = Command::new("gzip");
-    command.args(["--fast", "--no-name", "--force"]).arg(&tar);
-    process::run(command).await?;
-    let bytes = fs::read(tar.with_extension("tar.gz"))?;
-    Ok(GeneratedLayer {
-        id,
-        bytes: bytes.into(),
-    })
-}
-
-fn digest_of(path: &Path) -> Result<Digest> {
-    let bytes = fs::read(path).with_context(|| path.display().to_string())?;
-    Ok(Digest::sha256(&bytes))
+/// A file in the ustar format, without owner and time.
+fn tar_entry(name: &str, content: &[u8]) -> Vec<u8> {
+    let mut head = [0; TAR_BLOCK];
+    let mut put =
+        |at: usize, text: &str| head[at..at + text.len()].copy_from_slice(text.as_bytes());
+    put(0, name);
+    put(100, "0000644");
+    put(108, "0000000");
+    put(116, "0000000");
+    put(124, &format!("{:011o}", content.len()));
+    put(136, "00000000000");
+    // The checksum is computed with spaces in its own field.
+    put(148, "        ");
+    put(156, "0");
+    put(257, "ustar\x0000");
+    let sum: u32 = head.iter().map(|byte| u32::from(*byte)).sum();
+    head[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
+    let padding = content.len().next_multiple_of(TAR_BLOCK) - content.len();
+    [&head, content, &TAR_END[..padding]].concat()
 }

@@ -8,10 +8,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs `work`, and also returns for how long any of `processes` needed a processor or the disk meanwhile. The delay of a
 /// late sample counts too, since the test's own servers are then as late.
-pub(super) async fn with_busy_time<T>(
-    processes: &[u32],
-    work: impl Future<Output = T>,
-) -> (T, Duration) {
+pub async fn with_busy_time<T>(processes: &[u32], work: impl Future<Output = T>) -> (T, Duration) {
     let started = Instant::now();
     let mut work = pin!(work);
     let mut idle = Duration::ZERO;

@@ -5,16 +5,14 @@ mod lying_scheduler;
 mod origin;
 
 use anyhow::{Context as _, Result};
-use futures_util::future::try_join_all;
 use rustix::process::Signal;
 
 pub use firewall::{ClosedPorts, Packets};
 pub use lying_scheduler::{LyingScheduler, SchedulerLie};
 pub use origin::{ContentKind, Origin, SeedsWay};
 
-use crate::cluster;
-use crate::darner::{Darner, TestSettings};
-use crate::members;
+use crate::cluster::{TestCluster, seeds, settings_without_upstream};
+use crate::darner::Darner;
 use crate::scene::Scene;
 
 /// The mirrors of a cluster, which pull at the same time.
@@ -56,36 +54,26 @@ pub struct BreakableCluster {
 impl BreakableCluster {
     pub async fn start(scene: &Scene, layout: ClusterLayout, origin: &Origin) -> Result<Self> {
         let mut cluster = Self::default();
-        let mirrors = node_settings(scene, origin, "mirror", MIRRORS)?;
+        let with_seeds = |count| {
+            TestCluster::builder(scene, seeds(count).mirrors(MIRRORS))
+                .settings(|name, settings| origin.configure(settings, name.starts_with("seed")))
+        };
         match layout {
-            ClusterLayout::Seeds(seeds) => {
-                let settings = cluster::manager_settings(scene)?;
-                let manager = Darner::start(scene, "manager", "manager", &settings).await?;
-                let scheduler = cluster::add_scheduler(scene, &manager, "scheduler").await?;
-                let join = async |role: &str, nodes: Vec<(String, TestSettings)>| {
-                    try_join_all(nodes.into_iter().map(async |(name, settings)| {
-                        cluster::join_with(scene, &manager, settings, role, &name).await
-                    }))
-                    .await
-                };
-                cluster.seeds = join("seed", node_settings(scene, origin, "seed", seeds)?).await?;
-                cluster.mirrors = join("mirror", mirrors).await?;
-                cluster::wait_for_nodes(&scheduler, seeds + MIRRORS).await?;
-                cluster.servers = Some((manager, scheduler));
+            ClusterLayout::Seeds(count) => {
+                let started = with_seeds(count).start().await?;
+                cluster.seeds = started.seeds;
+                cluster.mirrors = started.mirrors;
+                cluster.servers = Some((started.manager, started.scheduler));
             }
             ClusterLayout::Gossip => {
-                let key = members::key(scene)?.display().to_string();
-                for (name, settings) in mirrors {
-                    let settings = settings.set("identity.cluster_key_file", key.as_str());
-                    let settings = members::gossiping(settings, cluster.mirrors.first())?;
-                    let member = Darner::start(scene, &name, "mirror", &settings).await?;
-                    cluster.mirrors.push(member);
-                }
-                members::settled(&cluster.mirrors.iter().collect::<Vec<_>>()).await?;
+                cluster.mirrors = with_seeds(0).start_without_servers().await?
             }
             ClusterLayout::Lying(lie) => {
                 let scheduler = LyingScheduler::start(lie).await?;
-                for (name, settings) in mirrors {
+                for number in 1..=MIRRORS {
+                    let name = format!("mirror-{number}");
+                    let settings =
+                        origin.configure(settings_without_upstream(scene, &name)?, false);
                     let mirror = scheduler.add_mirror(scene, &name, settings).await?;
                     cluster.mirrors.push(mirror);
                 }
@@ -117,19 +105,4 @@ impl BreakableCluster {
         }
         Ok(())
     }
-}
-
-/// The names and settings of `count` nodes of a role.
-fn node_settings(
-    scene: &Scene,
-    origin: &Origin,
-    role: &str,
-    count: usize,
-) -> Result<Vec<(String, TestSettings)>> {
-    let names = (1..=count).map(|number| format!("{role}-{number}"));
-    let nodes = names.map(|name| {
-        let settings = cluster::settings_without_upstream(scene, &name)?;
-        Ok((name, origin.configure(settings, role == "seed")))
-    });
-    nodes.collect()
 }

@@ -3,9 +3,7 @@
 
 use std::net::SocketAddr;
 
-use axum::body::Body;
-use darner_mock::MockResponse;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use darner_mock::{MockRequest, MockResponse};
 
 /// The credentials that a request needs.
 #[derive(Debug, Clone, Default)]
@@ -26,28 +24,26 @@ pub const TOKEN: &str = "token-that-no-log-may-show";
 
 impl TestUpstreamAuth {
     /// The answer to a request that is not forwarded to the registry.
-    pub(super) fn answer<B>(
+    pub(super) fn answer(
         &self,
-        request: &Request<B>,
+        request: &MockRequest,
         own_address: SocketAddr,
-    ) -> Option<Response<Body>> {
-        let authorization = request.headers().get(header::AUTHORIZATION);
+    ) -> Option<MockResponse> {
+        let authorization = request.headers.get("authorization");
         let authorization = authorization.and_then(|value| value.to_str().ok());
         match self {
             Self::Open => None,
             Self::Basic(expected) if authorization == Some(expected) => None,
             Self::Basic(_) => Some(challenge("Basic realm=\"upstream\"".to_owned())),
-            Self::Bearer(expected) if request.uri().path() == "/token" => {
+            Self::Bearer(expected) if request.path == "/token" => {
                 let granted = expected.is_none() || authorization == expected.as_deref();
                 Some(token(granted))
             }
             Self::Bearer(_) if authorization == Some(&format!("Bearer {TOKEN}")) => None,
-            Self::Tokens(tokens) if grants_access(tokens, request.uri().path(), authorization) => {
-                None
-            }
+            Self::Tokens(tokens) if grants_access(tokens, &request.path, authorization) => None,
             Self::Bearer(_) | Self::Tokens(_) => Some(challenge(format!(
                 "Bearer realm=\"http://{own_address}/token\",service=\"upstream\",scope=\"{}\"",
-                scope(request.uri().path())
+                scope(&request.path)
             ))),
         }
     }
@@ -66,28 +62,14 @@ fn scope(path: &str) -> String {
     format!("repository:{}:pull", &name[..end.unwrap_or(name.len())])
 }
 
-fn challenge(challenge: String) -> Response<Body> {
-    let mut response = Response::new(Body::from(MockResponse::refusal(401).body));
-    *response.status_mut() = StatusCode::UNAUTHORIZED;
-    if let Ok(value) = HeaderValue::try_from(challenge) {
-        response
-            .headers_mut()
-            .insert(header::WWW_AUTHENTICATE, value);
-    }
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, json);
-    response
+fn challenge(challenge: String) -> MockResponse {
+    MockResponse::refusal(401).with("www-authenticate", challenge)
 }
 
-fn token(granted: bool) -> Response<Body> {
+fn token(granted: bool) -> MockResponse {
     if !granted {
-        let mut response = Response::new(Body::from(MockResponse::refusal(401).body));
-        *response.status_mut() = StatusCode::UNAUTHORIZED;
-        return response;
+        return MockResponse::refusal(401);
     }
     let body = format!(r#"{{"token":"{TOKEN}","expires_in":300}}"#);
-    let mut response = Response::new(Body::from(body));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, json);
-    response
+    MockResponse::typed(200, "application/json", body)
 }

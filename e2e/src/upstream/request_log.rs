@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use darner_mock::MockRequest;
 use darner_proto::digest::Digest;
-use http::{Method, StatusCode, header};
+use http::{Method, header};
 use parking_lot::Mutex;
 
 use crate::image::TestImage;
@@ -36,14 +37,14 @@ pub struct ProxiedRequest {
 }
 
 impl RequestLog {
-    pub(super) fn begin<B>(&self, request: &http::Request<B>, redirected: bool) -> usize {
+    pub(super) fn begin(&self, request: &MockRequest, redirected: bool) -> usize {
         let header = |name| {
-            let value = request.headers().get(name)?;
+            let value = request.headers.get(name)?;
             value.to_str().ok().map(str::to_owned)
         };
         let request = ProxiedRequest {
-            method: request.method().clone(),
-            path: request.uri().path().to_owned(),
+            method: request.method.clone(),
+            path: request.path.clone(),
             range: header(header::RANGE),
             authorization: header(header::AUTHORIZATION),
             redirected,
@@ -58,9 +59,9 @@ impl RequestLog {
         entries.len() - 1
     }
 
-    pub(super) fn answered(&self, index: usize, status: StatusCode) {
+    pub(super) fn answered(&self, index: usize, status: u16) {
         if let Some(entry) = self.entries.lock().get_mut(index) {
-            entry.request.status = status.as_u16();
+            entry.request.status = status;
         }
     }
 

@@ -13,7 +13,7 @@ use darner_e2e::{scene, wait};
 fn a_pull_through_the_proxy_is_counted_to_the_byte() {
     scene::run("rig_counts", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
-        let image = upstream.images.middle.clone();
+        let image = upstream.images.small.clone();
         let client = TestClient::at(&upstream.url(), NAME)?;
         let pulled = client.pull(&image).await?;
         ensure!(
@@ -48,7 +48,7 @@ fn the_descendants_of_a_process_end_with_it() {
 fn injected_faults_behave_as_named() {
     scene::run("rig_faults", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let client = TestClient::at(&upstream.url(), NAME)?;
         let largest = image.largest()?;
         let path = image.blob_path(largest);
@@ -106,7 +106,7 @@ fn runtimes_pull_from_a_registry_named_as_their_mirror() {
 }
 
 async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Result<()> {
-    let image = &upstream.images.middle;
+    let image = &upstream.images.small;
     let reference = image.reference(NAME);
     containerd.pull(&reference).await?;
     ensure!(containerd.has(&reference).await?);

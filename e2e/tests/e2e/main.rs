@@ -5,6 +5,7 @@
 
 mod access;
 mod downloads;
+mod example;
 mod harness;
 mod hostile;
 mod hosts;

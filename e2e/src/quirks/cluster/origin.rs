@@ -112,12 +112,12 @@ impl Origin {
 
     /// Pushes a tiny image and pulls it through `mirror`, so that the cluster has connections, and knows the tag.
     pub async fn warm_up(&self, mirror: &Darner) -> Result<()> {
-        let image = content::image_of(&self.content, "old", &[1000], &["v1"])?;
+        let image = content::image(&self.content, "old", &[1000], "v1");
         self.client(Some(mirror))?.pull(&image).await.map(drop)
     }
 
     /// Pushes a new image under the same tag.
-    pub fn push(&self) -> Result<TestImage> {
+    pub fn push(&self) -> TestImage {
         let layers: Vec<_> = match self.kind {
             ContentKind::WithoutRoom => (0..9).map(|number| LARGE_LAYER + number).collect(),
             _ => (0..SMALL_LAYERS)
@@ -125,7 +125,7 @@ impl Origin {
                 .chain([2 * LARGE_LAYER])
                 .collect(),
         };
-        content::image_of(&self.content, "new", &layers, &["v1"])
+        content::image(&self.content, "new", &layers, "v1")
     }
 
     /// The bytes of blobs that were sent since the last call.

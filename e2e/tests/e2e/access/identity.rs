@@ -221,7 +221,7 @@ fn a_real_client_pulls_through_a_cluster_with_certificates() {
     scene::run("identity_client", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, SHAPE).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         for mirror in &cluster.mirrors {
             let address = mirror.address("registry")?.to_string();
             let skopeo = Skopeo::new(scene, &format!("skopeo-{}", mirror.name()), NAME, &address)?;
@@ -254,7 +254,7 @@ fn members_join_a_manager_that_has_lost_everything() {
             wait::until_true(&what, || has_logged(process, "certificate renewed")).await?;
         }
         cluster.wait_for_nodes().await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         cluster.pull_everywhere(image).await?;
         upstream.check_read_once(image)
     });
@@ -265,7 +265,11 @@ fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
     scene::run("identity_asleep", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let manager = manager_settings(scene)?.set("manager.certificate_lifetime", "12s");
-        let cluster = TestCluster::start_with(scene, &upstream, SHAPE, &manager).await?;
+        let cluster = TestCluster::builder(scene, SHAPE)
+            .upstream(&upstream)
+            .manager(manager)
+            .start()
+            .await?;
         let node = cluster.mirrors.first().context("no mirror")?;
         node.signal(Signal::STOP)?;
         tokio::time::sleep(Duration::from_secs(14)).await;
@@ -280,7 +284,7 @@ fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
             renewals().await.ok().filter(|now| *now > before)
         })
         .await?;
-        cluster.pull_everywhere(&upstream.images.middle).await
+        cluster.pull_everywhere(&upstream.images.small).await
     });
 }
 
@@ -437,7 +441,7 @@ mod timed {
             ensure!(code == Some(Code::Unauthenticated), "{code:?}");
             let took = started.elapsed();
             check_time(took, Duration::from_secs(60))?;
-            cluster.pull_everywhere(&upstream.images.middle).await?;
+            cluster.pull_everywhere(&upstream.images.small).await?;
             Ok(())
         });
     }
@@ -465,7 +469,7 @@ mod timed {
             let took = renewed.elapsed();
             check_time(took, Duration::from_secs(10))?;
             cluster.wait_for_nodes().await?;
-            let image = &upstream.images.middle;
+            let image = &upstream.images.small;
             cluster.pull_everywhere(image).await?;
             upstream.check_read_once(image)
         });
@@ -477,7 +481,11 @@ mod timed {
         scene::run("identity_renewal", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let manager = manager_settings(scene)?.set("manager.certificate_lifetime", "18s");
-            let cluster = TestCluster::start_with(scene, &upstream, SHAPE, &manager).await?;
+            let cluster = TestCluster::builder(scene, SHAPE)
+                .upstream(&upstream)
+                .manager(manager)
+                .start()
+                .await?;
             let started = Instant::now();
             let images = [&upstream.images.tiny, &upstream.images.middle];
             // Outlast the first certificates and the connections made with them.

@@ -55,7 +55,7 @@ fn skopeo_reads_an_open_repository_only_at_nodes_that_open_it() {
     scene::run("open_repositories", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(BASIC.to_owned())));
-        let (open, closed) = (&upstream.images.middle, &upstream.images.tiny);
+        let (open, closed) = (&upstream.images.small, &upstream.images.tiny);
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let join = async |name: &str, names: &[&str]| {
             let settings = opening(

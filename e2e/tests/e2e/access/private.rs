@@ -167,7 +167,7 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
         upstream.guard(TestUpstreamAuth::Bearer(None));
         let up = start_with_trace_log(scene, &upstream).await?;
         let client = TestClient::new(&up, NAME)?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         client.pull(image).await?;
         let request_count = upstream.request_log().count();
         client.pull_by_digest(image).await?;

@@ -38,7 +38,7 @@ impl PrivateLayerScene {
     async fn start(scene: &Scene) -> Result<Self> {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let layer = image.largest()?;
         let (path, offset) = (image.blob_path(layer), layer.size - SAMPLE);
         let registry = TestClient::at(&upstream.url(), NAME)?;
@@ -59,7 +59,7 @@ impl PrivateLayerScene {
     }
 
     async fn pull(&self) -> Result<()> {
-        let image = &self.upstream.images.middle;
+        let image = &self.upstream.images.small;
         let client = self.cluster.clients()?[0].with_token(TOKEN);
         let pulled = client.blob(image, image.largest()?).await?;
         ensure!(pulled.cuts == 0, "{pulled:?}");
@@ -72,7 +72,7 @@ fn a_member_gets_no_piece_without_proving_the_key_in_its_own_session() {
     scene::run("private_member_child", async |scene| {
         let rig = PrivateLayerScene::start(scene).await?;
         rig.pull().await?;
-        let image = &rig.upstream.images.middle;
+        let image = &rig.upstream.images.small;
         let (layer, task) = (image.largest()?, rig.key.task());
         let ask = async |port: &Port, path: &str, key: Option<&BlobKey>, mut headers: HeaderMap| {
             let response = rig.hostile.send_in_session(port, |session| {
@@ -131,7 +131,7 @@ fn a_member_gets_no_piece_without_proving_the_key_in_its_own_session() {
 fn a_member_that_takes_the_lease_learns_no_name_and_its_hashes_do_not_count() {
     scene::run("private_member_parent", async |scene| {
         let rig = PrivateLayerScene::start(scene).await?;
-        let image = &rig.upstream.images.middle;
+        let image = &rig.upstream.images.small;
         let (layer, task) = (image.largest()?, rig.key.task());
         let pieces = Geometry::of(layer.size).pieces();
         let signer = PieceSigner::from_pkcs8("hostile".parse()?, &PieceSigner::generate()?)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::{SOURCE, TestClient};
-use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, mirror_settings, seeds};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::image::TestImage;
 use darner_e2e::quirks::cluster::{LyingScheduler, SchedulerLie};
@@ -54,18 +54,17 @@ async fn start(
     roles: &[&str],
     change: impl Fn(usize, TestSettings) -> TestSettings,
 ) -> Result<TestCluster> {
-    let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
-    for (number, role) in roles.iter().enumerate() {
-        let name = format!("{role}-{number}");
-        let settings = change(number, mirror_settings(scene, upstream, &name)?);
-        let node = join_with(scene, &cluster.manager, settings, role, &name).await?;
-        match *role {
-            "seed" => cluster.seeds.push(node),
-            _ => cluster.mirrors.push(node),
-        }
-    }
-    cluster.wait_for_nodes().await?;
-    Ok(cluster)
+    let names: Vec<_> = (0..)
+        .zip(roles)
+        .map(|(number, role)| format!("{role}-{number}"))
+        .collect();
+    let number = |name: &str| names.iter().take_while(|other| *other != name).count();
+    TestCluster::builder(scene, seeds(0))
+        .nodes(&names)
+        .upstream(upstream)
+        .settings(|name, settings| change(number(name), settings))
+        .start()
+        .await
 }
 
 async fn from_peers(nodes: &[Darner]) -> Result<f64> {

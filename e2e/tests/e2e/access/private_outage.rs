@@ -27,16 +27,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 async fn with_passwords(scene: &Scene) -> Result<TestUpstream> {
     let users = scene.path("htpasswd");
     std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
-    let directory = scene.path("");
-    let storage = &scene.images().storage;
-    let registry = DistributionRegistry::start_as(
-        directory.as_path(),
-        "registry-password",
-        storage,
-        true,
-        &RegistryAccess::Password(users),
-    )
-    .await?;
+    let access = RegistryAccess::Password(users);
+    let registry = DistributionRegistry::with_images(scene, "registry-password", &access).await?;
     TestUpstream::in_front_of(scene, registry).await
 }
 

@@ -17,9 +17,11 @@ const FROM_SERVER: &str = "reading from the file's own server";
 fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
     scene::run("file_loss_server", async |scene| {
         let mut web = Web::start(scene, "0").await?;
-        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::builder(scene, shape)
+            .route(web.host())
+            .start()
+            .await?;
         let digest = web.put("open/file", 5 * MIB + 7, 1, 200)?;
         let url = web.url("open/file");
         let get_and_check = async |node: &Darner, name: &str| {

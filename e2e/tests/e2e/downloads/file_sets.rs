@@ -10,13 +10,14 @@ use darner_e2e::darner::Darner;
 use darner_e2e::file_commands::{digest_of, files_below, get, printed, put};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_e2e::web::Web;
 
 async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
-    let upstream = TestUpstream::start(scene).await?;
-    TestCluster::start_with_web(scene, &upstream, seeds(2).mirrors(mirrors), web).await
+    TestCluster::builder(scene, seeds(2).mirrors(mirrors))
+        .route(web.host())
+        .start()
+        .await
 }
 
 #[test]
@@ -111,17 +112,11 @@ fn replicas_hold_a_file_before_put_returns_and_expire_together() {
         ensure!(digest_of(&output)?.to_string() == digest);
         let nodes = || cluster.mirrors.iter().chain(&cluster.seeds);
         for node in nodes() {
-            let gone = async || {
-                wait::until("the file to expire", async || {
-                    let held = node.metrics().await.ok()?.sum("darner_store_bytes", "");
-                    (held < (1 << 20) as f64).then_some(())
-                })
-                .await
-            };
-            // Expiry can take longer than one wait's timeout, so wait twice.
-            if gone().await.is_err() {
-                gone().await?;
-            }
+            wait::until_within(2 * wait::WAIT_LIMIT, "the file to expire", async || {
+                let held = node.metrics().await.ok()?.sum("darner_store_bytes", "");
+                (held < (1 << 20) as f64).then_some(())
+            })
+            .await?;
         }
         for node in nodes() {
             let gone = process::finish(get(node, &digest, &scene.path("gone"))?).await?;

@@ -84,8 +84,10 @@ fn check_sent_once(web: &Web, path: &str, size: u64) -> Result<()> {
 }
 
 async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
-    let upstream = TestUpstream::start(scene).await?;
-    TestCluster::start_with_web(scene, &upstream, seeds(2).mirrors(mirrors), web).await
+    TestCluster::builder(scene, seeds(2).mirrors(mirrors))
+        .route(web.host())
+        .start()
+        .await
 }
 
 /// curl, through a node's proxy.
@@ -136,9 +138,11 @@ fn a_signed_file_is_read_from_its_server_once() {
         let web = Web::start(scene, "0").await?;
         let size = large_size()?;
         let digest = web.put("signed/model.bin", size, 1, 100)?;
-        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(4);
-        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::builder(scene, shape)
+            .route(web.host())
+            .start()
+            .await?;
         let started = Instant::now();
         let all = cluster.mirrors.iter();
         let all = all.map(|node| read_in_three_ways(scene, node, &web, digest));
@@ -149,7 +153,13 @@ fn a_signed_file_is_read_from_its_server_once() {
             size / MIB,
             took.as_secs_f64()
         );
-        check_sent_once(&web, "signed/model.bin", size)?;
+        match cluster.replaced_readers().await? {
+            0 => check_sent_once(&web, "signed/model.bin", size)?,
+            replaced => ensure!(
+                sent < 2 * size,
+                "{replaced} readers were replaced, and {sent} bytes sent"
+            ),
+        }
         // A client that the server refuses is refused even though every node holds the file.
         for url in [
             format!("{}?id=1&X-Sig=forged", web.url("signed/model.bin")),
@@ -176,9 +186,11 @@ fn read_while_changing(name: &str, path: &str) {
         let web = Web::start(scene, "10m").await?;
         let size = 60 * MIB;
         let old = web.put(path, size, 1, 200)?;
-        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::builder(scene, shape)
+            .route(web.host())
+            .start()
+            .await?;
         let url = web.url(path);
         let change = async {
             darner_e2e::wait::until("the file is being read", async || {

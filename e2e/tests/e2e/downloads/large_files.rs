@@ -61,8 +61,11 @@ fn a_file_leaves_its_server_once_and_only_when_a_client_wants_more_than_its_ends
         let small = mirror_settings(scene, &upstream, "small")?
             .route(&host)
             .set("store.capacity", "4 MiB");
-        let cluster =
-            TestCluster::start_with_route(scene, &upstream, seeds(1).mirrors(1), host).await?;
+        let cluster = TestCluster::builder(scene, seeds(1).mirrors(1))
+            .upstream(&upstream)
+            .route(host)
+            .start()
+            .await?;
         let small = join_with(scene, &cluster.manager, small, "mirror", "small").await?;
         wait_for_nodes(&cluster.scheduler, 3).await?;
         let node = &cluster.mirrors[0];

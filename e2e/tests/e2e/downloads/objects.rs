@@ -9,7 +9,6 @@ use darner_e2e::file_commands::{digest_of, files_below, get, printed};
 use darner_e2e::objects::{ObjectStorage, StorageUser};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::TestUpstream;
 use darner_proto::digest::Digest;
 
 const MIB: u64 = 1 << 20;
@@ -45,10 +44,12 @@ async fn check_read_once(scene: &Scene, storage: ObjectStorage) -> Result<()> {
     storage.put(MODEL, bytes);
     storage.put(&format!("a/{OTHER}"), vec![1; 1000]);
     storage.put("b", vec![2; 1000]);
-    let upstream = TestUpstream::start(scene).await?;
     let shape = seeds(1).mirrors(2);
     let host = storage.host();
-    let cluster = TestCluster::start_with_route(scene, &upstream, shape, host).await?;
+    let cluster = TestCluster::builder(scene, shape)
+        .route(host)
+        .start()
+        .await?;
     for node in &cluster.mirrors {
         let output = scene.path(format!("got-{}", node.name()));
         let mut command = get(node, &storage.url(MODEL), &output)?;

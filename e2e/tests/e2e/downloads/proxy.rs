@@ -42,9 +42,11 @@ fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
         let size = 40 * MIB + 5;
         let digest = web.put("signed/file", size, 1, 100)?;
         let small = web.put("open/file", MIB, 2, 100)?;
-        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(1).mirrors(3);
-        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::builder(scene, shape)
+            .route(web.host())
+            .start()
+            .await?;
         let curls = cluster.mirrors.iter().map(async |node| {
             let url = web.signed("signed/file", node.name());
             let output = scene.path(format!("curl-{}", node.name()));
@@ -126,9 +128,10 @@ fn headers_and_redirects_of_a_host_reach_its_clients() {
         let web = Web::start(scene, "0").await?;
         let size = 3 * MIB;
         let digest = web.put("told/file", size, 1, 100)?;
-        let upstream = TestUpstream::start(scene).await?;
-        let cluster =
-            TestCluster::start_with_web(scene, &upstream, seeds(1).mirrors(2), &web).await?;
+        let cluster = TestCluster::builder(scene, seeds(1).mirrors(2))
+            .route(web.host())
+            .start()
+            .await?;
         let header_of = |response: &Response, name: &str| {
             let values = response.headers().get_all(name).iter();
             let values: Vec<_> = values.filter_map(|value| value.to_str().ok()).collect();
@@ -215,9 +218,10 @@ async fn check_version_change(web: &Web, client: &reqwest::Client, path: &str) -
 fn a_client_that_reads_in_parts_notices_another_version() {
     scene::run("proxy_conditions", async |scene| {
         let web = Web::start(scene, "0").await?;
-        let upstream = TestUpstream::start(scene).await?;
-        let cluster =
-            TestCluster::start_with_web(scene, &upstream, seeds(1).mirrors(1), &web).await?;
+        let cluster = TestCluster::builder(scene, seeds(1).mirrors(1))
+            .route(web.host())
+            .start()
+            .await?;
         let client = client(&cluster.mirrors[0])?;
         for path in ["open/file", "mine/file"] {
             check_version_change(&web, &client, path).await?;

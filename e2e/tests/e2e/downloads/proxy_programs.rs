@@ -18,8 +18,10 @@ const MIB: u64 = 1 << 20;
 
 /// A cluster of one seed and two mirrors, beside a web server.
 async fn start_cluster(scene: &Scene, web: &Web) -> Result<TestCluster> {
-    let upstream = TestUpstream::start(scene).await?;
-    TestCluster::start_with_web(scene, &upstream, seeds(1).mirrors(2), web).await
+    TestCluster::builder(scene, seeds(1).mirrors(2))
+        .route(web.host())
+        .start()
+        .await
 }
 
 /// Checks that a file was sent once for all clients.
@@ -180,7 +182,7 @@ fn containerd_pulls_through_it_without_any_mirror_configured() {
         let proxy = up.url("proxy")?;
         let containerd = Containerd::start_with_proxy(scene, "containerd", &proxy).await?;
         containerd.set_server(NAME, &format!("http://{NAME}"))?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let reference = image.reference(NAME);
         containerd.pull(&reference).await?;
         containerd.check_blobs(&image.blobs)?;

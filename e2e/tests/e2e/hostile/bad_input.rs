@@ -346,7 +346,7 @@ fn malformed_ranges() {
     scene::run("bad_ranges", async |scene| {
         let target = Target::start(scene).await?;
         let client = TestClient::new(&target.up, NAME)?;
-        let image = &target.upstream.images.middle;
+        let image = &target.upstream.images.small;
         client.pull(image).await?;
         let blob = image.largest()?;
         let path = format!("/v2/{}?ns={NAME}", image.blob_path(blob));

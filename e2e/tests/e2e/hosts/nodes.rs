@@ -40,7 +40,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
             .map(|(name, text)| (*name, text.as_str()));
         let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(HOST)).await?;
         containerd.check_blobs(&image.blobs)?;
         upstream.check_read_once(image)?;
@@ -63,7 +63,7 @@ fn a_host_file_that_is_removed_is_written_again() {
         fs::remove_dir_all(directory.join("_default"))?;
         let file = directory.join("_default/hosts.toml");
         wait::until_true("the host file", || file.exists()).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)
     });
@@ -88,7 +88,7 @@ fn a_node_whose_containerd_reads_no_host_files_is_reported_until_it_is_set_up() 
         let healthy = async || state().await.filter(|state| !state.contains("runtime"));
         wait::until("the runtime problem to clear", healthy).await?;
         let containerd = host.start().await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)
     });

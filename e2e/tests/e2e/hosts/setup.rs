@@ -38,7 +38,7 @@ fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
         let host = ContainerdHost::new(scene, "containerd").await?;
         let (root, mirror) = (host.root(), up.url("registry")?);
         let before = tree::read(&root)?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let probe = upstream.images.tiny.reference(NAME);
 
         let mut dry = set_up(&root, &mirror, &probe)?;
@@ -254,7 +254,7 @@ fn set_up_skopeo_pulls_through_the_mirror() {
             !done.contains(&format!("not configured for {name}")),
             "{done}"
         );
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let copy = skopeo::copy_on(&root, &image.reference(name), &scene.path("copied"))?;
         process::run(copy).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
@@ -289,7 +289,7 @@ fn dockers_builder_gets_base_images_from_the_mirror() {
         setup.arg("--root").arg(&root);
         process::run(setup).await?;
         let dockerd = Dockerd::start(scene, &root).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         dockerd.build_on(&image.reference("docker.io")).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");
@@ -326,7 +326,7 @@ fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
             (mirrors == [expected_mirror.clone()]).then_some(())
         })
         .await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         dockerd.pull(&image.repository, &image.tag).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");

@@ -212,11 +212,11 @@ async fn check_pulls_and_trust(scene: &Scene, system: &System, store: ImageStore
     if store == ImageStore::Layers {
         host.wait_for_mirrors(true).await?;
     }
-    host.check_pulls_from_mirror(&images.middle, &images.middle.repository)
+    host.check_pulls_from_mirror(&images.small, &images.small.repository)
         .await?;
     if store == ImageStore::Containerd {
-        let repository = format!("{OTHER}/{}", images.middle.repository);
-        host.check_pulls_from_mirror(&images.middle, &repository)
+        let repository = format!("{OTHER}/{}", images.small.repository);
+        host.check_pulls_from_mirror(&images.small, &repository)
             .await?;
     }
     host.mirror = None;

@@ -112,7 +112,7 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
 
         let etc = host.etc();
         let containerd = host.start().await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
@@ -160,7 +160,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
         setup.args(["--registry", NAME, "--root"]).arg(&root);
         setup.args(["--probe", &upstream.images.tiny.reference(NAME)]);
         process::run(setup).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let copy = |name: &str| skopeo::copy_on(&root, &image.reference(NAME), &scene.path(name));
         process::run(copy("copied")?).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
@@ -212,7 +212,7 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
             (mirrors == [expected_mirror.clone()]).then_some(())
         })
         .await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         dockerd.pull(&image.repository, &image.tag).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");

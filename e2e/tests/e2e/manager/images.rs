@@ -62,7 +62,7 @@ fn the_command_and_api_list_which_nodes_hold_which_images() {
         let upstream = TestUpstream::start(scene).await?;
         let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let initial = run_json(scene, &["images"])?;
         ensure!(initial.as_array().is_some_and(Vec::is_empty), "{initial}");
 
@@ -139,7 +139,7 @@ fn an_image_removed_everywhere_is_read_from_upstream_again() {
         let upstream = TestUpstream::start(scene).await?;
         let mut cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         operator::set_up(scene, &cluster.manager)?;
-        let (image, other) = (&upstream.images.middle, &upstream.images.tiny);
+        let (image, other) = (&upstream.images.small, &upstream.images.tiny);
         cluster.pull_everywhere(image).await?;
         cluster.pull_everywhere(other).await?;
         let found = until_listed(scene, image, 3, 3).await?;

@@ -181,7 +181,7 @@ fn several_managers_share_a_database_and_go_on_without_it() {
         wait::until("503 without the database", unavailable).await?;
         let is_degraded = async || degraded(&one).await.ok().flatten();
         wait::until("degraded health", is_degraded).await?;
-        client.pull(&upstream.images.middle).await?;
+        client.pull(&upstream.images.small).await?;
         postgres.resume().await?;
         let is_healthy = async || degraded(&one).await.ok()?.is_none().then_some(());
         wait::until("good health", is_healthy).await?;
@@ -268,7 +268,7 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
-        client.pull(&upstream.images.middle).await?;
+        client.pull(&upstream.images.small).await?;
         let healthy = async || {
             let (parsed, code) = status(scene).ok()?;
             (parsed["health"] == "ok" && code == Some(0)).then_some(())
@@ -290,7 +290,7 @@ fn status_names_a_registry_that_is_down_until_it_is_back() {
         ensure!(problem["next"].is_string(), "{problem}");
         upstream.on().await?;
         let again = async || {
-            client.pull(&upstream.images.big).await.ok()?;
+            client.pull(&upstream.images.multi).await.ok()?;
             healthy().await
         };
         wait::until("the cluster to be healthy again", again).await

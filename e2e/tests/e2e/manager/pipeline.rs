@@ -106,8 +106,11 @@ fn the_script_of_the_manual_preheats_a_private_image() {
     scene::run("pipeline_script", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some("Basic YTpi".to_owned())));
-        let cluster =
-            TestCluster::start_with(scene, &upstream, seeds(0), &with_first_admin(scene)?).await?;
+        let cluster = TestCluster::builder(scene, seeds(0))
+            .upstream(&upstream)
+            .manager(with_first_admin(scene)?)
+            .start()
+            .await?;
         let (manager, mut mirrors) = (&cluster.manager, Vec::new());
         for name in ["one", "two"] {
             let settings = mirror_settings(scene, &upstream, name)?

@@ -4,21 +4,19 @@ mod pins;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::SOURCE;
-use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
-use darner_e2e::image::TestImage;
+use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::image::{GeneratedLayer, ImageMaker, TestImage};
 use darner_e2e::operator::{run_darner, run_json};
 use darner_e2e::preheating::{self, SLOW, begin, log_in_and_wait_for_nodes, name, sum, until};
-use darner_e2e::registry::{DistributionRegistry, Pusher};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_e2e::web::Web;
+use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
 use serde_json::{Value, json};
 
 use crate::manager::absent_nodes::prints;
-
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 async fn cluster(scene: &Scene, upstream: &TestUpstream) -> Result<TestCluster> {
     let cluster = TestCluster::start(scene, upstream, seeds(2).mirrors(3)).await?;
@@ -108,7 +106,7 @@ fn a_preheat_reaches_named_nodes_and_leaves_the_saving_of_pulls_as_it_was() {
     scene::run("preheat_named", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = cluster(scene, &upstream).await?;
-        let (pulled, image) = (&upstream.images.tiny, &upstream.images.middle);
+        let (pulled, image) = (&upstream.images.tiny, &upstream.images.small);
         cluster.pull_everywhere(pulled).await?;
         let names = [pulled, image].map(name);
         let mistyped = format!("preheat {} --to mirror-1,seed", names[1]);
@@ -136,31 +134,18 @@ fn a_preheat_reaches_named_nodes_and_leaves_the_saving_of_pulls_as_it_was() {
 }
 
 /// Pushes an image with one small layer as `latest`, and returns its digest.
-async fn push(pusher: &Pusher, repository: &str, layer: &'static str) -> Result<Digest> {
-    let blob = async |media_type: &str, text: &'static str| {
-        let digest = pusher.blob(repository, text.into()).await?;
-        let (digest, size) = (digest.to_string(), text.len());
-        anyhow::Ok(json!({ "mediaType": media_type, "digest": digest, "size": size }))
-    };
-    let manifest = json!({
-        "schemaVersion": 2,
-        "mediaType": MANIFEST,
-        "config": blob("application/vnd.oci.image.config.v1+json", "{}").await?,
-        "layers": [blob("application/vnd.oci.image.layer.v1.tar", layer).await?],
-    });
-    let manifest = manifest.to_string().into();
-    let pushed = pusher.manifest(repository, "latest", MANIFEST, manifest);
-    pushed.await
+fn push(registry: &RegistryContent, repository: &str, layer: &'static str) -> Digest {
+    ImageMaker::new(registry, repository)
+        .push("latest", &[GeneratedLayer::of(layer)])
+        .digest
 }
 
 /// Build, push, preheat, roll out: a client has resolved the tag just before the push.
 #[test]
 fn a_preheat_uses_the_latest_push_of_a_tag() {
     scene::run("preheat_pushed", async |scene| {
-        let registry =
-            DistributionRegistry::start(&scene.path(""), &scene.path("storage"), false).await?;
-        let pusher = registry.pusher();
-        let upstream = TestUpstream::in_front_of(scene, registry).await?;
+        let registry = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &registry).await?;
         let cluster = cluster(scene, &upstream).await?;
         let clients = cluster.clients()?;
         let (tag, name) = ("team/app/manifests/latest", format!("{NAME}/team/app"));
@@ -168,7 +153,7 @@ fn a_preheat_uses_the_latest_push_of_a_tag() {
             for client in &clients {
                 client.get(tag).await?;
             }
-            let digest = push(&pusher, "team/app", layer).await?.to_string();
+            let digest = push(&registry, "team/app", layer).to_string();
             let job = run_json(scene, &["preheat", &name, "--wait"])?;
             ensure!(job["phase"] == "done", "{job}");
             ensure!(job["digests"] == json!([digest]), "not {digest}: {job}");
@@ -196,27 +181,19 @@ const OPERATOR: &str = "Basic YWxpY2U6Y2FuYXJ5LW9mLXRoZS1vcGVyYXRvcg==";
 fn a_private_image_is_preheated_on_nodes_with_credentials() {
     scene::run("preheat_private", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let mut cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
         let password = scene.path("password");
         std::fs::write(&password, "canary-of-the-operator")?;
-        let join = async |role: &str, name: &str, has_credentials: bool| {
-            let mut settings = mirror_settings(scene, &upstream, name)?;
-            if has_credentials {
-                settings = settings
+        let cluster = TestCluster::builder(scene, seeds(1).mirrors(2))
+            .nodes(["stranger"])
+            .upstream(&upstream)
+            .settings(|name, settings| match name {
+                "stranger" => settings,
+                _ => settings
                     .of_upstream("username", "alice")
-                    .of_upstream("password_file", password.display().to_string());
-            }
-            join_with(scene, &cluster.manager, settings, role, name).await
-        };
-        let seed = join("seed", "seed-1", true).await?;
-        let mirrors = [
-            join("mirror", "mirror-1", true).await?,
-            join("mirror", "mirror-2", true).await?,
-            join("mirror", "stranger", false).await?,
-        ];
-        cluster.seeds.push(seed);
-        cluster.mirrors.extend(mirrors);
-        cluster.wait_for_nodes().await?;
+                    .of_upstream("password_file", password.display().to_string()),
+            })
+            .start()
+            .await?;
         let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(OPERATOR.to_owned())));
 
@@ -307,9 +284,11 @@ fn a_file_is_on_every_node_and_its_server_was_read_once() {
         let web = Web::start(scene, "0").await?;
         let size = 20 * (1 << 20) + 3;
         let digest = web.put("signed/model.bin", size, 1, 100)?;
-        let upstream = TestUpstream::start(scene).await?;
         let shape = seeds(2).mirrors(3);
-        let cluster = TestCluster::start_with_web(scene, &upstream, shape, &web).await?;
+        let cluster = TestCluster::builder(scene, shape)
+            .route(web.host())
+            .start()
+            .await?;
         let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let url = web.signed("signed/model.bin", "operator");
         let job = run_json(scene, &["preheat", &url, "--wait"])?;

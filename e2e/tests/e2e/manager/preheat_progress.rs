@@ -135,8 +135,8 @@ async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> 
         let image = upstream.images.middle.clone();
         return Ok((upstream, image));
     };
-    let (registry, image) = of_size(&scene.path(""), mib.parse()?).await?;
-    Ok((TestUpstream::in_front_of(scene, registry).await?, image))
+    let (registry, image) = of_size(mib.parse()?);
+    Ok((TestUpstream::serving(scene, &registry).await?, image))
 }
 
 #[test]
@@ -156,6 +156,7 @@ fn job_progress_matches_the_disks_of_eight_nodes() {
                 break job;
             }
             polls += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         };
         ensure!(ended["phase"] == "done", "{ended}");
         ensure!(polls > 3, "the job ended after only {polls} polls");

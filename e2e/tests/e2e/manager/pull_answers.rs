@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, in_plain_text, join_with, mirror_settings, seeds};
+use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
 use darner_e2e::darner::{Darner, TestSettings};
 use darner_e2e::hub::{MODEL, ModelHub};
 use darner_e2e::operator::{self, run_darner, run_json};
@@ -39,7 +39,6 @@ fn check_answer(scene: &Scene, line: &str, parts: &[&str]) -> Result<String> {
 async fn until(scene: &Scene, line: &str, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
     let mut last = Ok(Value::Null);
     let found = wait::until(line, async || {
-        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
         last = run_json(scene, &words(line));
         last.as_ref().ok().filter(|it| is_expected(it)).cloned()
     });
@@ -55,17 +54,8 @@ async fn start(
     names: &[&str],
     change: impl Fn(&str, TestSettings) -> TestSettings,
 ) -> Result<TestCluster> {
-    let mut cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
-    for name in names {
-        let settings = change(name, mirror_settings(scene, upstream, name)?);
-        let (role, nodes) = if name.starts_with("seed") {
-            ("seed", &mut cluster.seeds)
-        } else {
-            ("mirror", &mut cluster.mirrors)
-        };
-        nodes.push(join_with(scene, &cluster.manager, settings, role, name).await?);
-    }
-    cluster.wait_for_nodes().await?;
+    let cluster = TestCluster::builder(scene, seeds(0)).nodes(names);
+    let cluster = cluster.upstream(upstream).settings(change).start().await?;
     operator::set_up(scene, &cluster.manager)?;
     Ok(cluster)
 }

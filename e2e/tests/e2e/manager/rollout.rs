@@ -9,6 +9,7 @@ use darner_e2e::operator::{self, PASSWORD, run_darner, run_json};
 use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_mock::{BLOB, MANIFEST};
 use serde_json::Value;
 
 use crate::manager::absent_nodes::prints;
@@ -29,7 +30,7 @@ fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {
         )
         .await?;
 
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let rollout = format!("rollout {}", preheating::name(image));
         let client = TestClient::new(&cluster.mirrors[0], NAME)?;
         client.pull(image).await?;
@@ -48,9 +49,8 @@ fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {
 #[test]
 fn a_rollout_is_for_what_the_tag_means_now() {
     scene::run("rollout_push", async |scene| {
-        let (registry, image) = image::of_size(&scene.path(""), 1).await?;
-        let pusher = registry.pusher();
-        let mut upstream = TestUpstream::in_front_of(scene, registry).await?;
+        let (registry, image) = image::of_size(1);
+        let mut upstream = TestUpstream::serving(scene, &registry).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(2)).await?;
         let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         cluster.pull_everywhere(&image).await?;
@@ -62,22 +62,15 @@ fn a_rollout_is_for_what_the_tag_means_now() {
         prints(scene, &shortened, 0, &["done:", &digest]).await?;
         prints(scene, &format!("{rollout}x"), 1, &["no such image"]).await?;
 
-        let client = TestClient::new(&cluster.mirrors[0], NAME)?;
-        let original = client
-            .get(&format!("{repository}/manifests/{digest}"))
-            .await?
-            .body;
+        let original = registry
+            .get(repository, &image.digest)
+            .context("no manifest")?;
         let layer = image.largest()?;
-        let other = pusher
-            .blob(repository, vec![7; usize::try_from(layer.size)?].into())
-            .await?;
+        let other = registry.put(repository, BLOB, &vec![7; usize::try_from(layer.size)?]);
         let manifest = String::from_utf8(original.to_vec())?
             .replace(&layer.digest.to_string(), &other.to_string());
-        let tag = name.rsplit(':').next().context("no tag")?;
-        let media_type = "application/vnd.oci.image.manifest.v1+json";
-        let pushed = pusher
-            .manifest(repository, tag, media_type, manifest.into())
-            .await?;
+        let pushed = registry.put(repository, MANIFEST, manifest.as_bytes());
+        registry.tag(repository, &image.tag, pushed);
         // The first answer after the push must be right.
         let output = run_darner(scene, &["rollout", &name], "")?;
         let line = String::from_utf8(output.stdout)?;
@@ -88,9 +81,7 @@ fn a_rollout_is_for_what_the_tag_means_now() {
             "{line}"
         );
 
-        pusher
-            .manifest(repository, tag, media_type, original)
-            .await?;
+        registry.tag(repository, &image.tag, image.digest);
         prints(scene, &rollout, 0, &["done:", &digest]).await?;
         upstream.off();
         prints(scene, &rollout, 1, &["not known:", "name its digest"]).await?;
@@ -174,12 +165,10 @@ fn private_images_count_while_containerd_has_them() {
         let containerd = Containerd::start(scene, "containerd", &upstream.url()).await?;
         let (direct, mirrored) = (&upstream.images.multi, &upstream.images.tiny);
         containerd.pull_as(&direct.reference(NAME), login).await?;
-        let settings = mirror_settings(scene, &upstream, "node")?
-            .set(
-                "store.runtime_content",
-                containerd.content().display().to_string(),
-            )
-            .set("store.keep_free", 0);
+        let settings = mirror_settings(scene, &upstream, "node")?.set(
+            "store.runtime_content",
+            containerd.content().display().to_string(),
+        );
         let mirror = join_with(scene, &cluster.manager, settings, "mirror", "node").await?;
         let [of_direct, of_mirrored] =
             [direct, mirrored].map(|it| format!("rollout {}", it.digest_reference(NAME)));
@@ -226,8 +215,8 @@ fn private_images_count_while_containerd_has_them() {
 #[test]
 fn a_pull_counts_although_the_runtime_had_a_layer() {
     scene::run("rollout_base_layer", async |scene| {
-        let (registry, image) = image::of_size(&scene.path(""), 1).await?;
-        let upstream = TestUpstream::in_front_of(scene, registry).await?;
+        let (registry, image) = image::of_size(1);
+        let upstream = TestUpstream::serving(scene, &registry).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(1)).await?;
         let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         let url = format!(

@@ -3,9 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{
-    add_scheduler, join_with, manager_settings, settings_without_upstream, wait_for_nodes,
-};
+use darner_e2e::cluster::{TestCluster, manager_settings, seeds, wait_for_nodes};
 use darner_e2e::darner::Darner;
 use darner_e2e::image::TestImage;
 use darner_e2e::operator::{self, run_darner, run_json};
@@ -19,46 +17,27 @@ const PASSWORD: &str = "canary-password-of-a-caller";
 /// `alice:canary-password-of-a-caller`.
 const BASIC: &str = "Basic YWxpY2U6Y2FuYXJ5LXBhc3N3b3JkLW9mLWEtY2FsbGVy";
 
-/// A cluster whose nodes have no settings for the test registry.
-struct UnconfiguredCluster {
-    manager: Darner,
-    scheduler: Darner,
-    seed: Darner,
-    mirrors: Vec<Darner>,
+/// Starts a cluster whose nodes have no settings for the test registry.
+async fn start_unconfigured(scene: &Scene) -> Result<TestCluster> {
+    let key = scene.path("seal");
+    std::fs::write(&key, "7".repeat(64))?;
+    let settings = manager_settings(scene)?;
+    let settings = settings.set("manager.seal_key_file", key.display().to_string());
+    let cluster = TestCluster::builder(scene, seeds(1).mirrors(2))
+        .manager(settings)
+        .settings(|_, settings| settings.set("log.filter", "debug"))
+        .start()
+        .await?;
+    operator::set_up(scene, &cluster.manager)?;
+    Ok(cluster)
 }
 
-impl UnconfiguredCluster {
-    async fn start(scene: &Scene) -> Result<Self> {
-        let key = scene.path("seal");
-        std::fs::write(&key, "7".repeat(64))?;
-        let settings = manager_settings(scene)?;
-        let settings = settings.set("manager.seal_key_file", key.display().to_string());
-        let manager = Darner::start(scene, "manager", "manager", &settings).await?;
-        operator::set_up(scene, &manager)?;
-        let node = async |role: &'static str, name: &'static str| {
-            let settings = settings_without_upstream(scene, name)?.set("log.filter", "debug");
-            join_with(scene, &manager, settings, role, name).await
-        };
-        let cluster = Self {
-            scheduler: add_scheduler(scene, &manager, "scheduler").await?,
-            seed: node("seed", "seed-1").await?,
-            mirrors: vec![
-                node("mirror", "mirror-1").await?,
-                node("mirror", "mirror-2").await?,
-            ],
-            manager,
-        };
-        wait_for_nodes(&cluster.scheduler, 3).await?;
-        Ok(cluster)
+/// Waits until every mirror answers `path` with `status`.
+async fn wait_for_status_everywhere(cluster: &TestCluster, path: &str, status: u16) -> Result<()> {
+    for mirror in &cluster.mirrors {
+        wait_for_status(mirror, path, status).await?;
     }
-
-    /// Waits until every mirror answers `path` with `status`.
-    async fn wait_for_status_everywhere(&self, path: &str, status: u16) -> Result<()> {
-        for mirror in &self.mirrors {
-            wait_for_status(mirror, path, status).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 async fn wait_for_status(mirror: &Darner, path: &str, status: u16) -> Result<()> {
@@ -86,8 +65,8 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
     scene::run("rules_registry", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(None));
-        let mut cluster = UnconfiguredCluster::start(scene).await?;
-        let (image, later) = (&upstream.images.middle, &upstream.images.tiny);
+        let mut cluster = start_unconfigured(scene).await?;
+        let (image, later) = (&upstream.images.small, &upstream.images.tiny);
         let stranger = TestClient::new(&cluster.mirrors[0], NAME)?;
         ensure!(
             stranger.pull(image).await.is_err(),
@@ -98,9 +77,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         let set = ["cluster", "registry", "default", NAME, "--url", &url];
         let set = [&set[..], &["--username", USER, "--tag-ttl", "30s"]].concat();
         run_ok(scene, &set, &format!("{PASSWORD}\n"))?;
-        cluster
-            .wait_for_status_everywhere(&manifest(image), 200)
-            .await?;
+        wait_for_status_everywhere(&cluster, &manifest(image), 200).await?;
         for mirror in &cluster.mirrors {
             let names_host =
                 |line: &str| line.contains("clients' credentials go") && line.contains(&url);
@@ -142,7 +119,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         for process in cluster
             .mirrors
             .iter()
-            .chain([&cluster.seed, &cluster.manager])
+            .chain([&cluster.seeds[0], &cluster.manager])
         {
             let output = process.output();
             let leaked = output.contains(PASSWORD) || output.contains(&BASIC[6..]);
@@ -153,9 +130,9 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
         // A restarted seed gets the password again, even though the configuration has not changed.
         let before = upstream.request_log().requests().len();
         // Kill the seed, so that it does not deregister and stays the same member.
-        cluster.seed.kill()?;
+        cluster.seeds[0].kill()?;
         wait_for_nodes(&cluster.scheduler, 2).await?;
-        cluster.seed.restart().await?;
+        cluster.seeds[0].restart().await?;
         wait_for_nodes(&cluster.scheduler, 3).await?;
         upstream.rule(limit());
         let multi = &upstream.images.multi;
@@ -181,7 +158,7 @@ fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_t
 fn blocked_content_is_not_served_and_limits_are_enforced() {
     scene::run("rules_blocked", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let cluster = UnconfiguredCluster::start(scene).await?;
+        let cluster = start_unconfigured(scene).await?;
         let image = &upstream.images.tiny;
         let url = upstream.url();
         run_ok(
@@ -190,14 +167,14 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             "",
         )?;
         let path = manifest(image);
-        cluster.wait_for_status_everywhere(&path, 200).await?;
+        wait_for_status_everywhere(&cluster, &path, 200).await?;
 
         // Block by repository, by pattern, and by the digest that the tag points to.
         let repository = format!("{NAME}/{}", image.repository);
         let digest = image.digest.to_string();
         for pattern in [repository.as_str(), "registry.*/*", &digest] {
             run_ok(scene, &["cluster", "block", "default", pattern], "")?;
-            cluster.wait_for_status_everywhere(&path, 403).await?;
+            wait_for_status_everywhere(&cluster, &path, 403).await?;
             let refused = TestClient::new(&cluster.mirrors[0], NAME)?
                 .get(&path)
                 .await?;
@@ -207,7 +184,7 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
                 &["cluster", "block", "default", pattern, "--undo"],
                 "",
             )?;
-            cluster.wait_for_status_everywhere(&path, 200).await?;
+            wait_for_status_everywhere(&cluster, &path, 200).await?;
         }
         let blob = image.largest()?;
         run_ok(
@@ -215,9 +192,7 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             &["cluster", "block", "default", &blob.digest.to_string()],
             "",
         )?;
-        cluster
-            .wait_for_status_everywhere(&image.blob_path(blob), 404)
-            .await?;
+        wait_for_status_everywhere(&cluster, &image.blob_path(blob), 404).await?;
         let wanted = format!("{repository}:{}", image.tag);
         let job = run_darner(scene, &["preheat", &wanted, "--wait"], "")?;
         ensure!(job.status.code() == Some(1), "{job:?}");
@@ -232,13 +207,11 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             ],
             "",
         )?;
-        cluster
-            .wait_for_status_everywhere(&image.blob_path(blob), 200)
-            .await?;
+        wait_for_status_everywhere(&cluster, &image.blob_path(blob), 200).await?;
 
         let wait_for_limit = async |wanted: f64| {
             wait::until("the seed's limit", async || {
-                let metrics = cluster.seed.metrics().await.ok()?;
+                let metrics = cluster.seeds[0].metrics().await.ok()?;
                 let label = r#"direction="upload""#;
                 let actual = metrics.sum("darner_bandwidth_limit_bytes_per_second", label);
                 (actual == wanted).then_some(())
@@ -268,6 +241,6 @@ fn blocked_content_is_not_served_and_limits_are_enforced() {
             let refused = run_darner(scene, &[&["cluster"][..], &bad].concat(), "")?;
             ensure!(!refused.status.success(), "{bad:?}");
         }
-        cluster.wait_for_status_everywhere(&path, 200).await
+        wait_for_status_everywhere(&cluster, &path, 200).await
     });
 }

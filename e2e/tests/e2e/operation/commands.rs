@@ -42,7 +42,7 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
     scene::run("command_pull", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        for image in [&upstream.images.middle, &upstream.images.tiny] {
+        for image in [&upstream.images.small, &upstream.images.tiny] {
             let out = scene.path(image.repository.replace('/', "-"));
             let mut command = darner::command()?;
             command.args([
@@ -151,7 +151,7 @@ fn verify_reports_where_each_blob_came_from_and_keeps_nothing() {
     scene::run("command_verify", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let temporary = scene.make_directory("temporary")?;
         let verify = async || -> Result<serde_json::Value> {
             let mut command = darner::command()?;
@@ -199,7 +199,7 @@ fn verify_names_the_nodes_that_hold_each_blob() {
             plain: false,
         };
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let [one, other] = &cluster.mirrors[..] else {
             anyhow::bail!("there are two mirrors");
         };

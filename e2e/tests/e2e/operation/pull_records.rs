@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{
-    TestCluster, join_with, mirror_settings, seeds, up_settings, wait_for_nodes,
-};
+use darner_e2e::cluster::{TestCluster, mirror_settings, seeds, up_settings};
 use darner_e2e::containerd::{Containerd, ContainerdHost};
 use darner_e2e::darner::{Darner, TestSettings, field, messages};
 use darner_e2e::hub::{self, CLIENTS, COMMIT, GATED, MODEL, ModelHub, TOKEN, WEIGHTS};
@@ -99,21 +97,17 @@ fn check_wait(pull: &PullRecord, cause: WaitCause) -> Result<()> {
     Ok(())
 }
 
-/// Starts a cluster of these nodes. The one called `seed` is a seed.
+/// Starts a cluster of these nodes. The one called `seed` is a seed, and comes first.
 async fn cluster_of<const N: usize>(
     scene: &Scene,
     upstream: &TestUpstream,
     names: [&str; N],
     change: impl Fn(&str, TestSettings) -> TestSettings,
 ) -> Result<(TestCluster, [Darner; N])> {
-    let cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
-    let mut nodes = Vec::new();
-    for name in names {
-        let settings = change(name, mirror_settings(scene, upstream, name)?);
-        let role = if name == "seed" { name } else { "mirror" };
-        nodes.push(join_with(scene, &cluster.manager, settings, role, name).await?);
-    }
-    wait_for_nodes(&cluster.scheduler, N).await?;
+    let cluster = TestCluster::builder(scene, seeds(0)).nodes(names);
+    let mut cluster = cluster.upstream(upstream).settings(change).start().await?;
+    let mut nodes = std::mem::take(&mut cluster.seeds);
+    nodes.append(&mut cluster.mirrors);
     Ok((cluster, nodes.try_into().ok().context("a node is missing")?))
 }
 

@@ -190,15 +190,8 @@ async fn node(
     collector: Option<&TestCollector>,
 ) -> Result<Darner> {
     let role = name.split('-').next().context("no role")?;
-    let token = scene.path(format!("{role}.token"));
-    if !token.exists() {
-        cluster.manager.join_token(role)?;
-    }
-    let manager = cluster.manager.address("manager")?;
-    let settings = cluster::mirror_settings(scene, upstream, name)?
-        .set("mirror.role", role)
-        .set("manager.address", format!("https://{manager}"))
-        .set("identity.token_file", token.display().to_string());
+    let settings = cluster::mirror_settings(scene, upstream, name)?.set("mirror.role", role);
+    let settings = cluster::member_settings(scene, &cluster.manager, settings, role)?;
     let mut environment = vec![("OTEL_BSP_SCHEDULE_DELAY", "600000")];
     environment.extend(collector.map(|collector| (ENDPOINT, collector.url.as_str())));
     Darner::start_in(scene, name, "mirror", &settings, &environment).await
@@ -225,7 +218,7 @@ fn a_pull_is_one_trace_across_mirror_peer_and_seed() {
         cluster::wait_for_nodes(&cluster.scheduler, 4).await?;
         ensure!(has_exporter_thread(&first)? && !has_exporter_thread(&untraced)?);
 
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         pull(&TestClient::new(&first, NAME)?, image, 1).await?;
         // Now only the first mirror holds the image.
         seed.stop().await?;

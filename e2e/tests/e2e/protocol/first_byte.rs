@@ -9,6 +9,7 @@ use darner_e2e::cluster::{
     TestCluster, in_plain_text, mirror_settings, seeds, start_up, up_settings,
 };
 use darner_e2e::darner::Darner;
+use darner_e2e::quirks::{time_of, with_busy_time};
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait::check_time;
@@ -23,8 +24,8 @@ const RATE: u64 = MIN_PIECE_LENGTH / 8;
 const TRICKLE_RATE: u64 = MIN_PIECE_LENGTH / 32;
 /// Much shorter than a piece takes, but enough for all other work on a busy machine.
 const FIRST_BYTE_LIMIT: Duration = Duration::from_secs(4);
-/// A small blob takes a tenth of this; a mirror that waited for peers would take longer.
-const SMALL_BLOB_LIMIT: Duration = Duration::from_millis(300);
+/// A mirror that waited for peers would be idle for longer, for each blob.
+const SMALL_BLOB_LIMIT: Duration = Duration::from_millis(200);
 
 /// A delay in seconds that must not make the registry count as down.
 const DELAY_SECS: u64 = 6;
@@ -271,13 +272,15 @@ mod timed {
             let mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
             let client = TestClient::new(&mirror, NAME)?;
             let image = &upstream.images.multi;
-            let started = Instant::now();
-            for blob in &image.blobs {
-                let response = client.get(&image.blob_path(blob)).await?;
-                ensure!(response.status == 200, "{}", response.describe());
-            }
-            let (took, blobs) = (started.elapsed(), image.blobs.len() as u32);
-            check_time(took, SMALL_BLOB_LIMIT * blobs)?;
+            let pull = async {
+                for blob in &image.blobs {
+                    client.blob(image, blob).await?;
+                }
+                anyhow::Ok(())
+            };
+            let (took, busy) = with_busy_time(&[mirror.id()], time_of(pull)).await;
+            let idle = took?.saturating_sub(busy);
+            check_time(idle, SMALL_BLOB_LIMIT * image.blobs.len() as u32)?;
             upstream.check_read_once(image)
         });
     }

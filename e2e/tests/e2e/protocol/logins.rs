@@ -256,7 +256,7 @@ fn public_images_need_no_account() {
             response.contains("realm=\"http://a.test/token\""),
             "{response}"
         );
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let skopeo = Skopeo::new(scene, "skopeo", NAME, &mirror.to_string())?;
         skopeo.copy(image, &image.reference(NAME)).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;

@@ -14,7 +14,7 @@ fn containerd_pulls_by_tag_and_the_second_pull_reads_nothing_from_upstream() {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         pull_twice(&upstream, &containerd, image, &image.reference(NAME)).await
     });
 }
@@ -25,7 +25,7 @@ fn containerd_pulls_by_digest_and_the_second_pull_reads_nothing_from_upstream() 
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
-        for image in [&upstream.images.middle, &upstream.images.tiny] {
+        for image in [&upstream.images.small, &upstream.images.tiny] {
             let reference = image.digest_reference(NAME);
             pull_twice(&upstream, &containerd, image, &reference).await?;
         }
@@ -100,7 +100,7 @@ fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
         containerd.check_blobs(&image.blobs)?;
         let address = up.address("registry")?.to_string();
         let skopeo = Skopeo::new(scene, "skopeo", NAME, &address)?;
-        for image in [image, &upstream.images.middle, &upstream.images.tiny] {
+        for image in [image, &upstream.images.small, &upstream.images.tiny] {
             skopeo.copy(image, &image.reference(NAME)).await?;
             skopeo.copy(image, &image.digest_reference(NAME)).await?;
             let ratio = upstream.request_log().ratio(image);
@@ -123,7 +123,7 @@ fn with_the_mirror_dead_containerd_pulls_from_the_registry_itself() {
         let containerd = Containerd::start(scene, "containerd", &mirror).await?;
         containerd.fall_back(NAME, &mirror, &upstream.url())?;
         up.kill()?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)
     });

@@ -12,10 +12,9 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{machine, netns};
-use darner_mock::{MockRegistry, MockResponse, MockServer};
+use darner_mock::{MockResponse, MockServer};
 use darner_service::pem;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -49,16 +48,9 @@ const LOGIN: (&str, &str) = ("AWS", "canary");
 const BASIC: &str = "Basic QVdTOmNhbmFyeQ==";
 
 /// One server for all hosts. The registries want a password, and redirect requests for blobs to signed URLs.
-fn clouds(scene: &Scene, image: &TestImage) -> Result<MockServer> {
-    let content = MockRegistry::start();
-    for blob in image.manifests.iter().chain(&image.blobs) {
-        let hex = blob.digest.hex();
-        let path = format!("docker/registry/v2/blobs/sha256/{}/{hex}/data", &hex[..2]);
-        let bytes = fs::read(scene.images().storage.join(path))?;
-        content.put(&image.repository, &blob.media_type, &bytes);
-    }
-    content.tag(&image.repository, &image.tag, image.digest);
-    Ok(MockServer::start(move |request| {
+fn clouds(scene: &Scene) -> MockServer {
+    let content = scene.images().content.clone();
+    MockServer::start(move |request| {
         let mut hosts = REGISTRIES.into_iter().chain([REDIRECTING]);
         let storage = hosts.find(|(registry, _)| *registry == request.header("host"));
         match storage {
@@ -79,7 +71,7 @@ fn clouds(scene: &Scene, image: &TestImage) -> Result<MockServer> {
             }
             _ => content.respond(request),
         }
-    }))
+    })
 }
 
 /// Ends TLS at port 443 of all addresses of the namespace, for the server at `target`.
@@ -157,7 +149,7 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
             &scene.images().tiny,
         );
         netns::within(up.id(), async || {
-            let clouds = clouds(scene, image)?;
+            let clouds = clouds(scene);
             let _serving = serve_tls(&pair, clouds.address()).await?;
             let was_asked = |host: &str| clouds.seen().iter().any(|it| it.header("host") == host);
             let layer = image.blob_path(image.blobs.last().context("no layer")?);
@@ -207,7 +199,7 @@ fn a_clouds_login_goes_to_its_registry_and_to_no_other_url() {
         let up = start_mirror(scene, &authority, &hosts, &identified).await?;
         let image = &scene.images().tiny;
         netns::within(up.id(), async || {
-            let clouds = clouds(scene, image)?;
+            let clouds = clouds(scene);
             let _serving = serve_tls(&pair, clouds.address()).await?;
             TestClient::new(&up, ecr)?.pull(image).await?;
             ensure!(TestClient::new(&up, &cached)?.pull(image).await.is_err());

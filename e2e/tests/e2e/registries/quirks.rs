@@ -14,8 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{add_scheduler, join_with, manager_settings, wait_for_nodes};
-use darner_e2e::cluster::{settings_without_upstream, up_settings_at};
+use darner_e2e::cluster::{TestCluster, seeds, up_settings_at};
 use darner_e2e::containerd::Containerd;
 use darner_e2e::copier::{Copier, Tool};
 use darner_e2e::darner::{Darner, TestSettings};
@@ -96,20 +95,6 @@ fn with_upstreams(settings: TestSettings, registries: &[QuirkyRegistry]) -> Test
     registries.iter().fold(settings, |settings, registry| {
         settings.upstream(&registry.name(), &registry.url())
     })
-}
-
-/// Starts a cluster, and returns its seed, mirror, scheduler and manager.
-async fn start_cluster(scene: &Scene, registries: &[QuirkyRegistry]) -> Result<Vec<Darner>> {
-    let manager = Darner::start(scene, "manager", "manager", &manager_settings(scene)?).await?;
-    let scheduler = add_scheduler(scene, &manager, "scheduler").await?;
-    let mut nodes = Vec::new();
-    for role in ["seed", "mirror"] {
-        let settings = with_upstreams(settings_without_upstream(scene, role)?, registries);
-        nodes.push(join_with(scene, &manager, settings, role, role).await?);
-    }
-    wait_for_nodes(&scheduler, nodes.len()).await?;
-    nodes.extend([scheduler, manager]);
-    Ok(nodes)
 }
 
 impl QuirksFixture<'_> {
@@ -336,13 +321,15 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
             fixture.docker = Some(Arc::new(Dockerd::start(scene, &root).await?));
         }
         let mut mirrors = vec![("direct", None), ("mirror", Some(up.address("registry")?))];
-        let mut cluster = Vec::new();
+        let cluster;
         if full_run {
-            cluster = start_cluster(scene, &registries).await?;
-            fixture
-                .nodes
-                .push((&cluster[1], vec![&cluster[0], &cluster[2]]));
-            mirrors.push(("seeded", Some(cluster[1].address("registry")?)));
+            cluster = TestCluster::builder(scene, seeds(1).mirrors(1))
+                .settings(|_, settings| with_upstreams(settings, &registries))
+                .start()
+                .await?;
+            let others = vec![&cluster.seeds[0], &cluster.scheduler];
+            fixture.nodes.push((&cluster.mirrors[0], others));
+            mirrors.push(("seeded", Some(cluster.mirrors[0].address("registry")?)));
         }
         for (name, mirror) in mirrors {
             let route = fixture.route(name, mirror, &registries).await?;
@@ -357,7 +344,6 @@ fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
         for result in compared {
             failures.extend(result?);
         }
-        drop(cluster);
         ensure!(
             failures.is_empty(),
             "{} failures:\n{}",

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, wait_for_nodes};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::registry::DistributionRegistry;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
@@ -18,12 +17,7 @@ const SCARCE_FOR: Duration = Duration::from_secs(25);
 
 /// The same images, for the mirrors and for the seed.
 async fn two_ways(scene: &Scene) -> Result<(TestUpstream, TestUpstream)> {
-    let (directory, storage) = (scene.make_directory("of-seed")?, &scene.images().storage);
-    let registry = DistributionRegistry::start(&directory, storage, true).await?;
-    try_join!(
-        TestUpstream::start(scene),
-        TestUpstream::in_front_of(scene, registry)
-    )
+    try_join!(TestUpstream::start(scene), TestUpstream::start(scene))
 }
 
 /// Starts three mirrors and a seed with these settings.
@@ -126,14 +120,11 @@ fn stores_that_are_smaller_than_the_image_cost_no_second_copy_without_seeds() {
         let upstream = TestUpstream::start(scene).await?;
         let image = &upstream.images.middle;
         let capacity = format!("{}B", (image.largest()?.size + image.bytes()) / 2);
-        let mut cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
-        for name in ["small-1", "small-2", "small-3"] {
-            let settings =
-                mirror_settings(scene, &upstream, name)?.set("store.capacity", capacity.clone());
-            let mirror = join_with(scene, &cluster.manager, settings, "mirror", name).await?;
-            cluster.mirrors.push(mirror);
-        }
-        cluster.wait_for_nodes().await?;
+        let cluster = TestCluster::builder(scene, seeds(0).mirrors(3))
+            .upstream(&upstream)
+            .settings(|_, settings| settings.set("store.capacity", capacity.clone()))
+            .start()
+            .await?;
         upstream.throttle(Some(8 << 20));
         cluster.pull_everywhere(image).await?;
         check_one_copy(&upstream)

@@ -332,16 +332,7 @@ fn an_aborted_handshake_is_explained() {
             server: authority.certify("registry", &["127.0.0.1"])?,
             clients: clients.file().to_owned(),
         };
-        let directory = scene.path("");
-        let storage = &scene.images().storage;
-        let registry = DistributionRegistry::start_as(
-            directory.as_path(),
-            "registry-tls",
-            storage,
-            true,
-            &access,
-        )
-        .await?;
+        let registry = DistributionRegistry::with_images(scene, "registry-tls", &access).await?;
         let url = format!("https://{}", registry.address());
         let settings = with_ca_file(up_settings_at(scene, &url)?, authority.file());
         let why = "wants to be shown a certificate: client_cert_file";
@@ -364,16 +355,7 @@ fn a_pattern_applies_to_unlisted_registries() {
             server: authority.certify("registry", &["127.0.0.1", HOST])?,
             clients: clients.file().to_owned(),
         };
-        let directory = scene.path("");
-        let storage = &scene.images().storage;
-        let registry = DistributionRegistry::start_as(
-            directory.as_path(),
-            "registry-tls",
-            storage,
-            true,
-            &access,
-        )
-        .await?;
+        let registry = DistributionRegistry::with_images(scene, "registry-tls", &access).await?;
         let tunnel = Tunnel::start(&format!("{HOST}:443"), registry.address()).await?;
         let settings = up_settings_at(scene, "http://127.0.0.1:9")?;
         let settings = settings.registries("*.behind-the-proxy.example");

@@ -19,7 +19,7 @@ async fn pull_from_the_one_holder(
     upstream: &mut TestUpstream,
     cluster: &TestCluster,
 ) -> Result<()> {
-    let image = upstream.images.middle.clone();
+    let image = upstream.images.small.clone();
     upstream.off();
     let sent = upstream.request_log().blob_bytes(&image);
     TestClient::new(&cluster.mirrors[1], NAME)?
@@ -39,7 +39,7 @@ fn peers_pull_an_image_from_one_mirror_when_its_seed_is_down_too() {
         let shape = seeds(1).mirrors(3);
         let mut cluster = TestCluster::start(scene, &upstream, shape).await?;
         TestClient::new(&cluster.mirrors[0], NAME)?
-            .pull(&upstream.images.middle)
+            .pull(&upstream.images.small)
             .await?;
         cluster.seeds[0].kill()?;
         pull_from_the_one_holder(&mut upstream, &cluster).await
@@ -51,7 +51,7 @@ fn a_tag_resolves_after_the_seed_that_resolved_it_is_down() {
     scene::run("off_without_the_owner", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
         let mut cluster = TestCluster::start(scene, &upstream, seeds(2).mirrors(1)).await?;
-        let image = upstream.images.middle.clone();
+        let image = upstream.images.small.clone();
         TestClient::new(&cluster.mirrors[0], NAME)?
             .pull(&image)
             .await?;
@@ -87,7 +87,7 @@ fn peers_pull_an_image_from_one_mirror_in_a_cluster_without_seeds() {
         let shape = seeds(0).mirrors(3);
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
         TestClient::new(&cluster.mirrors[0], NAME)?
-            .pull(&upstream.images.middle)
+            .pull(&upstream.images.small)
             .await?;
         pull_from_the_one_holder(&mut upstream, &cluster).await
     });

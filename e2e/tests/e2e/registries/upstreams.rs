@@ -1,104 +1,35 @@
 //! The path from a mirror to its registries: forward proxies, caches with a path per registry, registry mirrors, and
 //! rate limits.
 
-use std::sync::Arc;
-
 use anyhow::ensure;
-use axum::body::Body;
-use axum::extract::{Request, State};
-use axum::response::Response;
 use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds, up_settings, up_settings_at};
 use darner_e2e::darner::Darner;
+use darner_e2e::image::{GeneratedLayer, ImageMaker, TestImage};
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_mock::{MockRequest, MockServer, RegistryContent};
 use futures_util::future::try_join_all;
-use parking_lot::Mutex;
-use tokio::task::JoinSet;
 
 /// A host that only the proxy knows.
 const PROXIED_URL: &str = "http://registry.behind-the-proxy.example";
 /// The path under which a cache serves the registry's content.
 const PROJECT: &str = "/v2/hubproxy";
 
-/// Forwards requests with one URL prefix: acts as a forward proxy for one host, or as a cache with one project.
-#[derive(Clone)]
-struct Proxy {
-    http: reqwest::Client,
-    prefix: &'static str,
-    target: String,
-    seen: Arc<Mutex<Vec<String>>>,
-}
-
-impl Proxy {
-    /// Returns the proxy and its URL. It runs until `tasks` is dropped.
-    async fn start(
-        prefix: &'static str,
-        target: String,
-        tasks: &mut JoinSet<std::io::Result<()>>,
-    ) -> anyhow::Result<(Self, String)> {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        let address = format!("http://{}", listener.local_addr()?);
-        let proxy = Self {
-            http: reqwest::Client::builder().no_proxy().build()?,
-            prefix,
-            target,
-            seen: Arc::default(),
-        };
-        let routes = axum::Router::new().fallback(proxied);
-        let routes = routes.with_state(proxy.clone());
-        tasks.spawn(async move { axum::serve(listener, routes).await });
-        Ok((proxy, address))
-    }
-
-    fn seen(&self) -> Vec<String> {
-        self.seen.lock().clone()
-    }
-}
-
-async fn proxied(State(proxy): State<Proxy>, request: Request) -> Response {
-    let (parts, _) = request.into_parts();
-    let uri = parts.uri.to_string();
-    proxy.seen.lock().push(uri.clone());
-    let result = async {
-        let rest = uri.strip_prefix(proxy.prefix)?;
-        let url = format!("{}{rest}", proxy.target);
-        let mut forwarded = proxy.http.request(parts.method.clone(), url);
-        for name in ["accept", "range"] {
-            if let Some(value) = parts.headers.get(name) {
-                forwarded = forwarded.header(name, value.clone());
-            }
-        }
-        let result = forwarded.send().await.ok()?;
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = result.status();
-        *response.headers_mut() = result.headers().clone();
-        let body = result.bytes().await.ok()?;
-        if parts.method == http::Method::GET {
-            *response.body_mut() = Body::from(body);
-        }
-        Some(response)
-    };
-    result.await.unwrap_or_else(|| {
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = http::StatusCode::BAD_GATEWAY;
-        response
-    })
-}
-
 #[test]
 fn a_proxy_is_used_except_for_excluded_hosts() {
     scene::run("upstreams_proxy", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let mut tasks = JoinSet::new();
-        let (proxy, address) = Proxy::start(PROXIED_URL, upstream.url(), &mut tasks).await?;
+        let content = scene.images().content.clone();
+        let proxy = MockServer::start(move |request| content.respond(request));
+        let address = proxy.url();
         let settings = up_settings_at(scene, PROXIED_URL)?;
         let environment = [("HTTP_PROXY", address.as_str()), ("http_proxy", &address)];
         let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
-        let image = &upstream.images.tiny;
+        let image = &scene.images().tiny;
         TestClient::new(&up, NAME)?.pull(image).await?;
         let seen = proxy.seen();
-        ensure!(!seen.is_empty() && seen.iter().all(|url| url.starts_with(PROXIED_URL)));
+        let is_proxied = |it: &MockRequest| format!("http://{}", it.header("host")) == PROXIED_URL;
+        ensure!(!seen.is_empty() && seen.iter().all(is_proxied));
         drop(up);
         let (before, name) = (seen.len(), "registry.behind-the-proxy.example");
         let environment = [
@@ -120,20 +51,25 @@ fn a_proxy_is_used_except_for_excluded_hosts() {
 #[test]
 fn a_project_of_a_cache_stands_for_the_registry() {
     scene::run("upstreams_project", async |scene| {
-        let upstream = TestUpstream::start(scene).await?;
-        let mut tasks = JoinSet::new();
-        let target = format!("{}/v2", upstream.url());
-        let (cache, address) = Proxy::start(PROJECT, target, &mut tasks).await?;
+        let cache = RegistryContent::default();
+        let stored = ImageMaker::new(&cache, "hubproxy/app")
+            .push("v1", &[GeneratedLayer::file("app", 8000)]);
+        let upstream = TestUpstream::serving(scene, &cache).await?;
+        let address = upstream.url();
         let settings = up_settings_at(scene, &format!("{address}{PROJECT}"))?;
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let client = TestClient::new(&up, NAME)?;
-        let image = &upstream.images.tiny;
+        let image = &TestImage {
+            repository: "app".to_owned(),
+            ..stored
+        };
         client.pull(image).await?;
         upstream.check_read_once(image)?;
         let path = format!("{}/tags/list", image.repository);
         let tags = client.get(&path).await?;
         ensure!(tags.status == 200, "{}", tags.describe());
-        let seen = cache.seen();
+        let requests = upstream.request_log().requests();
+        let seen: Vec<_> = requests.into_iter().map(|it| it.path).collect();
         let path = format!("{PROJECT}/{path}");
         ensure!(seen.contains(&path), "{seen:?}");
         ensure!(seen.iter().all(|url| url.starts_with(PROJECT)), "{seen:?}");
@@ -149,7 +85,7 @@ fn a_mirror_of_the_registry_is_tried_first_and_skipped_while_it_is_down() {
         let gone = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let gone_url = format!("http://{}", gone.local_addr()?);
         drop(gone);
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let mirrors = toml::Value::Array(vec![gone_url.into(), upstream.url().into()]);
         let settings = up_settings_at(scene, "http://127.0.0.1:9")?;
         let settings = settings.of_upstream("mirrors", mirrors);

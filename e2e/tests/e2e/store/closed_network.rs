@@ -70,9 +70,7 @@ impl<'a> ClosedSite<'a> {
     async fn start(scene: &'a Scene) -> Result<Self> {
         let mut nodes: Vec<Darner> = Vec::new();
         for name in ["first", "second", "third"] {
-            let key = members::key(scene)?.display().to_string();
-            let settings =
-                settings_without_upstream(scene, name)?.set("identity.cluster_key_file", key);
+            let settings = members::with_key(scene, settings_without_upstream(scene, name)?)?;
             let settings = members::gossiping(settings, nodes.first())?;
             let (mut command, settings) = match nodes.first() {
                 Some(first) => (netns::enter(first.id())?, settings),

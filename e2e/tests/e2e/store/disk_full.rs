@@ -92,7 +92,7 @@ async fn pull_on_a_small_disk(
     allow_cuts: bool,
 ) -> Result<()> {
     let upstream = TestUpstream::start(scene).await?;
-    let mut settings = up_settings(scene, &upstream)?;
+    let mut settings = up_settings(scene, &upstream)?.with_default_reserve();
     if let Some(capacity) = capacity {
         settings = settings.set("store.capacity", capacity);
     }
@@ -141,7 +141,7 @@ fn a_disk_that_is_full_before_the_capacity_is_reached_stops_no_pull() {
 fn a_mirror_starts_on_a_full_disk_and_pulls_go_on() {
     scene::run("disk_full_start", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let settings = in_plain_text(up_settings(scene, &upstream)?);
+        let settings = in_plain_text(up_settings(scene, &upstream)?.with_default_reserve());
         let path = scene.path("data-up");
         let disk = SmallDisk::mount(&path, 8).await?;
         let mut mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
@@ -208,7 +208,8 @@ fn every_front_door_leaves_a_fifth_of_the_runtimes_disk_free() {
         let upstream = TestUpstream::start(scene).await?;
         let (hub, web) = (ModelHub::start()?, Web::start(scene, "0").await?);
         let cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
-        let settings = hub.add_as_upstream(mirror_settings(scene, &upstream, "tight")?);
+        let settings =
+            hub.add_as_upstream(mirror_settings(scene, &upstream, "tight")?.with_default_reserve());
         let disk = SmallDisk::mount(&scene.path("data-tight"), 128).await?;
         let folder = scene.make_directory("data-tight/io.containerd.content.v1.content")?;
         let settings = (settings.route(&web.host()))
@@ -323,7 +324,7 @@ fn a_disk_without_a_runtimes_folder_keeps_the_smaller_reserve() {
     scene::run("disk_own_volume", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let folder = scene.make_directory("io.containerd.content.v1.content")?;
-        let settings = up_settings(scene, &upstream)?;
+        let settings = up_settings(scene, &upstream)?.with_default_reserve();
         let settings = settings.set("store.runtime_content", folder.display().to_string());
         let disk = SmallDisk::mount(&scene.path("data-up"), 64).await?;
         disk.fill_to(15)?;
@@ -347,7 +348,7 @@ fn a_mistyped_or_replaced_runtime_folder_is_reported_until_it_is_mended() {
         let _unmount = SmallDisk {
             path: mounted.clone(),
         };
-        let settings = up_settings(scene, &upstream)?;
+        let settings = up_settings(scene, &upstream)?.with_default_reserve();
         let settings = settings.set("store.runtime_content", mounted.display().to_string());
         let up = Darner::start(scene, "up", "up", &settings).await?;
         let (part, data_dir) = ("runtime_content", scene.path("unused"));
@@ -380,8 +381,7 @@ fn a_mirror_starts_with_every_small_file_damaged() {
         let upstream = TestUpstream::start(scene).await?;
         let folder = scene.make_directory("io.containerd.content.v1.content")?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "mirror")?)
-            .set("store.runtime_content", folder.display().to_string())
-            .set("store.keep_free", 0);
+            .set("store.runtime_content", folder.display().to_string());
         let mut mirror = Darner::start(scene, "mirror", "mirror", &settings).await?;
         let data_dir = scene.path("data-mirror");
         type Damage = fn(&[u8]) -> Vec<u8>;

@@ -195,7 +195,7 @@ fn with_a_manager_imports_reach_later_nodes_and_outlast_their_holders() {
 fn without_servers_the_operator_of_any_node_imports() {
     scene::run("imports_members", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
-        let image = &upstream.images.middle.clone();
+        let image = &upstream.images.small.clone();
         let mut nodes = members::start(scene, &upstream, 4).await?;
         let source = Containerd::start(scene, "source", &upstream.url()).await?;
         source

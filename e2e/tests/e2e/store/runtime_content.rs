@@ -90,8 +90,6 @@ impl<'a> RuntimeContentCluster<'a> {
             .upstream("docker.io", &self.upstream.url())
             .set("data_dir", "/run/data")
             .set("store.runtime_content", "/run/content")
-            // The machine's disk may have less than the default free.
-            .set("store.keep_free", 5)
             .set("identity.token_file", "/run/token")
             .set(
                 "manager.address",

@@ -2,9 +2,7 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::{SOURCE, TestClient};
-use darner_e2e::cluster::{
-    ClusterShape, TestCluster, join_with, mirror_settings, seeds, wait_for_nodes,
-};
+use darner_e2e::cluster::{ClusterShape, TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
@@ -22,19 +20,19 @@ async fn start(
     shape: ClusterShape,
     count: usize,
 ) -> Result<(TestCluster, Vec<Darner>)> {
-    let cluster = TestCluster::start(scene, upstream, shape).await?;
-    let mut small = Vec::new();
-    for number in 1..=count {
-        let name = format!("small-{number}");
-        let settings = mirror_settings(scene, upstream, &name)?.set("store.capacity", CAPACITY);
-        let joined = join_with(scene, &cluster.manager, settings, "mirror", &name);
-        small.push(joined.await?);
-    }
-    wait_for_nodes(
-        &cluster.scheduler,
-        shape.seeds + shape.mirrors + small.len(),
-    )
-    .await?;
+    let mut cluster = TestCluster::builder(scene, shape)
+        .nodes((1..=count).map(|number| format!("small-{number}")))
+        .upstream(upstream)
+        .settings(|name, settings| {
+            if name.starts_with("small") {
+                settings.set("store.capacity", CAPACITY)
+            } else {
+                settings
+            }
+        })
+        .start()
+        .await?;
+    let small = cluster.mirrors.split_off(shape.mirrors);
     Ok((cluster, small))
 }
 

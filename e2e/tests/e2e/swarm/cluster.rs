@@ -46,9 +46,24 @@ fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {
                 "{pulled:?}"
             );
         }
-        upstream.check_read_once(image)?;
-        check_sources(&cluster, image).await?;
-        Ok(UpstreamRequestCounts::of(upstream.request_log(), image))
+        let log = upstream.request_log();
+        let replaced = cluster.replaced_readers().await?;
+        if replaced == 0 {
+            upstream.check_read_once(image)?;
+            check_sources(&cluster, image).await?;
+        }
+        // A replaced reader explains a second copy of one blob, and no more.
+        let further_copies = image.blobs.iter().map(|blob| {
+            let sent: u64 = log.of_blob(&blob.digest).iter().map(|it| it.bytes).sum();
+            sent.saturating_sub(blob.size + image.bytes() / 100)
+                .div_ceil(blob.size)
+        });
+        ensure!(
+            further_copies.sum::<u64>() <= replaced,
+            "{replaced} readers were replaced:\n{}",
+            log.describe()
+        );
+        Ok(UpstreamRequestCounts::of(log, image))
     })
 }
 

@@ -28,7 +28,7 @@ async fn compare(
     if !matches!(layout, ClusterLayout::Lying(_)) {
         origin.warm_up(&cluster.mirrors[0]).await?;
     }
-    let image = origin.push()?;
+    let image = origin.push();
     let mirrors = 0..cluster.mirrors.len();
     let direct = time_of(try_join_all(mirrors.map(|_| origin.pull(&image, None)))).await?;
     origin.take_blob_bytes();

@@ -5,20 +5,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, add_scheduler, join_mirror, seeds};
-use darner_e2e::darner::Darner;
+use darner_e2e::cluster::{TestCluster, add_scheduler, join_mirror, seeds, wait_for_nodes};
 use darner_e2e::operator::{self, run_darner, run_json};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::wait;
-
-async fn wait_for_connected_nodes(scheduler: &Darner, nodes: f64) -> Result<()> {
-    wait::until("the scheduler's own nodes", async || {
-        let metrics = scheduler.metrics().await.ok()?;
-        (metrics.sum("darner_scheduler_hosts", "") == nodes).then_some(())
-    })
-    .await
-}
 
 fn ids(scene: &Scene, arguments: &[&str]) -> Result<BTreeSet<String>> {
     let found = run_json(scene, arguments)?;
@@ -69,8 +59,8 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         for name in ["west-1", "west-2"] {
             mirrors.push(join_mirror(scene, &upstream, manager, name).await?);
         }
-        wait_for_connected_nodes(&scheduler, 2.0).await?;
-        wait_for_connected_nodes(&cluster.scheduler, 2.0).await?;
+        wait_for_nodes(&scheduler, 2).await?;
+        wait_for_nodes(&cluster.scheduler, 2).await?;
         let nodes = run_json(scene, &["nodes"])?;
         for node in nodes.as_array().into_iter().flatten() {
             let id = node["id"].as_str().unwrap_or_default();
@@ -83,7 +73,7 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
         }
         check_node_filters(scene)?;
 
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         cluster.pull_everywhere(image).await?;
         upstream.check_read_once(image)?;
         for mirror in &mirrors {
@@ -110,8 +100,8 @@ fn clusters_of_one_manager_are_isolated_until_merged() {
             "{without_selector:?}"
         );
         // No node has that label, so all are in one cluster again.
-        wait_for_connected_nodes(&scheduler, 4.0).await?;
-        wait_for_connected_nodes(&cluster.scheduler, 4.0).await?;
+        wait_for_nodes(&scheduler, 4).await?;
+        wait_for_nodes(&cluster.scheduler, 4).await?;
         let removed = run_darner(scene, &["cluster", "remove", "west"], "")?;
         ensure!(removed.status.success(), "{removed:?}");
         let listed = run_json(scene, &["cluster", "list"])?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{TestCluster, add_scheduler, seeds};
+use darner_e2e::cluster::{TestCluster, add_scheduler, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, wait_for_partial_pull};
 use darner_e2e::members;
@@ -100,17 +100,12 @@ mod timed {
             let upstream = TestUpstream::start(scene).await?;
             upstream.throttle(Some(SLOW_RATE));
             let cluster = TestCluster::start(scene, &upstream, seeds(0)).await?;
-            let first = cluster
-                .gossiping_mirror(scene, &upstream, "mirror-1", None)
-                .await?;
-            let mut mirrors = vec![first];
-            for number in 2..=MIRRORS {
+            let mut mirrors = Vec::new();
+            for number in 1..=MIRRORS {
                 let name = format!("mirror-{number}");
-                let contact = Some(&mirrors[0]);
-                let mirror = cluster
-                    .gossiping_mirror(scene, &upstream, &name, contact)
-                    .await?;
-                mirrors.push(mirror);
+                let settings = mirror_settings(scene, &upstream, &name)?;
+                let settings = members::gossiping(settings, mirrors.first())?;
+                mirrors.push(join_with(scene, &cluster.manager, settings, "mirror", &name).await?);
             }
             wait_for_full_membership(&mirrors).await?;
             let TestCluster {

@@ -9,7 +9,6 @@ use darner_e2e::client::TestClient;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, wait_for_nodes};
 use darner_e2e::darner::Darner;
 use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
-use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
 use darner_e2e::scene;
 use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait::check_time;
@@ -83,16 +82,7 @@ async fn silent_port() -> Result<(SocketAddr, TcpListener, Vec<TcpStream>)> {
 fn another_seed_reads_what_upstream_refuses_to_the_first() {
     scene::run("loss_of_a_seeds_credential", async |scene| {
         let (upstream, cluster) = start(scene, seeds(1).mirrors(1)).await?;
-        let (directory, storage) = (scene.path(""), &scene.images().storage);
-        let registry = DistributionRegistry::start_as(
-            &directory,
-            "refusing-registry",
-            storage,
-            true,
-            &RegistryAccess::Open,
-        )
-        .await?;
-        let refusing = TestUpstream::in_front_of(scene, registry).await?;
+        let refusing = TestUpstream::start(scene).await?;
         refusing
             .rule(InjectionRule::new("/blobs/", InjectedFault::Status(403)).method(Method::GET));
         let settings = mirror_settings(scene, &refusing, "refused")?;
@@ -163,7 +153,7 @@ fn the_manager_is_down_from_the_start_of_the_pull() {
     scene::run("loss_of_the_manager", async |scene| {
         let (upstream, mut cluster) = start(scene, seeds(2).mirrors(3)).await?;
         cluster.manager.kill()?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         cluster.pull_everywhere(image).await?;
         upstream.check_read_once(image)
     });

@@ -47,8 +47,8 @@ impl<'a> RelayScene<'a> {
     }
 
     async fn with_layers(scene: &'a Scene, mib: u64) -> Result<Self> {
-        let (registry, [old, new, unrelated]) = image::releases(&scene.path(""), mib).await?;
-        let upstream = TestUpstream::in_front_of(scene, registry).await?;
+        let (registry, [old, new, unrelated]) = image::releases(mib)?;
+        let upstream = TestUpstream::serving(scene, &registry).await?;
         fs::write(scene.path("password"), "secret")?;
         let settings = settings(scene, &upstream, "relay", KEY)?
             .set("relay.listen", "127.0.0.1:0")

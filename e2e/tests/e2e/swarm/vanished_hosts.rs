@@ -145,7 +145,7 @@ mod timed {
             let upstream = TestUpstream::start(scene).await?;
             let mut cluster =
                 TestCluster::start(scene, &upstream, seeds(2).mirrors(4).plain()).await?;
-            let image = &upstream.images.middle;
+            let image = &upstream.images.small;
             cluster.pull_everywhere(image).await?;
             let blob = image.blobs.iter().max_by_key(|blob| blob.size);
             let blob = blob.context("an image without blobs")?;

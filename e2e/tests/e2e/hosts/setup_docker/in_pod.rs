@@ -28,7 +28,7 @@ async fn check_recipe(scene: &Scene, system: &System, store: ImageStore) -> Resu
     // `robot:secret`
     let login = "Basic cm9ib3Q6c2VjcmV0".to_owned();
     host.upstream.guard(TestUpstreamAuth::Basic(login));
-    let private = &images.middle;
+    let private = &images.small;
     host.dockerd
         .pull_image(&private.repository, &private.tag, Some(("robot", "secret")))
         .await?;

@@ -5,10 +5,10 @@ use darner_e2e::client::{SOURCE, TestClient};
 use darner_e2e::cluster::{TestCluster, join_with, manager_settings, mirror_settings, seeds};
 use darner_e2e::operator::{run_darner, run_json};
 use darner_e2e::preheating::log_in_and_wait_for_nodes;
-use darner_e2e::registry::DistributionRegistry;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
+use darner_mock::{BLOB, RegistryContent};
 use darner_proto::digest::Digest;
 
 use super::push;
@@ -24,18 +24,19 @@ async fn wait_until_done(scene: &Scene, pin: &str, nodes: usize) -> Result<()> {
 #[test]
 fn a_pin_reaches_late_nodes_follows_its_tag_and_is_evicted_last() {
     scene::run("pins", async |scene| {
-        let registry =
-            DistributionRegistry::start(&scene.path(""), &scene.path("storage"), false).await?;
-        let pusher = registry.pusher();
-        let upstream = TestUpstream::in_front_of(scene, registry).await?;
-        push(&pusher, "team/app", "one").await?;
-        push(&pusher, "team/tool", "tool").await?;
+        let registry = RegistryContent::default();
+        let upstream = TestUpstream::serving(scene, &registry).await?;
+        push(&registry, "team/app", "one");
+        push(&registry, "team/tool", "tool");
         let pin = format!(
             "name = 'app'\nimages = ['{NAME}/team/app']\nto = 'gpu=yes'\ncheck_every = '1s'"
         );
         let settings = manager_settings(scene)?.set("pin", vec![pin.parse::<toml::Table>()?]);
-        let cluster =
-            TestCluster::start_with(scene, &upstream, seeds(1).mirrors(1), &settings).await?;
+        let cluster = TestCluster::builder(scene, seeds(1).mirrors(1))
+            .upstream(&upstream)
+            .manager(settings)
+            .start()
+            .await?;
         let cluster = log_in_and_wait_for_nodes(scene, cluster).await?;
         wait_until_done(scene, "app", 1).await?;
         let refused = run_darner(scene, &["pin", "remove", "app"], "")?;
@@ -44,7 +45,7 @@ fn a_pin_reaches_late_nodes_follows_its_tag_and_is_evicted_last() {
             "{refused:?}"
         );
         // Not checked again during the test, so only the pin keeps it in a store.
-        push(&pusher, "team/base", "base").await?;
+        push(&registry, "team/base", "base");
         run_json(
             scene,
             &["pin", "create", "base", &format!("{NAME}/team/base")],
@@ -82,7 +83,7 @@ fn a_pin_reaches_late_nodes_follows_its_tag_and_is_evicted_last() {
                 .status
                 .success()
         );
-        push(&pusher, "team/app", "two").await?;
+        push(&registry, "team/app", "two");
         wait::until("the moved tag", async || {
             holds("app", "two").await?.then_some(())
         })
@@ -91,9 +92,7 @@ fn a_pin_reaches_late_nodes_follows_its_tag_and_is_evicted_last() {
         // The node learns of the removal with a keep-alive, so one round may not be enough.
         for round in 0..20 {
             for number in 0..6 {
-                let digest = pusher
-                    .blob("team/other", vec![6 * round + number; 1 << 20].into())
-                    .await?;
+                let digest = registry.put("team/other", BLOB, &vec![6 * round + number; 1 << 20]);
                 client.get(&format!("team/other/blobs/{digest}")).await?;
             }
             ensure!(

@@ -31,10 +31,10 @@ impl ClientsFixture {
     pub(super) async fn new(scene: &Scene) -> Result<Self> {
         let images = scene.images();
         let registry = async |name: &str, access: RegistryAccess| {
-            let directory = scene.path("");
-            DistributionRegistry::start_as(&directory, name, &images.storage, true, &access).await
+            DistributionRegistry::with_images(scene, name, &access).await
         };
-        let open = TestUpstream::start(scene).await?;
+        let open = registry("registry-open", RegistryAccess::Open).await?;
+        let open = TestUpstream::in_front_of(scene, open).await?;
         let users = scene.path("htpasswd");
         std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
         let basic = registry("registry-basic", RegistryAccess::Password(users)).await?;

@@ -19,8 +19,8 @@ use super::{
 const ONCE: f64 = 1.05;
 /// A registry that ignores ranges goes on sending until a node that has its sample hangs up.
 const ONCE_WITH_CUT_SAMPLES: f64 = 1.5;
-/// 4 MiB/s, so that those bytes are few.
-const PAUSE: Duration = Duration::from_millis(16);
+/// In bytes per second, so that those bytes are few.
+const RATE: u64 = 4_096_000;
 
 /// All mirrors pull at once. Then the registry must have sent at most `limit` copies.
 async fn check_rollout(
@@ -105,7 +105,7 @@ fn a_layer_is_read_once_from_a_slow_registry() {
 fn a_layer_is_read_once_from_a_registry_that_ignores_ranges() {
     let delivery = BlobDelivery {
         ignores_range: true,
-        pause: PAUSE,
+        bytes_per_second: Some(RATE),
         ..BlobDelivery::default()
     };
     check_delivery("no_ranges", HeadVerdict::AsGet, delivery);
@@ -116,7 +116,7 @@ fn a_layer_is_read_once_from_a_proxy_project_that_states_no_length() {
     let delivery = BlobDelivery {
         ignores_range: true,
         omits_length: true,
-        pause: PAUSE,
+        bytes_per_second: Some(RATE),
         ..BlobDelivery::default()
     };
     check_delivery("proxy_project", HeadVerdict::MissesBlobs, delivery);
