@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures pulls of sites behind 10 Mbit/s through a relay: e2e/benches/sites.py [IMAGE... | large]
+"""Measures pulls of sites behind 10 Mbit/s through a relay: e2e/bench relay [IMAGE... | large]
 
 Each site gets the old releases over a fast link. Then the link is limited, and all nodes of the site pull each new release at
 once. A share is the bytes that came down the link, with headers, over the size of the changed layers. containerd verifies the

@@ -30,7 +30,7 @@ sent: list[int] = []
 
 
 class Hub(BaseHTTPRequestHandler):
-    """The part of the Hub that one gated file needs. e2e/src/hub has the whole mock."""
+    """The part of the Hub that one gated file needs. e2e/src/origins/hub has the whole mock."""
 
     protocol_version = "HTTP/1.1"
 

@@ -1,16 +1,20 @@
 //! A cluster of separate processes on this machine.
 
 mod builder;
+pub mod clock;
+pub mod interrupted_pull;
+pub mod members;
+pub mod postgres;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 
-use crate::client::{PullStats, TestClient};
+use crate::clients::http::{PullStats, TestClient};
 use crate::darner::{Darner, TestSettings};
-use crate::image::TestImage;
+use crate::data::image::TestImage;
 use crate::machine;
+use crate::registry::upstream::{NAME, TestUpstream};
 use crate::scene::Scene;
-use crate::upstream::{NAME, TestUpstream};
 use crate::wait;
 
 pub use builder::ClusterBuilder;

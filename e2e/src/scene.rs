@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use memchr::memmem;
 use parking_lot::Mutex;
 
-use crate::image::TestImages;
+use crate::data::image::TestImages;
 use crate::wait::WAIT_LIMIT;
 use crate::{machine, process};
 use admission::ScenePermit;

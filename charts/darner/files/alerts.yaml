@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. Darner's processes judge their health and that of the cluster; these rules mostly add how long a
-# problem must last. e2e/benches/monitoring.py tests them on real processes, and needs all times in minutes.
+# problem must last. e2e/python/monitoring.py tests them on real processes, and needs all times in minutes.
 groups:
   - name: darner
     rules:

@@ -1,4 +1,4 @@
-# For `promtool test rules`: histories that e2e/benches/monitoring.py cannot play on real processes with its short minutes.
+# For `promtool test rules`: histories that e2e/python/monitoring.py cannot play on real processes with its short minutes.
 rule_files: [../../darner/files/alerts.yaml]
 evaluation_interval: 1m
 tests:

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use darner_e2e::clients::runtime::{PASSWORD, PASSWORD_HASH};
 use darner_e2e::cluster::in_plain_text;
 use darner_e2e::darner::{self, TestSettings};
 use darner_e2e::machine;
-use darner_e2e::registry::{Pusher, RegistryAccess};
-use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH};
+use darner_e2e::registry::distribution::{Pusher, RegistryAccess};
 use serde_json::json;
 
 use crate::report::Figure;

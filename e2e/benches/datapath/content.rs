@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use bytes::Bytes;
-use darner_e2e::registry::Pusher;
+use darner_e2e::registry::distribution::Pusher;
 use darner_proto::digest::Digest;
 use serde_json::json;
 

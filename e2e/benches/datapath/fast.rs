@@ -6,7 +6,7 @@ use std::path::Path;
 use std::slice::from_ref;
 
 use anyhow::{Result, bail};
-use darner_e2e::registry::DistributionRegistry;
+use darner_e2e::registry::distribution::DistributionRegistry;
 
 use crate::cluster::{Cluster, Image, MIRROR_PORT, Node, Shape, Upstream, push_image};
 use crate::report::{Report, median};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::darner::{self, TestSettings};
 use darner_e2e::machine;
-use darner_e2e::registry::DistributionRegistry;
+use darner_e2e::registry::distribution::DistributionRegistry;
 
 use crate::content::{Blob, push};
 use crate::load::{self, Target};

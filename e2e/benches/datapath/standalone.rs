@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context as _, Result};
 use darner_e2e::darner::TestSettings;
-use darner_e2e::registry::DistributionRegistry;
+use darner_e2e::registry::distribution::DistributionRegistry;
 
 use crate::content::{self, Blob};
 use crate::load::{self, Target};

@@ -8,7 +8,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use darner_e2e::registry::{DistributionRegistry, Pusher};
+use darner_e2e::registry::distribution::{DistributionRegistry, Pusher};
 
 use crate::cluster::{Cluster, Image, MIRROR_PORT, REGISTRY_PORT, Shape, Upstream, push_image};
 use crate::processors::Processors;

@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 
 use super::{ClusterShape, TestCluster};
+use crate::cluster::members;
 use crate::darner::{Darner, TestSettings};
-use crate::members;
+use crate::registry::upstream::TestUpstream;
 use crate::scene::Scene;
-use crate::upstream::TestUpstream;
 
 type SettingsChange<'a> = Box<dyn Fn(&str, TestSettings) -> TestSettings + 'a>;
 

@@ -1,8 +1,8 @@
 //! The example in docs/CONTRIBUTING.md.
 
 use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene;
-use darner_e2e::upstream::TestUpstream;
 
 #[test]
 fn three_mirrors_cost_the_registry_one_copy() {

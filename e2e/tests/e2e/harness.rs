@@ -2,11 +2,11 @@
 //! in other tests point to Darner.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{TestClient, WRONG_BYTES};
-use darner_e2e::containerd::{Containerd, Platforms};
+use darner_e2e::clients::containerd::{Containerd, Platforms};
+use darner_e2e::clients::http::{TestClient, WRONG_BYTES};
+use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::process::TestProcess;
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 
 #[test]
@@ -126,11 +126,11 @@ async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Res
 mod timed {
     use std::time::Duration;
 
-    use darner_e2e::comparison::image::{SimulatedImage, layer};
-    use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
-    use darner_e2e::comparison::registry::{BlobDelivery, SimulatedRegistry};
-    use darner_e2e::comparison::state::RegistryState;
-    use darner_e2e::quirks::RecordedWaits;
+    use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
+    use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
+    use darner_e2e::registry::comparison::registry::{BlobDelivery, SimulatedRegistry};
+    use darner_e2e::registry::comparison::state::RegistryState;
+    use darner_e2e::registry::quirks::RecordedWaits;
 
     use super::*;
 

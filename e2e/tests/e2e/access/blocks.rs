@@ -4,15 +4,16 @@ mod doors;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::hub::{COMMIT, MODEL, ModelHub, OLD_SUFFIX, PATH, WEIGHTS};
-use darner_e2e::operator::{run_darner, run_json};
-use darner_e2e::preheating::log_in_and_wait_for_nodes;
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{run_darner, run_json};
+use darner_e2e::commands::preheating::log_in_and_wait_for_nodes;
+use darner_e2e::origins::hub::{COMMIT, MODEL, ModelHub, OLD_SUFFIX, PATH, WEIGHTS};
+use darner_e2e::peers::test_member::{Port, TestMember};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{file_commands, process, wait};
+use darner_e2e::{process, wait};
 use darner_proto::id::Role;
 use http::Request;
 

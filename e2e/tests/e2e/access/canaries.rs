@@ -6,15 +6,16 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::{in_plain_text, up_settings};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{
+use darner_e2e::origins::web::Web;
+use darner_e2e::process;
+use darner_e2e::registry::upstream::{
     InjectedFault, InjectionRule, NAME, SIGNATURE, TOKEN, TestUpstream, TestUpstreamAuth,
 };
-use darner_e2e::web::Web;
-use darner_e2e::{process, raw};
+use darner_e2e::scene::{self, Scene};
 
 /// Returns the secret of this kind, in plain text and encoded for basic auth.
 fn canary(kind: &str) -> [String; 2] {

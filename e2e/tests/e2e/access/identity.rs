@@ -3,21 +3,21 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::cluster::interrupted_pull;
 use darner_e2e::cluster::{
     ClusterShape, TestCluster, join_mirror, join_with, manager_settings, mirror_settings, seeds,
 };
 use darner_e2e::darner::{Darner, command, field, messages};
-use darner_e2e::interrupted_pull;
 use darner_e2e::machine;
-use darner_e2e::process::run_quietly;
-use darner_e2e::scene;
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::test_member::{
+use darner_e2e::peers::test_member::{
     Port, TestMember, call_without_certificate, is_open_in_plain_text, is_open_without_certificate,
     register_without_certificate,
 };
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::process::run_quietly;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
+use darner_e2e::scene;
 use darner_e2e::wait;
 use darner_e2e::wait::check_time;
 use darner_proto::id::Role;

@@ -3,15 +3,15 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, up_settings_at};
+use darner_e2e::commands::operator::{self, run_darner};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::hub::{self, CLIENTS, GATED, ModelHub, PATH, PRIVATE};
-use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, run_darner};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::origins::hub::{self, CLIENTS, GATED, ModelHub, PATH, PRIVATE};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{process, wait};
 
 const PASSWORD: &str = "canary-password-of-the-operator";

@@ -4,14 +4,14 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{in_plain_text, mirror_settings};
-use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
 use darner_e2e::process;
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_proto::digest::Digest;
 use reqwest::Method;
 

@@ -1,15 +1,15 @@
 //! Private content and tokens: which client gets what, and what is cached.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::{in_plain_text, up_settings};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
-use darner_e2e::raw;
-use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{
     InjectedFault, InjectionRule, NAME, SIGNATURE, TOKEN, TestUpstream, TestUpstreamAuth,
 };
+use darner_e2e::scene::{self, Scene};
 
 const USER: &str = "alice";
 const PASSWORD: &str = "canary-password-of-a-caller";

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::blob_key::{BlobKey, SAMPLE};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::peers::blob_key::{BlobKey, SAMPLE};
+use darner_e2e::peers::test_member::{Port, TestMember};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{machine, wait};
 use darner_proto::geometry::Geometry;
 use darner_proto::id::Role;

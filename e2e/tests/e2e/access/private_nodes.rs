@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::cluster::{TestCluster, mirror_settings, seeds};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::image::TestImage;
-use darner_e2e::quirks::cluster::{LyingScheduler, SchedulerLie};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::quirks::cluster::{LyingScheduler, SchedulerLie};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_mock::MockRegistry;
 use darner_proto::scheduler::NodeMessage;

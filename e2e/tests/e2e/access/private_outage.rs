@@ -4,15 +4,17 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
-use darner_e2e::clock::Clock;
+use darner_e2e::clients::http::{SOURCE, TestClient};
+use darner_e2e::clients::runtime::{PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::cluster::clock::Clock;
 use darner_e2e::cluster::{TestCluster, seeds, up_settings};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::image::TestImage;
-use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
-use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::distribution::{DistributionRegistry, RegistryAccess};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use darner_e2e::wait::check_time;
 use darner_proto::digest::Digest;

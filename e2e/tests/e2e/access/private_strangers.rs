@@ -2,18 +2,18 @@
 //! the content; the client tries every front end, with every quirk of the registry and every name of a model.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::stranger::{Stranger, Wanted};
 use darner_e2e::cluster::{in_plain_text, up_settings_at};
+use darner_e2e::commands::operator::{self, run_darner, run_json};
+use darner_e2e::commands::preheating;
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::hub::{
+use darner_e2e::data::image::TestBlob;
+use darner_e2e::origins::hub::{
     COMMIT, GATED, MODEL, ModelHub, OLD_SUFFIX, PATH, PRIVATE, TOKEN, VOCABULARY,
 };
-use darner_e2e::image::TestBlob;
-use darner_e2e::operator::{self, run_darner, run_json};
-use darner_e2e::preheating;
-use darner_e2e::quirks::{self, ACCOUNT, ACCOUNT_TOKEN, Quirk, QuirkyRegistry};
+use darner_e2e::registry::quirks::{self, ACCOUNT, ACCOUNT_TOKEN, Quirk, QuirkyRegistry};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::stranger::{Stranger, Wanted};
 use darner_e2e::wait;
 use darner_proto::hub::{REGISTRY, Revision};
 use darner_proto::name::Repository;

@@ -3,12 +3,12 @@
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::{HttpAnswer, TestClient};
+use darner_e2e::clients::http::{HttpAnswer, TestClient};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::image::{GeneratedLayer, ImageMaker};
+use darner_e2e::data::image::{GeneratedLayer, ImageMaker};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
 

@@ -2,13 +2,13 @@
 
 use anyhow::ensure;
 use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
+use darner_e2e::commands::file_commands::{digest_of, get};
 use darner_e2e::darner::Darner;
-use darner_e2e::file_commands::{digest_of, get};
+use darner_e2e::origins::web::Web;
 use darner_e2e::process::{self, TestProcess, run};
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene;
-use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
-use darner_e2e::web::Web;
 
 const MIB: u64 = 1 << 20;
 const FROM_SERVER: &str = "reading from the file's own server";

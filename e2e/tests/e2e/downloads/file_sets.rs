@@ -6,12 +6,12 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::commands::file_commands::{digest_of, files_below, get, printed, put};
 use darner_e2e::darner::Darner;
-use darner_e2e::file_commands::{digest_of, files_below, get, printed, put};
+use darner_e2e::origins::web::Web;
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::wait;
-use darner_e2e::web::Web;
 
 async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestCluster> {
     TestCluster::builder(scene, seeds(2).mirrors(mirrors))

@@ -9,14 +9,14 @@ use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
+use darner_e2e::commands::file_commands::{digest_of, get, printed};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::file_commands::{digest_of, get, printed};
 use darner_e2e::machine;
+use darner_e2e::origins::web::Web;
 use darner_e2e::process::{self, run};
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
-use darner_e2e::web::Web;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;
 use reqwest::StatusCode;

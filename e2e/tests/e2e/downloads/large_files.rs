@@ -9,9 +9,9 @@ use darner_e2e::cluster::{
     TestCluster, join_with, mirror_settings, seeds, up_settings, wait_for_nodes,
 };
 use darner_e2e::darner::Darner;
-use darner_e2e::noise::noise;
+use darner_e2e::data::noise::noise;
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene;
-use darner_e2e::upstream::TestUpstream;
 use darner_mock::{MockRequest, MockResponse, MockServer};
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;

@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds, up_settings};
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{self, run_darner, run_json};
+use darner_e2e::commands::preheating::{log_in_and_wait_for_nodes, sum};
 use darner_e2e::darner::Darner;
-use darner_e2e::file_commands;
-use darner_e2e::hostile::{MaliciousPeer, PeerFault};
-use darner_e2e::hub::{
+use darner_e2e::data::image::TestBlob;
+use darner_e2e::origins::hub::{
     self, BRANCH, CLIENTS, COMMIT, DATASET, GATED, MODEL, ModelHub, PATH, TOKEN, VOCABULARY,
     WEIGHTS,
 };
-use darner_e2e::image::TestBlob;
-use darner_e2e::operator::{self, run_darner, run_json};
-use darner_e2e::preheating::{log_in_and_wait_for_nodes, sum};
+use darner_e2e::peers::hostile::{MaliciousPeer, PeerFault};
 use darner_e2e::process::{finish, run};
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait;
 use darner_proto::digest::Digest;
 use futures_util::future::try_join_all;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::commands::file_commands::{digest_of, files_below, get, printed};
 use darner_e2e::darner::Darner;
-use darner_e2e::file_commands::{digest_of, files_below, get, printed};
-use darner_e2e::objects::{ObjectStorage, StorageUser};
+use darner_e2e::origins::objects::{ObjectStorage, StorageUser};
 use darner_e2e::process::{self, run};
 use darner_e2e::scene::{self, Scene};
 use darner_proto::digest::Digest;

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::containerd::Containerd;
 use darner_e2e::cluster::{TestCluster, seeds, up_settings};
-use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
 use darner_e2e::machine;
+use darner_e2e::origins::web::Web;
 use darner_e2e::process::run;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::web::Web;
 use darner_proto::digest::Digest;
 
 const MIB: u64 = 1 << 20;

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{HttpAnswer, TestClient};
+use darner_e2e::clients::http::{HttpAnswer, TestClient};
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
+use darner_e2e::scene;
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{raw, scene};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 

@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::{in_plain_text, mirror_settings, start_up, up_settings};
 use darner_e2e::darner::Darner;
+use darner_e2e::machine;
+use darner_e2e::network::netns;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{machine, netns, raw};
 use futures_util::StreamExt as _;
 use futures_util::stream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::hostile::{MaliciousPeer, PeerFault};
+use darner_e2e::peers::hostile::{MaliciousPeer, PeerFault};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 
 /// The time limit for a pull despite a lying peer: a late piece is requested from another peer after two seconds, and

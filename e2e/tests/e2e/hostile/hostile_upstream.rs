@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{HttpAnswer, TestClient, WRONG_BYTES};
+use darner_e2e::clients::http::{HttpAnswer, TestClient, WRONG_BYTES};
 use darner_e2e::cluster::start_up;
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use http::Method;
 

@@ -3,11 +3,12 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{machine, raw, scene};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
+use darner_e2e::{machine, scene};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::upstream::TestUpstream;
-use darner_e2e::web::Web;
-use darner_e2e::{raw, scene};
+use darner_e2e::origins::web::Web;
+use darner_e2e::registry::upstream::TestUpstream;
+use darner_e2e::scene;
 use tokio::net::TcpListener;
 
 /// Notations of loopback, private, link-local and special addresses.

@@ -6,17 +6,18 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::authority::TestAuthority;
+use darner_e2e::clients::containerd::ContainerdHost;
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::{start_up, up_settings};
-use darner_e2e::containerd::ContainerdHost;
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::nginx::Nginx;
+use darner_e2e::data::tree;
+use darner_e2e::network::authority::TestAuthority;
+use darner_e2e::network::tunnel::Tunnel;
+use darner_e2e::registry::nginx::Nginx;
+use darner_e2e::registry::strict::HOST;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::strict::HOST;
-use darner_e2e::system::{Release, System};
-use darner_e2e::tunnel::Tunnel;
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{machine, process, tree, wait};
+use darner_e2e::{machine, process, wait};
 
 fn write(root: &Path, name: &str, text: &str) -> Result<()> {
     let path = root.join(name);

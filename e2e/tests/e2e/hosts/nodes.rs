@@ -5,15 +5,15 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::ensure;
-use darner_e2e::authority::TestAuthority;
+use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
 use darner_e2e::cluster::{start_up, up_settings};
-use darner_e2e::containerd::{Containerd, ContainerdHost};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::nginx::Nginx;
+use darner_e2e::network::authority::TestAuthority;
+use darner_e2e::network::tunnel::Tunnel;
 use darner_e2e::process::{self, TestProcess};
-use darner_e2e::strict::{HOST, with_ca_file};
-use darner_e2e::tunnel::Tunnel;
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::registry::nginx::Nginx;
+use darner_e2e::registry::strict::{HOST, with_ca_file};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{machine, scene, wait};
 
 #[test]

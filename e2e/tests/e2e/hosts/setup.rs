@@ -5,13 +5,15 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::containerd::ContainerdHost;
+use darner_e2e::clients::docker::Dockerd;
+use darner_e2e::clients::skopeo;
 use darner_e2e::cluster::{start_up, up_settings};
-use darner_e2e::containerd::ContainerdHost;
 use darner_e2e::darner::Darner;
-use darner_e2e::docker::Dockerd;
+use darner_e2e::data::tree;
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{darner, machine, process, scene, skopeo, tree};
+use darner_e2e::{darner, machine, process, scene};
 use rustix::process::{Pid, Signal, kill_process};
 
 fn on_host(subcommand: &str, root: &Path) -> Result<Command> {

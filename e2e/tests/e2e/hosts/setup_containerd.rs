@@ -6,15 +6,16 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::containerd::{Containerd, ContainerdHost, Platforms};
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::up_settings;
-use darner_e2e::containerd::{Containerd, ContainerdHost, Platforms};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
-use darner_e2e::nginx::DockerHub;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::data::tree;
+use darner_e2e::registry::nginx::DockerHub;
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{machine, process, tree};
+use darner_e2e::{machine, process};
 use toml::{Table, Value};
 
 const HUB: &str = "docker.io";

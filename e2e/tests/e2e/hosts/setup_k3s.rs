@@ -5,10 +5,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::start_up;
-use darner_e2e::containerd::Containerd;
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{darner, process, scene};
 
 /// Writes the host file of a registry as k3s 1.35 does, for an entry with one endpoint.

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::registry::DistributionRegistry;
+use darner_e2e::data::tree;
+use darner_e2e::registry::distribution::DistributionRegistry;
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::Scene;
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{darner, process, scene, tree};
+use darner_e2e::{darner, process, scene};
 use futures_util::future::try_join_all;
 use serde_json::{Map, Value, json};
 

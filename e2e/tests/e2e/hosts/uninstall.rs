@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering::Relaxed};
 
 use anyhow::ensure;
 use axum::Json;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{join_with, manager_settings, mirror_settings};
 use darner_e2e::darner::Darner;
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 use http::{StatusCode, Uri};
 use serde_json::json;

@@ -2,10 +2,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::operator::{run_darner, run_json};
-use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
+use darner_e2e::commands::operator::{run_darner, run_json};
+use darner_e2e::commands::preheating::{self, log_in_and_wait_for_nodes};
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::TestUpstream;
 use darner_e2e::{darner, process, wait};
 
 /// Waits until a command ends with `status` and prints all `parts`. Any white space counts as one blank.

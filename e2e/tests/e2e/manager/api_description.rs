@@ -6,8 +6,8 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::commands::operator::set_up;
 use darner_e2e::darner::Darner;
-use darner_e2e::operator::set_up;
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{cluster, machine, process};
 

@@ -11,14 +11,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
-use darner_e2e::browser::Browser;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::browser::Browser;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::image::TestImage;
+use darner_e2e::commands::operator::{PASSWORD, setup_link};
+use darner_e2e::data::image::TestImage;
 use darner_e2e::machine;
-use darner_e2e::operator::{PASSWORD, setup_link};
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::json;
 
@@ -205,7 +205,7 @@ async fn watch_a_pull(
             "!({still}) && /[1-9] tasks?/.test(document.querySelector('.activity').textContent)"
         );
         browser.until("the pull to be seen", &moves).await?;
-        let name = darner_e2e::preheating::name(&upstream.images.big);
+        let name = darner_e2e::commands::preheating::name(&upstream.images.big);
         let named = format!("/ \\d+ %$/.test({})", cell(&name, "Outcome"));
         browser.until("the pull to be listed", &named).await?;
         check_first_screen(browser).await?;
@@ -217,7 +217,7 @@ async fn watch_a_pull(
     moved?;
     pulled?;
     browser.until("the pull to be over", &still).await?;
-    let name = darner_e2e::preheating::name(&upstream.images.big);
+    let name = darner_e2e::commands::preheating::name(&upstream.images.big);
     let kept = format!(
         "document.querySelector('.swarm .heading').textContent.startsWith('Last rollout {name}{MIRRORS} of {MIRRORS} done')"
     );
@@ -398,7 +398,7 @@ async fn watch_a_task(
         wait_until_live(browser).await?;
         let fed = "[...document.querySelectorAll('[aria-label=Links] tbody th')].some((one) => one.textContent === 'seed-1')";
         browser.until("a node that feeds another", fed).await?;
-        let name = darner_e2e::preheating::name(&upstream.images.middle);
+        let name = darner_e2e::commands::preheating::name(&upstream.images.middle);
         let named = format!("{} !== undefined", cell(&name, "Layer"));
         browser.until("downloads named by image", &named).await?;
         take_screenshots(browser, "tasks").await?;

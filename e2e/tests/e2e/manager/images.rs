@@ -1,13 +1,13 @@
 //! Which nodes hold which images, as shown by the command and the API.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 

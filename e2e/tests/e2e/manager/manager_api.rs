@@ -8,14 +8,14 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::cluster::postgres::Postgres;
 use darner_e2e::cluster::{TestCluster, join_mirror, seeds};
+use darner_e2e::commands::operator::{PASSWORD, run_darner, run_json, set_up, setup_link, start};
+use darner_e2e::commands::preheating::{SLOW, log_in_and_wait_for_nodes, name};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::operator::{PASSWORD, run_darner, run_json, set_up, setup_link, start};
-use darner_e2e::postgres::Postgres;
-use darner_e2e::preheating::{SLOW, log_in_and_wait_for_nodes, name};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use rustix::process::{Pid, Signal, kill_process};
 

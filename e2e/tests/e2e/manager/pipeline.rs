@@ -4,13 +4,13 @@ use std::fs;
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::system::Release;
 use darner_e2e::cluster::{TestCluster, join_with, manager_settings, mirror_settings, seeds};
+use darner_e2e::commands::operator::{self, PASSWORD, run_darner, run_json, setup_link};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::environments::{Environment, NodeFiles, RegistryKind, Sides, site};
-use darner_e2e::operator::{self, PASSWORD, run_darner, run_json, setup_link};
+use darner_e2e::network::environments::{Environment, NodeFiles, RegistryKind, Sides, site};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::Release;
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{machine, process};
 use serde_json::{Value, json};
 

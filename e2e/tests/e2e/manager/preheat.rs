@@ -3,15 +3,17 @@
 mod pins;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::SOURCE;
+use darner_e2e::clients::http::SOURCE;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::image::{GeneratedLayer, ImageMaker, TestImage};
-use darner_e2e::operator::{run_darner, run_json};
-use darner_e2e::preheating::{self, SLOW, begin, log_in_and_wait_for_nodes, name, sum, until};
+use darner_e2e::commands::operator::{run_darner, run_json};
+use darner_e2e::commands::preheating::{
+    self, SLOW, begin, log_in_and_wait_for_nodes, name, sum, until,
+};
+use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
+use darner_e2e::origins::web::Web;
+use darner_e2e::registry::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
-use darner_e2e::web::Web;
 use darner_mock::RegistryContent;
 use darner_proto::digest::Digest;
 use serde_json::{Value, json};

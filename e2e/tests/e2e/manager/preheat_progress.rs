@@ -5,16 +5,16 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::image::{TestImage, of_size};
-use darner_e2e::machine;
-use darner_e2e::operator::run_json;
-use darner_e2e::preheating::{
+use darner_e2e::commands::operator::run_json;
+use darner_e2e::commands::preheating::{
     SLOW, begin, begin_with, log_in_and_wait_for_nodes, name, sum, until,
 };
+use darner_e2e::data::image::{TestImage, of_size};
+use darner_e2e::machine;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;

@@ -1,14 +1,17 @@
 //! An operator's questions about pulls, asked with the command line on clusters in which the true answer is known.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, in_plain_text, mirror_settings, seeds};
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::hub::{MODEL, ModelHub};
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::origins::hub::{MODEL, ModelHub};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{file_commands, process, wait};
+use darner_e2e::{process, wait};
 use serde_json::{Value, json};
 
 fn words(line: &str) -> Vec<&str> {

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::balancer::Balancer;
+use darner_e2e::cluster::postgres::Postgres;
 use darner_e2e::cluster::{mirror_settings, node};
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::{Darner, TestSettings, field, messages};
-use darner_e2e::operator::{self, run_darner, run_json};
-use darner_e2e::postgres::Postgres;
+use darner_e2e::network::balancer::Balancer;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 

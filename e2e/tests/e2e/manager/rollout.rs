@@ -1,14 +1,14 @@
 //! `darner rollout` on clusters in which the true answer is known.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
-use darner_e2e::containerd::Containerd;
-use darner_e2e::image;
-use darner_e2e::operator::{self, PASSWORD, run_darner, run_json};
-use darner_e2e::preheating::{self, log_in_and_wait_for_nodes};
+use darner_e2e::commands::operator::{self, PASSWORD, run_darner, run_json};
+use darner_e2e::commands::preheating::{self, log_in_and_wait_for_nodes};
+use darner_e2e::data::image;
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_mock::{BLOB, MANIFEST};
 use serde_json::Value;
 

@@ -2,13 +2,15 @@
 //! running, and remember them when starting without the manager.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, manager_settings, seeds, wait_for_nodes};
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 use reqwest::Method;
 

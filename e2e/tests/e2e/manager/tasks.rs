@@ -1,11 +1,11 @@
 //! Running downloads, as shown by the commands and the API.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::commands::operator::{self, run_darner, run_json};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use serde_json::Value;
 

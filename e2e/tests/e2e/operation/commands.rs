@@ -6,12 +6,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
-use darner_e2e::image::TestImage;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::commands::operator;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait::check_time;
-use darner_e2e::{darner, machine, operator, process, scene, wait};
+use darner_e2e::{darner, machine, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
 fn check_layout(directory: &Path, image: &TestImage) -> Result<()> {

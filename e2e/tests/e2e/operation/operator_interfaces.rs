@@ -5,10 +5,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, node, seeds, start_up, up_settings};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use darner_e2e::{machine, process, scene, wait};
 use rustix::process::Signal;

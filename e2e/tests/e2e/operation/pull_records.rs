@@ -5,18 +5,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::{TestCluster, mirror_settings, seeds, up_settings};
-use darner_e2e::containerd::{Containerd, ContainerdHost};
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::{Darner, TestSettings, field, messages};
-use darner_e2e::hub::{self, CLIENTS, COMMIT, GATED, MODEL, ModelHub, TOKEN, WEIGHTS};
-use darner_e2e::image::{TestBlob, TestImage};
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::data::image::{TestBlob, TestImage};
+use darner_e2e::origins::hub::{self, CLIENTS, COMMIT, GATED, MODEL, ModelHub, TOKEN, WEIGHTS};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{file_commands, process, wait};
+use darner_e2e::{process, wait};
 use darner_proto::pulls::{
     ByteSource, DISK_PATH, DiskItemKind, DiskUsage, NodePulls, PULLS_PATH, PullKind, PullOutcome,
     PullProblem, PullRecord, SourceBytes, WaitCause,

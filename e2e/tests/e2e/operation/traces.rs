@@ -6,16 +6,16 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use axum::routing::post;
 use bytes::Bytes;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{self, TestCluster, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
-use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{
+use darner_e2e::data::image::TestImage;
+use darner_e2e::origins::web::Web;
+use darner_e2e::registry::upstream::{
     InjectedFault, InjectionRule, NAME, SIGNATURE, TOKEN, TestUpstream, TestUpstreamAuth,
 };
+use darner_e2e::scene::{self, Scene};
 use darner_e2e::wait;
-use darner_e2e::web::Web;
 use darner_service::pem;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;

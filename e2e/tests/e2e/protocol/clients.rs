@@ -32,12 +32,13 @@ mod versions;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
-use darner_e2e::image::TestImages;
-use darner_e2e::runtime::{ImagePull, PASSWORD, PullUser};
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::runtime::{ImagePull, PASSWORD, PullUser};
+use darner_e2e::clients::system::Release;
+use darner_e2e::cluster::interrupted_pull;
+use darner_e2e::data::image::TestImages;
+use darner_e2e::machine;
 use darner_e2e::scene;
-use darner_e2e::system::Release;
-use darner_e2e::{interrupted_pull, machine};
 use rustix::process::Signal;
 
 use cases::{ALL_UP, HANGING, MIRROR_DOWN, TOKEN, UPSTREAM_DOWN};

@@ -4,14 +4,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::cluster::{
     TestCluster, in_plain_text, mirror_settings, seeds, start_up, up_settings,
 };
 use darner_e2e::darner::Darner;
-use darner_e2e::quirks::{time_of, with_busy_time};
+use darner_e2e::registry::quirks::{time_of, with_busy_time};
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use darner_proto::geometry::MIN_PIECE_LENGTH;
 use futures_util::future::try_join_all;

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene;
-use darner_e2e::upstream::TestUpstream;
 
 const MIB: u64 = 1 << 20;
 /// The largest layer takes about half a minute at this rate.
@@ -70,7 +70,7 @@ mod timed {
             let upstream = TestUpstream::start(scene).await?;
             let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
             let (seed, image) = (&cluster.seeds[0], &upstream.images.big);
-            let (size, name) = (image.largest()?.size, darner_e2e::upstream::NAME);
+            let (size, name) = (image.largest()?.size, darner_e2e::registry::upstream::NAME);
             TestClient::new(seed, name)?.pull(image).await?;
             let uploaded = async || {
                 Some(

@@ -4,15 +4,16 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::docker::Dockerd;
+use darner_e2e::clients::raw;
+use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::cluster::{self, TestCluster, mirror_settings, seeds, up_settings};
-use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::docker::Dockerd;
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{darner, machine, process, raw};
+use darner_e2e::{darner, machine, process};
 use tempfile::TempDir;
 
 const PASSWORD: &str = "canary-password-of-a-caller";

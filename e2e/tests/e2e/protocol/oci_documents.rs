@@ -6,14 +6,15 @@ use std::sync::LazyLock;
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::up_settings_at;
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::operator::{self, run_darner, run_json};
-use darner_e2e::quirks::{Quirk, QuirkRequest, QuirkyRegistry};
+use darner_e2e::registry::quirks::{Quirk, QuirkRequest, QuirkyRegistry};
+use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::NAME;
-use darner_e2e::{file_commands, process, wait};
+use darner_e2e::{process, wait};
 use darner_mock::MockResponse;
 use darner_proto::digest::Digest;
 use darner_proto::oci::media_type::{OCI_INDEX, OCI_MANIFEST, SCHEMA1_SIGNED};
@@ -123,7 +124,7 @@ async fn start(scene: &Scene) -> Result<(QuirkyRegistry, Darner)> {
         name: "documents",
         change: answer,
         layer: 2000,
-        ..darner_e2e::quirks::LIST[0]
+        ..darner_e2e::registry::quirks::LIST[0]
     };
     let registry = QuirkyRegistry::start(quirk)?;
     let settings = up_settings_at(scene, &registry.url())?;

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use darner_e2e::clients::podman::{Podman, Program};
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::{Darner, field, messages};
-use darner_e2e::noise::noise;
-use darner_e2e::podman::{Podman, Program};
-use darner_e2e::registry::DistributionRegistry;
+use darner_e2e::data::noise::noise;
+use darner_e2e::registry::distribution::DistributionRegistry;
+use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::NAME;
 use darner_e2e::{machine, process};
 
 /// Every second file changes. That is more ranges than Podman puts into one request, and their header is above 16 KiB.

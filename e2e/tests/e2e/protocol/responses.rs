@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::start_up;
-use darner_e2e::image::{TestBlob, TestImage};
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{raw, scene, wait};
+use darner_e2e::data::image::{TestBlob, TestImage};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
+use darner_e2e::{scene, wait};
 use futures_util::future::try_join_all;
 
 #[test]

@@ -3,13 +3,14 @@
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::{HttpAnswer, TestClient};
+use darner_e2e::clients::http::{HttpAnswer, TestClient};
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::Darner;
-use darner_e2e::registry::{DistributionRegistry, Pusher};
+use darner_e2e::registry::distribution::{DistributionRegistry, Pusher};
+use darner_e2e::registry::upstream::NAME;
+use darner_e2e::scene;
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::NAME;
-use darner_e2e::{raw, scene};
 use darner_proto::digest::{Digest, Hasher};
 use serde_json::{Value, json};
 

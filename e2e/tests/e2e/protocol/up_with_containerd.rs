@@ -1,12 +1,12 @@
 //! `darner up` between a real runtime and a real registry.
 
 use anyhow::{Result, ensure};
+use darner_e2e::clients::containerd::{Containerd, Platforms};
+use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::cluster::start_up;
-use darner_e2e::containerd::{Containerd, Platforms};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{NAME, TestUpstream};
 
 #[test]
 fn containerd_pulls_by_tag_and_the_second_pull_reads_nothing_from_upstream() {

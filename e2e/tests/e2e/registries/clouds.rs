@@ -7,13 +7,14 @@ use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::authority::{Pair, TestAuthority};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::up_settings_at;
-use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
+use darner_e2e::machine;
+use darner_e2e::network::authority::{Pair, TestAuthority};
+use darner_e2e::network::netns;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::{machine, netns};
 use darner_mock::{MockResponse, MockServer};
 use darner_service::pem;
 use serde_json::json;

@@ -27,12 +27,12 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::comparison::image::{SimulatedImage, layer};
-use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
-use darner_e2e::comparison::registry::{SimulatedRegistry, describe};
-use darner_e2e::comparison::runtime::{HostAnswer, RuntimeStep, SimulatedRuntime};
-use darner_e2e::comparison::state::{ContentRequest, Wanted};
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
+use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
+use darner_e2e::registry::comparison::registry::{SimulatedRegistry, describe};
+use darner_e2e::registry::comparison::runtime::{HostAnswer, RuntimeStep, SimulatedRuntime};
+use darner_e2e::registry::comparison::state::{ContentRequest, Wanted};
 use darner_e2e::scene::{self, Scene};
 use darner_e2e::{machine, wait};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};

@@ -8,18 +8,19 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::ContainerdLogin;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::system::Release;
 use darner_e2e::cluster::TestCluster;
-use darner_e2e::containerd::ContainerdLogin;
-use darner_e2e::environments::registry::{LOGIN, PushedImage, UNAPPROVED};
-use darner_e2e::environments::site::{self, CompanyNode, CompanySite};
-use darner_e2e::environments::{
+use darner_e2e::commands::operator;
+use darner_e2e::machine;
+use darner_e2e::network::environments::registry::{LOGIN, PushedImage, UNAPPROVED};
+use darner_e2e::network::environments::site::{self, CompanyNode, CompanySite};
+use darner_e2e::network::environments::{
     Environment, Firewall, LoginKind, NodeFiles, Obstacle, RegistryKind, Sides, pairs,
 };
-use darner_e2e::quirks::RecordedWaits;
-use darner_e2e::system::Release;
+use darner_e2e::registry::quirks::RecordedWaits;
 use darner_e2e::wait::{self, check_time};
-use darner_e2e::{machine, operator};
 use futures_util::future::try_join_all;
 use http::StatusCode;
 

@@ -4,16 +4,21 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::clients::system::System;
 use darner_e2e::cluster::up_settings_at;
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::quirks::network::{HOST, NETWORKS, NetworkQuirk, PLAIN, PORT, QuirkyNetwork};
-use darner_e2e::quirks::{self, NOWHERE, PullTimes, QuirkyRegistry, RecordedWaits, time_of};
+use darner_e2e::machine;
+use darner_e2e::network::netns;
+use darner_e2e::registry::quirks::network::{
+    HOST, NETWORKS, NetworkQuirk, PLAIN, PORT, QuirkyNetwork,
+};
+use darner_e2e::registry::quirks::{
+    self, NOWHERE, PullTimes, QuirkyRegistry, RecordedWaits, time_of,
+};
+use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::system::System;
-use darner_e2e::upstream::NAME;
-use darner_e2e::{machine, netns};
 
 /// A registry without quirks in a network with one.
 struct NetworkFixture<'a> {

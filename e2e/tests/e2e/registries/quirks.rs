@@ -13,22 +13,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::copier::{Copier, Tool};
+use darner_e2e::clients::docker::Dockerd;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::podman::{Podman, Program};
+use darner_e2e::clients::runtime::{
+    ContainerdClient, ImagePull, LoginFiles, PullUser, TestRuntime,
+};
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::clients::system::System;
 use darner_e2e::cluster::{TestCluster, seeds, up_settings_at};
-use darner_e2e::containerd::Containerd;
-use darner_e2e::copier::{Copier, Tool};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::docker::Dockerd;
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
 use darner_e2e::machine;
-use darner_e2e::podman::{Podman, Program};
-use darner_e2e::quirks::{
+use darner_e2e::registry::quirks::{
     self, FIRST, NOWHERE, PullTimes, Quirk, QuirkyRegistry, RecordedWaits, time_of,
 };
-use darner_e2e::runtime::{ContainerdClient, ImagePull, LoginFiles, PullUser, TestRuntime};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::system::System;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 

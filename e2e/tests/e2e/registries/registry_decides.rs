@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use darner_e2e::comparison::image::{SimulatedImage, layer};
-use darner_e2e::comparison::nodes::{lone_mirror, node_settings};
-use darner_e2e::comparison::registry::{SimulatedRegistry, describe};
-use darner_e2e::comparison::runtime::{RuntimePull, SimulatedRuntime};
-use darner_e2e::comparison::state::{RegistryState, Wanted};
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
+use darner_e2e::registry::comparison::nodes::{lone_mirror, node_settings};
+use darner_e2e::registry::comparison::registry::{SimulatedRegistry, describe};
+use darner_e2e::registry::comparison::runtime::{RuntimePull, SimulatedRuntime};
+use darner_e2e::registry::comparison::state::{RegistryState, Wanted};
+use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::NAME;
 
 const PUBLIC: &str = "public/app";
 const PRIVATE: &str = "team/app";

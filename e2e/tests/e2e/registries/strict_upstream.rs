@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::authority::TestAuthority;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::runtime::{PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::cluster::up_settings_at;
-use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::{self, Darner, TestSettings, field, messages};
-use darner_e2e::image::TestImage;
-use darner_e2e::nginx::NginxRequest;
-use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
-use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::network::authority::TestAuthority;
+use darner_e2e::network::tunnel::Tunnel;
+use darner_e2e::registry::distribution::{DistributionRegistry, RegistryAccess};
+use darner_e2e::registry::nginx::NginxRequest;
+use darner_e2e::registry::strict::{
+    HOST, SecondHost, StrictRegistry, with_ca_file, with_client_certificate,
+};
+use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::strict::{HOST, SecondHost, StrictRegistry, with_ca_file, with_client_certificate};
-use darner_e2e::tunnel::Tunnel;
-use darner_e2e::upstream::NAME;
 use darner_e2e::wait;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

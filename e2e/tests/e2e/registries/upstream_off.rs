@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{HttpAnswer, TestClient};
-use darner_e2e::clock::Clock;
+use darner_e2e::clients::http::{HttpAnswer, TestClient};
+use darner_e2e::cluster::clock::Clock;
 use darner_e2e::cluster::{TestCluster, join_mirror, seeds, start_up, up_settings};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use darner_e2e::wait::check_time;
 use futures_util::future::try_join_all;

@@ -2,12 +2,12 @@
 //! rate limits.
 
 use anyhow::ensure;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds, up_settings, up_settings_at};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::{GeneratedLayer, ImageMaker, TestImage};
+use darner_e2e::data::image::{GeneratedLayer, ImageMaker, TestImage};
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_mock::{MockRequest, MockServer, RegistryContent};
 use futures_util::future::try_join_all;
 

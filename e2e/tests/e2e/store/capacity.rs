@@ -1,12 +1,12 @@
 //! Public and private content share one capacity, and the operator sees both.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds};
-use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, run_json};
+use darner_e2e::commands::operator::{self, run_json};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TOKEN, TestUpstream, TestUpstreamAuth};
 use darner_e2e::wait;
 
 /// The number of the image's blobs in a folder of the mirror.

@@ -9,12 +9,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::system::{Release, System};
+use darner_e2e::cluster::members;
 use darner_e2e::cluster::settings_without_upstream;
-use darner_e2e::containerd::Containerd;
 use darner_e2e::darner::Darner;
+use darner_e2e::network::netns;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::{Release, System};
-use darner_e2e::{machine, members, netns, process};
+use darner_e2e::{machine, process};
 use darner_proto::digest::Digest;
 use office::{DOCKER, OCI, Office};
 

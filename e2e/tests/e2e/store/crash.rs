@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::start_up;
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
 

@@ -6,18 +6,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{
     TestCluster, in_plain_text, join_mirror, join_with, mirror_settings, seeds, up_settings,
     wait_for_nodes,
 };
+use darner_e2e::commands::file_commands::{digest_of, files_below, get, put};
+use darner_e2e::commands::{operator, preheating};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::file_commands::{digest_of, files_below, get, put};
-use darner_e2e::hub::{self, MODEL, ModelHub, WEIGHTS};
+use darner_e2e::origins::hub::{self, MODEL, ModelHub, WEIGHTS};
+use darner_e2e::origins::web::Web;
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::web::Web;
-use darner_e2e::{operator, preheating, process, wait};
+use darner_e2e::{process, wait};
 use darner_proto::digest::Digest;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 

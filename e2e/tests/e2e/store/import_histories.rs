@@ -1,4 +1,4 @@
-//! No history of a cluster loses an imported image. `e2e/benches/import_histories.py` has the steps, and repeats one history.
+//! No history of a cluster loses an imported image. `e2e/python/import_histories.py` has the steps, and repeats one history.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ fn history(seed: u32, steps: &str) {
         let mut command = Command::new("python3");
         command
             .arg("-B")
-            .arg(machine::workspace().join("e2e/benches/import_histories.py"));
+            .arg(machine::workspace().join("e2e/python/import_histories.py"));
         command.arg(seed.to_string()).args(steps.split_whitespace());
         command.env("DARNER_PROGRAM", machine::darner()?);
         process::run(command).await.map(drop)

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
+use darner_e2e::clients::runtime::{PASSWORD, USER};
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, up_settings};
-use darner_e2e::damage::flip_bit;
 use darner_e2e::darner::Darner;
-use darner_e2e::runtime::{PASSWORD, USER};
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
+use darner_e2e::data::damage::flip_bit;
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{scene, wait};
 use darner_proto::digest::Digest;
 

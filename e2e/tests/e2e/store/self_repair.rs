@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
-use darner_e2e::clock::Clock;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::cluster::clock::Clock;
 use darner_e2e::cluster::{manager_settings, mirror_settings};
 use darner_e2e::darner::{Darner, TestSettings, command};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use darner_proto::id::Role;
 use darner_service::identity::token::JoinToken;

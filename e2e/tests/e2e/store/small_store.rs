@@ -1,11 +1,11 @@
 //! A node with no room for a layer streams it from peers, without another upstream read.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::cluster::{ClusterShape, TestCluster, join_with, mirror_settings, seeds};
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait;
 use futures_util::future::try_join_all;
 use http::Method;

@@ -5,18 +5,23 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds, start_up, up_settings};
-use darner_e2e::containerd::Containerd;
-use darner_e2e::damage::flip_bit;
+use darner_e2e::commands::file_commands::{self, digest_of};
+use darner_e2e::commands::preheating;
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::file_commands::{self, digest_of};
-use darner_e2e::hub::{self, CLIENTS, GATED, MODEL, ModelHub, PATH, TOKEN, VOCABULARY, WEIGHTS};
+use darner_e2e::data::damage::flip_bit;
+use darner_e2e::origins::hub::{
+    self, CLIENTS, GATED, MODEL, ModelHub, PATH, TOKEN, VOCABULARY, WEIGHTS,
+};
+use darner_e2e::origins::web::Web;
 use darner_e2e::process::{finish, run};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::web::Web;
-use darner_e2e::{machine, preheating, wait};
+use darner_e2e::{machine, wait};
 use darner_proto::digest::Digest;
 use reqwest::{Client, Method, Proxy, RequestBuilder, StatusCode};
 
@@ -227,7 +232,10 @@ fn a_preheat_keeps_no_wrong_bytes_of_the_registry() {
         let (image, layer) = (&upstream.images.middle, upstream.images.middle.largest()?);
         let corrupt = InjectionRule::new(layer.digest.hex(), InjectedFault::Corrupt);
         upstream.rule(corrupt.method(Method::GET).times(1));
-        darner_e2e::operator::run_json(scene, &["preheat", &preheating::name(image), "--wait"])?;
+        darner_e2e::commands::operator::run_json(
+            scene,
+            &["preheat", &preheating::name(image), "--wait"],
+        )?;
         let seed = &cluster.seeds[0];
         ensure!(
             seed.output().contains("Mismatch"),

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{ClusterShape, TestCluster, seeds};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{RequestLog, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::upstream::{RequestLog, TestUpstream};
 use http::Method;
 
 const SEEDS: usize = 2;
@@ -18,7 +18,7 @@ struct UpstreamRequestCounts {
 
 impl UpstreamRequestCounts {
     fn of(request_log: &RequestLog, image: &TestImage) -> Self {
-        let of_blob = |blob: &darner_e2e::image::TestBlob| {
+        let of_blob = |blob: &darner_e2e::data::image::TestBlob| {
             // No range is shorter than 1 MiB.
             let limit = blob.size.div_ceil(1 << 20) as usize + 1;
             (request_log.of_blob(&blob.digest).len(), limit)

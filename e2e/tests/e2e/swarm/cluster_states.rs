@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{join_with, settings_without_upstream};
+use darner_e2e::commands::operator;
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::quirks::cluster::{
+use darner_e2e::registry::quirks::cluster::{
     BreakableCluster, ClosedPorts, ClusterFault, ClusterLayout, ContentKind, Origin, Packets,
     SchedulerLie, SeedsWay,
 };
-use darner_e2e::quirks::{PullTimes, RecordedWaits, time_of};
+use darner_e2e::registry::quirks::{PullTimes, RecordedWaits, time_of};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::{operator, process, wait};
+use darner_e2e::{process, wait};
 use futures_util::future::try_join_all;
 
 /// Pulls directly, then through all mirrors at once. Returns the times, the waits, and the copies that the mirrors have read.

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, add_scheduler, join_mirror, seeds, wait_for_nodes};
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::commands::operator::{self, run_darner, run_json};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 
 fn ids(scene: &Scene, arguments: &[&str]) -> Result<BTreeSet<String>> {
     let found = run_json(scene, arguments)?;

@@ -4,12 +4,14 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::node;
+use darner_e2e::commands::operator::{PASSWORD, run_darner};
+use darner_e2e::commands::preheating;
 use darner_e2e::darner::{self, TestSettings};
-use darner_e2e::operator::{PASSWORD, run_darner};
+use darner_e2e::network::netns;
 use darner_e2e::process::{self, TestProcess};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{machine, netns, preheating, wait};
+use darner_e2e::{machine, wait};
 use rustix::process::Signal;
 
 use crate::manager::absent_nodes::prints;

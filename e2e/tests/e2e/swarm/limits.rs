@@ -2,10 +2,10 @@
 
 use anyhow::ensure;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::operator::run_json;
-use darner_e2e::preheating::{log_in_and_wait_for_nodes, name, sum};
+use darner_e2e::commands::operator::run_json;
+use darner_e2e::commands::preheating::{log_in_and_wait_for_nodes, name, sum};
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene;
-use darner_e2e::upstream::TestUpstream;
 
 /// At this rate a piece takes longer than every stall timeout.
 const LIMIT: &str = "200 KB";

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::cluster::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, wait_for_nodes};
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use http::Method;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};

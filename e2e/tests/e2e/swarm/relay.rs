@@ -6,17 +6,19 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darner_e2e::blob_key::{BlobKey, SAMPLE};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{self, TestCluster, up_settings};
-use darner_e2e::containerd::Containerd;
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{self, run_json};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::image::{self, TestImage};
-use darner_e2e::operator::{self, run_json};
+use darner_e2e::data::damage;
+use darner_e2e::data::image::{self, TestImage};
+use darner_e2e::network::thin_link::ThinLink;
+use darner_e2e::peers::blob_key::{BlobKey, SAMPLE};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::thin_link::ThinLink;
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{damage, file_commands, wait};
+use darner_e2e::wait;
 use darner_service::identity::relay::RelayKeys;
 use darner_service::shutdown::ProcessShutdown;
 use serde_json::{Value, json};
@@ -342,7 +344,7 @@ fn a_site_gets_the_right_layer_whatever_is_wrong_with_its_relay_or_its_base() {
         site.link.lead_to(rig.relay.address("relay")?);
         // Runtimes try again after a cut response.
         if let Err(error) = site.share_of(&rig.unrelated).await {
-            ensure!(!format!("{error:#}").contains(darner_e2e::client::WRONG_BYTES));
+            ensure!(!format!("{error:#}").contains(darner_e2e::clients::http::WRONG_BYTES));
             site.share_of(&rig.unrelated).await?;
         }
 

@@ -1,9 +1,9 @@
 //! A scheduler dies or is added in the middle of a pull. No download restarts, and nothing is read twice.
 
 use anyhow::Result;
+use darner_e2e::cluster::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::cluster::{ClusterShape, TestCluster, add_scheduler, seeds, wait_for_nodes};
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::{pull_while, start, wait_for_partial_pull};
 use darner_e2e::scene;
 
 const SHAPE: ClusterShape = seeds(2).mirrors(3);

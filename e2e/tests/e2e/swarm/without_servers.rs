@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
-use darner_e2e::containerd::Containerd;
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::cluster::interrupted_pull::wait_for_partial_pull;
+use darner_e2e::cluster::members;
 use darner_e2e::darner::Darner;
-use darner_e2e::interrupted_pull::wait_for_partial_pull;
-use darner_e2e::lookup::MemberQueries;
-use darner_e2e::members;
+use darner_e2e::peers::lookup::MemberQueries;
+use darner_e2e::peers::test_member::TestMember;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::test_member::TestMember;
-use darner_e2e::upstream::{NAME, TestUpstream};
 use futures_util::future::try_join_all;
 
 /// After this time no lookup may return a killed member.

@@ -1,10 +1,10 @@
 //! Each kind of block against each way to ask a node for content.
 
 use darner_e2e::cluster::{join_with, mirror_settings};
-use darner_e2e::damage::flip_bit;
 use darner_e2e::darner::Darner;
-use darner_e2e::hub::{self, GATED};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::damage::flip_bit;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::origins::hub::{self, GATED};
 use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{ResolveMode, ResolveRequest, ResolveTarget};
@@ -77,7 +77,7 @@ impl Doors {
                     return Ok(vec![self.member.send_request(&port, request).await?.0]);
                 }
             };
-            let request = request.header("accept", darner_e2e::client::ACCEPT);
+            let request = request.header("accept", darner_e2e::clients::http::ACCEPT);
             let with =
                 |request: reqwest::RequestBuilder, &(name, value)| request.header(name, value);
             requests.push(headers.iter().fold(request, with));

@@ -1,6 +1,6 @@
 //! While the hub answers a client, a cached revision that the hub contradicts does not.
 
-use darner_e2e::hub::{HubRequest, MockFile, OLD_SUFFIX};
+use darner_e2e::origins::hub::{HubRequest, MockFile, OLD_SUFFIX};
 use serde_json::Value;
 
 use super::like_the_hub::default_node;

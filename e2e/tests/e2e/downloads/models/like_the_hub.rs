@@ -1,7 +1,7 @@
 //! What a client can do at the hub it can do through the mirror, and the hub's quotas last.
 
-use darner_e2e::hub::{HubRequest, MockFile};
-use darner_e2e::noise::noise;
+use darner_e2e::data::noise::noise;
+use darner_e2e::origins::hub::{HubRequest, MockFile};
 use serde_json::Value;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! The recipe for Docker in a pod: only `registry-mirrors`, with the name of the chart's Service.
 
-use darner_e2e::upstream::TestUpstreamAuth;
+use darner_e2e::registry::upstream::TestUpstreamAuth;
 
 use super::*;
 

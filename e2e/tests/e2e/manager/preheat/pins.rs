@@ -1,12 +1,12 @@
 //! Pins keep images on nodes.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::http::{SOURCE, TestClient};
 use darner_e2e::cluster::{TestCluster, join_with, manager_settings, mirror_settings, seeds};
-use darner_e2e::operator::{run_darner, run_json};
-use darner_e2e::preheating::log_in_and_wait_for_nodes;
+use darner_e2e::commands::operator::{run_darner, run_json};
+use darner_e2e::commands::preheating::log_in_and_wait_for_nodes;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait;
 use darner_mock::{BLOB, RegistryContent};
 use darner_proto::digest::Digest;

@@ -1,8 +1,8 @@
 //! The cases that run with every client: the rows of the table.
 
-use darner_e2e::image::{TestImage, TestImages};
-use darner_e2e::runtime::PullUser;
-use darner_e2e::upstream::NAME;
+use darner_e2e::clients::runtime::PullUser;
+use darner_e2e::data::image::{TestImage, TestImages};
+use darner_e2e::registry::upstream::NAME;
 
 /// A registry that asks for a password.
 pub(super) const BASIC: &str = "basic.test";

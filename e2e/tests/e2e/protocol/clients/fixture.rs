@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 
 use anyhow::Result;
+use darner_e2e::clients::runtime::{LoginFiles, PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::nginx::{DockerHub, RedirectingRegistry};
-use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
-use darner_e2e::runtime::{LoginFiles, PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::registry::distribution::{DistributionRegistry, RegistryAccess};
+use darner_e2e::registry::nginx::{DockerHub, RedirectingRegistry};
+use darner_e2e::registry::tokens::{TokenPolicy, TokenServer};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::Scene;
-use darner_e2e::tokens::{TokenPolicy, TokenServer};
-use darner_e2e::upstream::{NAME, TestUpstream};
 
 use super::cases::{BASIC, ELSEWHERE, TOKEN};
 

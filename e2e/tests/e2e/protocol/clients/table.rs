@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::image::TestImages;
-use darner_e2e::runtime::{ImagePull, LoginFiles};
+use darner_e2e::clients::runtime::{ImagePull, LoginFiles};
+use darner_e2e::data::image::TestImages;
 use futures_util::{StreamExt as _, stream};
 
 use super::cases::{Case, Outcome};

@@ -3,11 +3,11 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::operator::{self, run_darner};
+use darner_e2e::clients::runtime::{ContainerdClient, ImagePull, PASSWORD, PullUser, TestRuntime};
+use darner_e2e::clients::system::Release;
+use darner_e2e::commands::operator::{self, run_darner};
 use darner_e2e::process::TestProcess;
-use darner_e2e::runtime::{ContainerdClient, ImagePull, PASSWORD, PullUser, TestRuntime};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::Release;
 use darner_e2e::{darner, machine, wait};
 
 use super::cases::TOKEN;

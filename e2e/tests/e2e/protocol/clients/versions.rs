@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use darner_e2e::containerd::Containerd;
-use darner_e2e::docker::{Dockerd, DockerdOptions, ImageStore};
+use darner_e2e::clients::containerd::Containerd;
+use darner_e2e::clients::docker::{Dockerd, DockerdOptions, ImageStore};
+use darner_e2e::clients::podman::{Podman, Program};
+use darner_e2e::clients::runtime::{ContainerdClient, TestRuntime};
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::machine;
-use darner_e2e::podman::{Podman, Program};
-use darner_e2e::runtime::{ContainerdClient, TestRuntime};
 use darner_e2e::scene::Scene;
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::system::{Release, System};
 
 use super::cases::{Case, TOKEN};
 use super::fixture::ClientsFixture;

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use darner_e2e::comparison::image::{SimulatedImage, layer};
-use darner_e2e::comparison::registry::ACCOUNTS;
-use darner_e2e::comparison::runtime::RuntimeStyle;
-use darner_e2e::comparison::state::{
+use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
+use darner_e2e::registry::comparison::registry::ACCOUNTS;
+use darner_e2e::registry::comparison::runtime::RuntimeStyle;
+use darner_e2e::registry::comparison::state::{
     AuthScheme, HeadVerdict, RegistryOutage, RegistryState, UsedQuota, Wanted, owner,
 };
 

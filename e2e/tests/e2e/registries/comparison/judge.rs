@@ -13,9 +13,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use darner_e2e::comparison::registry::RegistryLogEntry;
-use darner_e2e::comparison::runtime::{DIRECT, HostAnswer, HostReply, RUNTIME, RuntimeStep};
-use darner_e2e::comparison::state::{
+use darner_e2e::registry::comparison::registry::RegistryLogEntry;
+use darner_e2e::registry::comparison::runtime::{
+    DIRECT, HostAnswer, HostReply, RUNTIME, RuntimeStep,
+};
+use darner_e2e::registry::comparison::state::{
     ContentRequest, RegistryState, Requester, UsedQuota, Wanted, owner,
 };
 use darner_proto::digest::Digest;

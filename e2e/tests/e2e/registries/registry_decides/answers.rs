@@ -1,16 +1,20 @@
 //! While the registry answers, a client gets what the registry gives that client.
 
 use anyhow::{Result, ensure};
-use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape, lone_mirror, node_settings};
-use darner_e2e::comparison::registry::{SimulatedRegistry, password};
-use darner_e2e::comparison::runtime::{HostAnswer, RuntimeStep, RuntimeStyle, SimulatedRuntime};
-use darner_e2e::comparison::state::{
+use darner_e2e::darner::Darner;
+use darner_e2e::registry::comparison::nodes::{
+    ComparedNodes, NodesShape, lone_mirror, node_settings,
+};
+use darner_e2e::registry::comparison::registry::{SimulatedRegistry, password};
+use darner_e2e::registry::comparison::runtime::{
+    HostAnswer, RuntimeStep, RuntimeStyle, SimulatedRuntime,
+};
+use darner_e2e::registry::comparison::state::{
     AuthScheme, BLOCK_REASON, ContentRequest, HeadVerdict, RegistryOutage, RegistryState,
     UsedQuota, Wanted,
 };
-use darner_e2e::darner::Darner;
+use darner_e2e::registry::upstream::NAME;
 use darner_e2e::scene;
-use darner_e2e::upstream::NAME;
 use http::Method;
 
 use super::{

@@ -1,7 +1,7 @@
 //! What containerd gets while a registry with tokens is down.
 
 use anyhow::ensure;
-use darner_e2e::comparison::state::RegistryOutage;
+use darner_e2e::registry::comparison::state::RegistryOutage;
 use darner_e2e::scene;
 
 use super::{

@@ -1,12 +1,14 @@
 //! A real containerd gets the image that the registry gives its account.
 
 use anyhow::{Result, ensure};
-use darner_e2e::comparison::image::SimulatedImage;
-use darner_e2e::comparison::registry::{RegistryLogEntry, SimulatedRegistry, describe, password};
-use darner_e2e::comparison::runtime::{RUNTIME, SimulatedRuntime};
-use darner_e2e::comparison::state::{AuthScheme, UsedQuota, Wanted};
-use darner_e2e::containerd::Containerd;
+use darner_e2e::clients::containerd::Containerd;
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::comparison::image::SimulatedImage;
+use darner_e2e::registry::comparison::registry::{
+    RegistryLogEntry, SimulatedRegistry, describe, password,
+};
+use darner_e2e::registry::comparison::runtime::{RUNTIME, SimulatedRuntime};
+use darner_e2e::registry::comparison::state::{AuthScheme, UsedQuota, Wanted};
 use darner_e2e::scene::{self, Scene};
 
 use super::{

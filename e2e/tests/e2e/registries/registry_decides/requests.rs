@@ -1,11 +1,11 @@
 //! What pulls cost the registry, with its token service.
 
 use anyhow::{Result, ensure};
-use darner_e2e::comparison::image::{SimulatedImage, layer};
-use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
-use darner_e2e::comparison::registry::{RegistryLogEntry, SimulatedRegistry, describe};
-use darner_e2e::comparison::runtime::{RuntimeStyle, SimulatedRuntime};
-use darner_e2e::comparison::state::Wanted;
+use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
+use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
+use darner_e2e::registry::comparison::registry::{RegistryLogEntry, SimulatedRegistry, describe};
+use darner_e2e::registry::comparison::runtime::{RuntimeStyle, SimulatedRuntime};
+use darner_e2e::registry::comparison::state::Wanted;
 use darner_e2e::scene;
 use futures_util::future::try_join_all;
 

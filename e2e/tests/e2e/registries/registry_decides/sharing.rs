@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use darner_e2e::comparison::image::SimulatedImage;
-use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
-use darner_e2e::comparison::registry::{BlobDelivery, SimulatedRegistry};
-use darner_e2e::comparison::state::{AuthScheme, HeadVerdict};
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::comparison::image::SimulatedImage;
+use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
+use darner_e2e::registry::comparison::registry::{BlobDelivery, SimulatedRegistry};
+use darner_e2e::registry::comparison::state::{AuthScheme, HeadVerdict};
 use darner_e2e::scene;
 use futures_util::future::try_join_all;
 

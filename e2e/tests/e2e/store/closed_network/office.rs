@@ -6,13 +6,13 @@ use std::process::Command;
 
 use anyhow::Result;
 use bytes::Bytes;
-use darner_e2e::authority::TestAuthority;
+use darner_e2e::clients::runtime::{PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::clients::system::System;
+use darner_e2e::network::authority::TestAuthority;
+use darner_e2e::network::tunnel::Tunnel;
 use darner_e2e::process;
-use darner_e2e::registry::{DistributionRegistry, Pusher, RegistryAccess};
-use darner_e2e::runtime::{PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::registry::distribution::{DistributionRegistry, Pusher, RegistryAccess};
 use darner_e2e::scene::Scene;
-use darner_e2e::system::System;
-use darner_e2e::tunnel::Tunnel;
 use darner_proto::digest::Digest;
 use darner_proto::oci::media_type::{
     DOCKER_CONFIG, DOCKER_INDEX, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST,

@@ -1,7 +1,7 @@
 //! Docker's archive, bundles that leave out blobs, and the list of imported tags.
 
-use darner_e2e::podman::{Podman, Program};
-use darner_e2e::upstream::{TOKEN, TestUpstreamAuth};
+use darner_e2e::clients::podman::{Podman, Program};
+use darner_e2e::registry::upstream::{TOKEN, TestUpstreamAuth};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use darner_e2e::comparison::image::{SimulatedImage, layer};
+use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
 
 use super::*;
 

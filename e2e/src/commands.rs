@@ -1,0 +1,5 @@
+//! Darner's commands, as an operator runs them.
+
+pub mod file_commands;
+pub mod operator;
+pub mod preheating;

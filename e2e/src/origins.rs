@@ -1,0 +1,5 @@
+//! Servers of files and models.
+
+pub mod hub;
+pub mod objects;
+pub mod web;
