@@ -1,5 +1,7 @@
 //! Runs a test with a directory and a time limit, and prints the logs if it fails.
 
+mod admission;
+
 use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,8 +12,10 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use memchr::memmem;
 use parking_lot::Mutex;
 
-use crate::image::{TestImages, images};
-use crate::machine;
+use crate::data::image::TestImages;
+use crate::wait::WAIT_LIMIT;
+use crate::{machine, process};
+use admission::ScenePermit;
 
 /// Only tests that hang take this long, even on a busy machine.
 const LIMIT: Duration = Duration::from_secs(1200);
@@ -48,13 +52,14 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         // Fails only if a provider is installed already.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     });
+    let _permit = ScenePermit::acquire();
     let outcome = prepare(name).and_then(|directory| {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build()?;
         // Not part of the time limit: the first test on a machine creates the images.
-        let images = runtime.block_on(images())?;
+        let images = TestImages::shared()?;
         let scene = Scene { directory, images };
         let started = Instant::now();
         let test_result = runtime.block_on(async {
@@ -63,11 +68,14 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         });
         runtime.shutdown_timeout(SHUTDOWN_LIMIT);
         let seconds = started.elapsed().as_secs();
-        machine::append_line("times.log", &format!("{seconds:4} s  {name}"))?;
+        let cpu = process::take_cpu_seconds();
+        machine::append_line(
+            "times.log",
+            &format!("{seconds:4} s {cpu:5.1} s of CPU in servers  {name}"),
+        )?;
         match test_result {
             Ok(result) => {
-                fs::remove_dir_all(&scene.directory)
-                    .context("cannot remove the scene's directory")?;
+                remove(&scene.directory).context("cannot remove the scene's directory")?;
                 Ok(result)
             }
             Err(error) => {
@@ -78,6 +86,19 @@ pub fn run_for<T>(name: &str, limit: Duration, test: impl AsyncFnOnce(&Scene) ->
         }
     });
     outcome.unwrap_or_else(|error| panic!("{name}: {error:?}"))
+}
+
+/// A killed process finishes its system call, and the orphans of a daemon end after it. So files may appear for a moment.
+fn remove(directory: &Path) -> std::io::Result<()> {
+    let started = Instant::now();
+    loop {
+        match fs::remove_dir_all(directory) {
+            Err(_) if started.elapsed() < WAIT_LIMIT => {
+                std::thread::sleep(Duration::from_millis(50))
+            }
+            removed => return removed,
+        }
+    }
 }
 
 fn prepare(name: &str) -> Result<PathBuf> {

@@ -2,17 +2,18 @@
 //! in other tests point to Darner.
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{TestClient, WRONG_BYTES};
-use darner_e2e::containerd::{Containerd, Platforms};
-use darner_e2e::scene;
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::clients::containerd::{Containerd, Platforms};
+use darner_e2e::clients::http::{TestClient, WRONG_BYTES};
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::process::TestProcess;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::{scene, wait};
 
 #[test]
 fn a_pull_through_the_proxy_is_counted_to_the_byte() {
     scene::run("rig_counts", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
-        let image = upstream.images.middle.clone();
+        let image = upstream.images.small.clone();
         let client = TestClient::at(&upstream.url(), NAME)?;
         let pulled = client.pull(&image).await?;
         ensure!(
@@ -29,10 +30,25 @@ fn a_pull_through_the_proxy_is_counted_to_the_byte() {
 }
 
 #[test]
+fn the_descendants_of_a_process_end_with_it() {
+    scene::run("rig_descendants", async |scene| {
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", "(sleep 600 & echo $!; wait); true"]);
+        let mut shell = TestProcess::start("shell", command, &scene.path("shell.log"))?;
+        let id = |output: &str| output.strip_suffix('\n').map(str::to_owned);
+        let grandchild = shell.wait_output("a process ID", id).await?;
+        let is_running = || std::fs::read_link(format!("/proc/{grandchild}/exe")).is_ok();
+        ensure!(is_running());
+        drop(shell);
+        wait::until_true("the grandchild to end", || !is_running()).await
+    });
+}
+
+#[test]
 fn injected_faults_behave_as_named() {
     scene::run("rig_faults", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let client = TestClient::at(&upstream.url(), NAME)?;
         let largest = image.largest()?;
         let path = image.blob_path(largest);
@@ -90,7 +106,7 @@ fn runtimes_pull_from_a_registry_named_as_their_mirror() {
 }
 
 async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Result<()> {
-    let image = &upstream.images.middle;
+    let image = &upstream.images.small;
     let reference = image.reference(NAME);
     containerd.pull(&reference).await?;
     ensure!(containerd.has(&reference).await?);
@@ -110,11 +126,11 @@ async fn pull_and_check(upstream: &TestUpstream, containerd: &Containerd) -> Res
 mod timed {
     use std::time::Duration;
 
-    use darner_e2e::comparison::image::{SimulatedImage, layer};
-    use darner_e2e::comparison::nodes::{ComparedNodes, NodesShape};
-    use darner_e2e::comparison::registry::{BlobDelivery, SimulatedRegistry};
-    use darner_e2e::comparison::state::RegistryState;
-    use darner_e2e::quirks::RecordedWaits;
+    use darner_e2e::registry::comparison::image::{SimulatedImage, layer};
+    use darner_e2e::registry::comparison::nodes::{ComparedNodes, NodesShape};
+    use darner_e2e::registry::comparison::registry::{BlobDelivery, SimulatedRegistry};
+    use darner_e2e::registry::comparison::state::RegistryState;
+    use darner_e2e::registry::quirks::RecordedWaits;
 
     use super::*;
 

@@ -3,15 +3,15 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::cluster::{TestCluster, join_with, mirror_settings, seeds, up_settings_at};
+use darner_e2e::commands::operator::{self, run_darner};
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::hub::{self, CLIENTS, GATED, ModelHub, PATH, PRIVATE};
-use darner_e2e::image::TestImage;
-use darner_e2e::operator::{self, run_darner};
+use darner_e2e::data::image::TestImage;
+use darner_e2e::origins::hub::{self, CLIENTS, GATED, ModelHub, PATH, PRIVATE};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{process, wait};
 
 const PASSWORD: &str = "canary-password-of-the-operator";
@@ -55,7 +55,7 @@ fn skopeo_reads_an_open_repository_only_at_nodes_that_open_it() {
     scene::run("open_repositories", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some(BASIC.to_owned())));
-        let (open, closed) = (&upstream.images.middle, &upstream.images.tiny);
+        let (open, closed) = (&upstream.images.small, &upstream.images.tiny);
         let cluster = TestCluster::start(scene, &upstream, seeds(1).mirrors(1)).await?;
         let join = async |name: &str, names: &[&str]| {
             let settings = opening(

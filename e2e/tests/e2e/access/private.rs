@@ -1,15 +1,15 @@
 //! Private content and tokens: which client gets what, and what is cached.
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::{in_plain_text, up_settings};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestImage;
-use darner_e2e::raw;
-use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{
     InjectedFault, InjectionRule, NAME, SIGNATURE, TOKEN, TestUpstream, TestUpstreamAuth,
 };
+use darner_e2e::scene::{self, Scene};
 
 const USER: &str = "alice";
 const PASSWORD: &str = "canary-password-of-a-caller";
@@ -167,7 +167,7 @@ fn content_readable_with_an_anonymous_token_is_public_and_cached() {
         upstream.guard(TestUpstreamAuth::Bearer(None));
         let up = start_with_trace_log(scene, &upstream).await?;
         let client = TestClient::new(&up, NAME)?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         client.pull(image).await?;
         let request_count = upstream.request_log().count();
         client.pull_by_digest(image).await?;

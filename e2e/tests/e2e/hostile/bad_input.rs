@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, ensure};
-use darner_e2e::client::{HttpAnswer, TestClient};
+use darner_e2e::clients::http::{HttpAnswer, TestClient};
+use darner_e2e::clients::raw;
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
+use darner_e2e::scene;
 use darner_e2e::scene::Scene;
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{raw, scene};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -346,7 +347,7 @@ fn malformed_ranges() {
     scene::run("bad_ranges", async |scene| {
         let target = Target::start(scene).await?;
         let client = TestClient::new(&target.up, NAME)?;
-        let image = &target.upstream.images.middle;
+        let image = &target.upstream.images.small;
         client.pull(image).await?;
         let blob = image.largest()?;
         let path = format!("/v2/{}?ns={NAME}", image.blob_path(blob));

@@ -5,15 +5,15 @@ use std::fs;
 use std::net::SocketAddr;
 
 use anyhow::ensure;
-use darner_e2e::authority::TestAuthority;
+use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
 use darner_e2e::cluster::{start_up, up_settings};
-use darner_e2e::containerd::{Containerd, ContainerdHost};
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::nginx::Nginx;
+use darner_e2e::network::authority::TestAuthority;
+use darner_e2e::network::tunnel::Tunnel;
 use darner_e2e::process::{self, TestProcess};
-use darner_e2e::strict::{HOST, with_ca_file};
-use darner_e2e::tunnel::Tunnel;
-use darner_e2e::upstream::{NAME, TestUpstream};
+use darner_e2e::registry::nginx::Nginx;
+use darner_e2e::registry::strict::{HOST, with_ca_file};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{machine, scene, wait};
 
 #[test]
@@ -40,7 +40,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
             .map(|(name, text)| (*name, text.as_str()));
         let up = Darner::start_in(scene, "up", "up", &settings, &environment).await?;
         let containerd = Containerd::start(scene, "containerd", &up.url("registry")?).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(HOST)).await?;
         containerd.check_blobs(&image.blobs)?;
         upstream.check_read_once(image)?;
@@ -63,7 +63,7 @@ fn a_host_file_that_is_removed_is_written_again() {
         fs::remove_dir_all(directory.join("_default"))?;
         let file = directory.join("_default/hosts.toml");
         wait::until_true("the host file", || file.exists()).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)
     });
@@ -88,7 +88,7 @@ fn a_node_whose_containerd_reads_no_host_files_is_reported_until_it_is_set_up() 
         let healthy = async || state().await.filter(|state| !state.contains("runtime"));
         wait::until("the runtime problem to clear", healthy).await?;
         let containerd = host.start().await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)
     });

@@ -11,15 +11,16 @@ use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::docker::{Dockerd, HUB, ImageStore};
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::docker::{Dockerd, HUB, ImageStore};
-use darner_e2e::image::TestImage;
-use darner_e2e::nginx::DockerHub;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::data::tree;
+use darner_e2e::registry::nginx::DockerHub;
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::TestUpstream;
-use darner_e2e::{machine, process, tree, wait};
+use darner_e2e::{machine, process, wait};
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -212,11 +213,11 @@ async fn check_pulls_and_trust(scene: &Scene, system: &System, store: ImageStore
     if store == ImageStore::Layers {
         host.wait_for_mirrors(true).await?;
     }
-    host.check_pulls_from_mirror(&images.middle, &images.middle.repository)
+    host.check_pulls_from_mirror(&images.small, &images.small.repository)
         .await?;
     if store == ImageStore::Containerd {
-        let repository = format!("{OTHER}/{}", images.middle.repository);
-        host.check_pulls_from_mirror(&images.middle, &repository)
+        let repository = format!("{OTHER}/{}", images.small.repository);
+        host.check_pulls_from_mirror(&images.small, &repository)
             .await?;
     }
     host.mirror = None;

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::containerd::ContainerdHost;
+use darner_e2e::clients::docker::Dockerd;
+use darner_e2e::clients::skopeo;
 use darner_e2e::cluster::up_settings;
-use darner_e2e::containerd::ContainerdHost;
 use darner_e2e::darner::{Darner, TestSettings};
-use darner_e2e::docker::Dockerd;
+use darner_e2e::data::tree;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{darner, machine, process, skopeo, tree, wait};
+use darner_e2e::{darner, machine, process, wait};
 use darner_service::identity::local::LocalTlsServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -112,7 +114,7 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
 
         let etc = host.etc();
         let containerd = host.start().await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         containerd.pull(&image.reference(NAME)).await?;
         containerd.check_blobs(&image.blobs)?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
@@ -160,7 +162,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
         setup.args(["--registry", NAME, "--root"]).arg(&root);
         setup.args(["--probe", &upstream.images.tiny.reference(NAME)]);
         process::run(setup).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let copy = |name: &str| skopeo::copy_on(&root, &image.reference(NAME), &scene.path(name));
         process::run(copy("copied")?).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
@@ -212,7 +214,7 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
             (mirrors == [expected_mirror.clone()]).then_some(())
         })
         .await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         dockerd.pull(&image.repository, &image.tag).await?;
         let (bytes, whole) = (upstream.request_log().blob_bytes(image), image.bytes());
         ensure!(bytes == whole, "upstream sent {bytes} for {whole} bytes");

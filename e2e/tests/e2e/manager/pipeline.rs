@@ -4,13 +4,13 @@ use std::fs;
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
+use darner_e2e::clients::system::Release;
 use darner_e2e::cluster::{TestCluster, join_with, manager_settings, mirror_settings, seeds};
+use darner_e2e::commands::operator::{self, PASSWORD, run_darner, run_json, setup_link};
 use darner_e2e::darner::{self, Darner, TestSettings};
-use darner_e2e::environments::{Environment, NodeFiles, RegistryKind, Sides, site};
-use darner_e2e::operator::{self, PASSWORD, run_darner, run_json, setup_link};
+use darner_e2e::network::environments::{Environment, NodeFiles, RegistryKind, Sides, site};
+use darner_e2e::registry::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::Release;
-use darner_e2e::upstream::{NAME, TestUpstream, TestUpstreamAuth};
 use darner_e2e::{machine, process};
 use serde_json::{Value, json};
 
@@ -106,8 +106,11 @@ fn the_script_of_the_manual_preheats_a_private_image() {
     scene::run("pipeline_script", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(Some("Basic YTpi".to_owned())));
-        let cluster =
-            TestCluster::start_with(scene, &upstream, seeds(0), &with_first_admin(scene)?).await?;
+        let cluster = TestCluster::builder(scene, seeds(0))
+            .upstream(&upstream)
+            .manager(with_first_admin(scene)?)
+            .start()
+            .await?;
         let (manager, mut mirrors) = (&cluster.manager, Vec::new());
         for name in ["one", "two"] {
             let settings = mirror_settings(scene, &upstream, name)?

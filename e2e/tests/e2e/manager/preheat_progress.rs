@@ -5,16 +5,16 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{TestCluster, seeds};
-use darner_e2e::image::{TestImage, of_size};
-use darner_e2e::machine;
-use darner_e2e::operator::run_json;
-use darner_e2e::preheating::{
+use darner_e2e::commands::operator::run_json;
+use darner_e2e::commands::preheating::{
     SLOW, begin, begin_with, log_in_and_wait_for_nodes, name, sum, until,
 };
+use darner_e2e::data::image::{TestImage, of_size};
+use darner_e2e::machine;
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::upstream::{NAME, TestUpstream};
 use darner_e2e::wait::check_time;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
@@ -135,8 +135,8 @@ async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> 
         let image = upstream.images.middle.clone();
         return Ok((upstream, image));
     };
-    let (registry, image) = of_size(&scene.path(""), mib.parse()?).await?;
-    Ok((TestUpstream::in_front_of(scene, registry).await?, image))
+    let (registry, image) = of_size(mib.parse()?);
+    Ok((TestUpstream::serving(scene, &registry).await?, image))
 }
 
 #[test]
@@ -156,6 +156,7 @@ fn job_progress_matches_the_disks_of_eight_nodes() {
                 break job;
             }
             polls += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         };
         ensure!(ended["phase"] == "done", "{ended}");
         ensure!(polls > 3, "the job ended after only {polls} polls");

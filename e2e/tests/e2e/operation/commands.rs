@@ -6,12 +6,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::http::TestClient;
 use darner_e2e::cluster::{ClusterShape, TestCluster, start_up};
-use darner_e2e::image::TestImage;
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
+use darner_e2e::commands::operator;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream};
 use darner_e2e::wait::check_time;
-use darner_e2e::{darner, machine, operator, process, scene, wait};
+use darner_e2e::{darner, machine, process, scene, wait};
 
 /// Checks that `directory` is an OCI layout with everything of `image`.
 fn check_layout(directory: &Path, image: &TestImage) -> Result<()> {
@@ -42,7 +43,7 @@ fn pull_makes_an_oci_layout_of_what_the_mirror_serves() {
     scene::run("command_pull", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        for image in [&upstream.images.middle, &upstream.images.tiny] {
+        for image in [&upstream.images.small, &upstream.images.tiny] {
             let out = scene.path(image.repository.replace('/', "-"));
             let mut command = darner::command()?;
             command.args([
@@ -151,7 +152,7 @@ fn verify_reports_where_each_blob_came_from_and_keeps_nothing() {
     scene::run("command_verify", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let temporary = scene.make_directory("temporary")?;
         let verify = async || -> Result<serde_json::Value> {
             let mut command = darner::command()?;
@@ -199,7 +200,7 @@ fn verify_names_the_nodes_that_hold_each_blob() {
             plain: false,
         };
         let cluster = TestCluster::start(scene, &upstream, shape).await?;
-        let image = &upstream.images.middle;
+        let image = &upstream.images.small;
         let [one, other] = &cluster.mirrors[..] else {
             anyhow::bail!("there are two mirrors");
         };

@@ -5,20 +5,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
-use darner_e2e::cluster::{
-    TestCluster, join_with, mirror_settings, seeds, up_settings, wait_for_nodes,
-};
-use darner_e2e::containerd::{Containerd, ContainerdHost};
+use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::skopeo::Skopeo;
+use darner_e2e::clients::system::{Release, System};
+use darner_e2e::cluster::{TestCluster, mirror_settings, seeds, up_settings};
+use darner_e2e::commands::file_commands;
+use darner_e2e::commands::operator::{self, run_darner, run_json};
 use darner_e2e::darner::{Darner, TestSettings, field, messages};
-use darner_e2e::hub::{self, CLIENTS, COMMIT, GATED, MODEL, ModelHub, TOKEN, WEIGHTS};
-use darner_e2e::image::{TestBlob, TestImage};
-use darner_e2e::operator::{self, run_darner, run_json};
+use darner_e2e::data::image::{TestBlob, TestImage};
+use darner_e2e::origins::hub::{self, CLIENTS, COMMIT, GATED, MODEL, ModelHub, TOKEN, WEIGHTS};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::skopeo::Skopeo;
-use darner_e2e::system::{Release, System};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{file_commands, process, wait};
+use darner_e2e::{process, wait};
 use darner_proto::pulls::{
     ByteSource, DISK_PATH, DiskItemKind, DiskUsage, NodePulls, PULLS_PATH, PullKind, PullOutcome,
     PullProblem, PullRecord, SourceBytes, WaitCause,
@@ -99,21 +100,17 @@ fn check_wait(pull: &PullRecord, cause: WaitCause) -> Result<()> {
     Ok(())
 }
 
-/// Starts a cluster of these nodes. The one called `seed` is a seed.
+/// Starts a cluster of these nodes. The one called `seed` is a seed, and comes first.
 async fn cluster_of<const N: usize>(
     scene: &Scene,
     upstream: &TestUpstream,
     names: [&str; N],
     change: impl Fn(&str, TestSettings) -> TestSettings,
 ) -> Result<(TestCluster, [Darner; N])> {
-    let cluster = TestCluster::start(scene, upstream, seeds(0)).await?;
-    let mut nodes = Vec::new();
-    for name in names {
-        let settings = change(name, mirror_settings(scene, upstream, name)?);
-        let role = if name == "seed" { name } else { "mirror" };
-        nodes.push(join_with(scene, &cluster.manager, settings, role, name).await?);
-    }
-    wait_for_nodes(&cluster.scheduler, N).await?;
+    let cluster = TestCluster::builder(scene, seeds(0)).nodes(names);
+    let mut cluster = cluster.upstream(upstream).settings(change).start().await?;
+    let mut nodes = std::mem::take(&mut cluster.seeds);
+    nodes.append(&mut cluster.mirrors);
     Ok((cluster, nodes.try_into().ok().context("a node is missing")?))
 }
 

@@ -8,17 +8,19 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use darner_e2e::client::TestClient;
+use darner_e2e::clients::containerd::{Containerd, Platforms};
+use darner_e2e::clients::docker::{Dockerd, DockerdOptions, ImageStore};
+use darner_e2e::clients::http::TestClient;
+use darner_e2e::clients::system::{Release, System};
+use darner_e2e::cluster::members;
 use darner_e2e::cluster::{TestCluster, in_plain_text, join_mirror, mirror_settings, seeds};
-use darner_e2e::containerd::{Containerd, Platforms};
+use darner_e2e::commands::operator;
 use darner_e2e::darner::{self, Darner};
-use darner_e2e::docker::{Dockerd, DockerdOptions, ImageStore};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::peers::test_member::{Port, TestMember};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::{Release, System};
-use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{NAME, TestUpstream};
-use darner_e2e::{members, operator, process, wait};
+use darner_e2e::{process, wait};
 use darner_proto::digest::Digest;
 use darner_proto::id::Role;
 use darner_proto::imports::IMPORTS_PATH;
@@ -195,7 +197,7 @@ fn with_a_manager_imports_reach_later_nodes_and_outlast_their_holders() {
 fn without_servers_the_operator_of_any_node_imports() {
     scene::run("imports_members", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
-        let image = &upstream.images.middle.clone();
+        let image = &upstream.images.small.clone();
         let mut nodes = members::start(scene, &upstream, 4).await?;
         let source = Containerd::start(scene, "source", &upstream.url()).await?;
         source

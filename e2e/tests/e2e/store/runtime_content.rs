@@ -11,17 +11,21 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use darner_e2e::client::{SOURCE, TestClient};
+use darner_e2e::clients::containerd::{Containerd, ContainerdHost};
+use darner_e2e::clients::docker::{Dockerd, DockerdOptions, ImageStore};
+use darner_e2e::clients::http::{SOURCE, TestClient};
+use darner_e2e::clients::system::{Release, System};
 use darner_e2e::cluster::{TestCluster, join_mirror, mirror_settings, seeds};
-use darner_e2e::containerd::{Containerd, ContainerdHost};
+use darner_e2e::commands::{operator, preheating};
 use darner_e2e::darner::Darner;
-use darner_e2e::docker::{Dockerd, DockerdOptions, ImageStore};
-use darner_e2e::image::{TestBlob, TestImage};
+use darner_e2e::data::image::{TestBlob, TestImage};
+use darner_e2e::data::tree;
+use darner_e2e::peers::test_member::{Port, TestMember};
+use darner_e2e::registry::upstream::{
+    InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth,
+};
 use darner_e2e::scene::{self, Scene};
-use darner_e2e::system::{Release, System};
-use darner_e2e::test_member::{Port, TestMember};
-use darner_e2e::upstream::{InjectedFault, InjectionRule, NAME, TestUpstream, TestUpstreamAuth};
-use darner_e2e::{machine, operator, preheating, process, tree, wait};
+use darner_e2e::{machine, process, wait};
 use darner_proto::id::Role;
 use http::{Method, Request};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
@@ -90,8 +94,6 @@ impl<'a> RuntimeContentCluster<'a> {
             .upstream("docker.io", &self.upstream.url())
             .set("data_dir", "/run/data")
             .set("store.runtime_content", "/run/content")
-            // The machine's disk may have less than the default free.
-            .set("store.keep_free", 5)
             .set("identity.token_file", "/run/token")
             .set(
                 "manager.address",

@@ -2,9 +2,9 @@
 
 use anyhow::{Result, ensure};
 use darner_e2e::cluster::{ClusterShape, TestCluster, seeds};
-use darner_e2e::image::TestImage;
+use darner_e2e::data::image::TestImage;
+use darner_e2e::registry::upstream::{RequestLog, TestUpstream};
 use darner_e2e::scene;
-use darner_e2e::upstream::{RequestLog, TestUpstream};
 use http::Method;
 
 const SEEDS: usize = 2;
@@ -18,7 +18,7 @@ struct UpstreamRequestCounts {
 
 impl UpstreamRequestCounts {
     fn of(request_log: &RequestLog, image: &TestImage) -> Self {
-        let of_blob = |blob: &darner_e2e::image::TestBlob| {
+        let of_blob = |blob: &darner_e2e::data::image::TestBlob| {
             // No range is shorter than 1 MiB.
             let limit = blob.size.div_ceil(1 << 20) as usize + 1;
             (request_log.of_blob(&blob.digest).len(), limit)
@@ -46,9 +46,24 @@ fn cold_pull(name: &str, shape: ClusterShape) -> UpstreamRequestCounts {
                 "{pulled:?}"
             );
         }
-        upstream.check_read_once(image)?;
-        check_sources(&cluster, image).await?;
-        Ok(UpstreamRequestCounts::of(upstream.request_log(), image))
+        let log = upstream.request_log();
+        let replaced = cluster.replaced_readers().await?;
+        if replaced == 0 {
+            upstream.check_read_once(image)?;
+            check_sources(&cluster, image).await?;
+        }
+        // A replaced reader explains a second copy of one blob, and no more.
+        let further_copies = image.blobs.iter().map(|blob| {
+            let sent: u64 = log.of_blob(&blob.digest).iter().map(|it| it.bytes).sum();
+            sent.saturating_sub(blob.size + image.bytes() / 100)
+                .div_ceil(blob.size)
+        });
+        ensure!(
+            further_copies.sum::<u64>() <= replaced,
+            "{replaced} readers were replaced:\n{}",
+            log.describe()
+        );
+        Ok(UpstreamRequestCounts::of(log, image))
     })
 }
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use darner_e2e::cluster::{TestCluster, seeds};
 use darner_e2e::darner::Darner;
-use darner_e2e::image::TestBlob;
+use darner_e2e::data::image::TestBlob;
+use darner_e2e::peers::simulated_node::SimulatedNode;
+use darner_e2e::registry::upstream::TestUpstream;
 use darner_e2e::scene;
-use darner_e2e::simulated_node::SimulatedNode;
-use darner_e2e::upstream::TestUpstream;
 use darner_e2e::wait::WAIT_LIMIT;
 use darner_proto::geometry::Geometry;
 use darner_proto::piece_set::PieceSet;
@@ -145,7 +145,7 @@ mod timed {
             let upstream = TestUpstream::start(scene).await?;
             let mut cluster =
                 TestCluster::start(scene, &upstream, seeds(2).mirrors(4).plain()).await?;
-            let image = &upstream.images.middle;
+            let image = &upstream.images.small;
             cluster.pull_everywhere(image).await?;
             let blob = image.blobs.iter().max_by_key(|blob| blob.size);
             let blob = blob.context("an image without blobs")?;

@@ -1,6 +1,6 @@
 //! The recipe for Docker in a pod: only `registry-mirrors`, with the name of the chart's Service.
 
-use darner_e2e::upstream::TestUpstreamAuth;
+use darner_e2e::registry::upstream::TestUpstreamAuth;
 
 use super::*;
 
@@ -28,7 +28,7 @@ async fn check_recipe(scene: &Scene, system: &System, store: ImageStore) -> Resu
     // `robot:secret`
     let login = "Basic cm9ib3Q6c2VjcmV0".to_owned();
     host.upstream.guard(TestUpstreamAuth::Basic(login));
-    let private = &images.middle;
+    let private = &images.small;
     host.dockerd
         .pull_image(&private.repository, &private.tag, Some(("robot", "secret")))
         .await?;

@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 
 use anyhow::Result;
+use darner_e2e::clients::runtime::{LoginFiles, PASSWORD, PASSWORD_HASH, USER};
 use darner_e2e::cluster::up_settings;
 use darner_e2e::darner::Darner;
-use darner_e2e::nginx::{DockerHub, RedirectingRegistry};
-use darner_e2e::registry::{DistributionRegistry, RegistryAccess};
-use darner_e2e::runtime::{LoginFiles, PASSWORD, PASSWORD_HASH, USER};
+use darner_e2e::registry::distribution::{DistributionRegistry, RegistryAccess};
+use darner_e2e::registry::nginx::{DockerHub, RedirectingRegistry};
+use darner_e2e::registry::tokens::{TokenPolicy, TokenServer};
+use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::scene::Scene;
-use darner_e2e::tokens::{TokenPolicy, TokenServer};
-use darner_e2e::upstream::{NAME, TestUpstream};
 
 use super::cases::{BASIC, ELSEWHERE, TOKEN};
 
@@ -31,10 +31,10 @@ impl ClientsFixture {
     pub(super) async fn new(scene: &Scene) -> Result<Self> {
         let images = scene.images();
         let registry = async |name: &str, access: RegistryAccess| {
-            let directory = scene.path("");
-            DistributionRegistry::start_as(&directory, name, &images.storage, true, &access).await
+            DistributionRegistry::with_images(scene, name, &access).await
         };
-        let open = TestUpstream::start(scene).await?;
+        let open = registry("registry-open", RegistryAccess::Open).await?;
+        let open = TestUpstream::in_front_of(scene, open).await?;
         let users = scene.path("htpasswd");
         std::fs::write(&users, format!("{USER}:{PASSWORD_HASH}\n"))?;
         let basic = registry("registry-basic", RegistryAccess::Password(users)).await?;
