@@ -322,6 +322,20 @@ impl SharedRegistry {
                 };
             }
         };
+        match state.outage {
+            Some(RegistryOutage::Repository(name)) if name == request.repository => {
+                return error(502, "UNKNOWN", "the repository is down");
+            }
+            Some(RegistryOutage::Account(name)) if entry.requester == Requester::Account(name) => {
+                return error(503, "UNAVAILABLE", "the account is down");
+            }
+            Some(RegistryOutage::Storage)
+                if request.wanted.is_blob() && request.method == Method::GET =>
+            {
+                return error(503, "UNAVAILABLE", "the storage is down");
+            }
+            _ => {}
+        }
         let delivery = *self.delivery.lock();
         entry.is_layer = is_layer(&bytes);
         if delivery.throttles_once

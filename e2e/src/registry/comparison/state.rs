@@ -50,6 +50,13 @@ pub enum UsedQuota {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegistryOutage {
+    /// 502 for one repository, as in a proxy project whose source is down.
+    Repository(&'static str),
+    /// 503 for one account.
+    Account(&'static str),
+    /// 503 for the bytes of all blobs.
+    Storage,
+
     /// The registry and its token service answer with this 5xx.
     Status(u16),
     /// Both close each connection without an answer.

@@ -212,6 +212,7 @@ impl DrawnHistory {
                 part.push(drawing.event());
             }
         }
+        parts[PARTS - 1].extend(drawing.failure_that_ends());
         Self {
             seed,
             state,
@@ -469,6 +470,49 @@ impl HistoryDrawing {
         );
         events.push(Pull(pull(account, focus)));
         events
+    }
+
+    /// The registry or a part of it fails. A tag moves meanwhile, and again just after the failure has ended.
+    fn failure_that_ends(&mut self) -> Vec<HistoryEvent> {
+        use HistoryEvent::{Change, Pull};
+        let (
+            DrawnPull {
+                mirror,
+                account,
+                style,
+                ..
+            },
+            focus,
+        ) = (self.pull(), self.focus);
+        let pull = |repository| {
+            Pull(DrawnPull {
+                mirror,
+                account,
+                style,
+                repository,
+                name: Wanted::tag("v1"),
+                instead: None,
+            })
+        };
+        let failure = self.random.pick(&[
+            RegistryOutage::Repository(STABLE),
+            RegistryOutage::Repository(focus),
+            RegistryOutage::Account(account.unwrap_or("alice")),
+            RegistryOutage::Storage,
+            RegistryOutage::Status(503),
+            RegistryOutage::Disconnects,
+        ]);
+        vec![
+            Change(RegistryChange::Recover),
+            pull(focus),
+            Change(RegistryChange::Outage(failure)),
+            pull(STABLE),
+            Change(self.push(focus, "v1", focus == VIRTUAL)),
+            pull(focus),
+            Change(RegistryChange::Recover),
+            Change(self.push(focus, "v1", false)),
+            pull(focus),
+        ]
     }
 
     fn event(&mut self) -> HistoryEvent {

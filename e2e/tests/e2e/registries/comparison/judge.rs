@@ -18,7 +18,7 @@ use darner_e2e::registry::comparison::runtime::{
     DIRECT, HostAnswer, HostReply, RUNTIME, RuntimeStep,
 };
 use darner_e2e::registry::comparison::state::{
-    ContentRequest, RegistryState, Requester, UsedQuota, Wanted, owner,
+    ContentRequest, RegistryOutage, RegistryState, Requester, UsedQuota, Wanted, owner,
 };
 use darner_proto::digest::Digest;
 use http::Method;
@@ -32,7 +32,10 @@ const PUBLIC_BLOB_LIFETIME: Duration = Duration::from_secs(10 * 60);
 const OUTAGE_GRANT_LIFETIME: Duration = Duration::from_secs(3600);
 /// The default of `tag_stale`.
 const OUTAGE_PUBLIC_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// How long a failure may send runtimes to the registry.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// What the registry names with each 429.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// A lifetime begins when a node has the response, which is later than the registry's log says.
 pub(super) const DELIVERY: Duration = Duration::from_secs(10);
 
@@ -165,12 +168,18 @@ impl ComparedPull<'_> {
         open.map(|(_, failure)| failure)
     }
 
-    /// Whether an open failure concerns `requester`. A 429 says nothing about another client or another owner.
+    /// Whether a failure may stand in for the answer to `requester`: one of this pull, or a `Retry-After` that still holds.
     fn may_back_off(&self, requester: Requester) -> bool {
-        self.open_failures().any(|failure| {
-            failure.status != Some(429)
-                || is_same_client(failure.requester, requester)
-                    && owner(&failure.repository) == owner(self.repository)
+        self.open_failures().any(|failure| match failure.status {
+            Some(429) => {
+                is_same_client(failure.requester, requester)
+                    && failure.repository == self.repository
+                    && self.is_within(RETRY_AFTER, failure)
+            }
+            _ => {
+                failure.time >= self.began
+                    && (failure.is_for_token || is_same_client(failure.requester, requester))
+            }
         })
     }
 
@@ -326,6 +335,19 @@ impl PullJudge {
                     (Wanted::Tag(_), verdict) if is_outage => {
                         let current = verdict.ok().map(|(digest, _)| digest);
                         check_tag_in_outage(pull, step, *digest, current)?;
+                        let was_shown = pull
+                            .given(step, OUTAGE_GRANT_LIFETIME)
+                            .any(|entry| entry.digest == Some(*digest) && !entry.is_public);
+                        if current != Some(*digest)
+                            && reply.answer == compared.anonymous.answer
+                            && !was_shown
+                            && !pull.public_registry
+                            && !pull.may_back_off(Requester::AnonymousToken)
+                        {
+                            return Err(
+                                "one account's failure gives it the anonymous view".to_owned()
+                            );
+                        }
                         Ok(if is_down {
                             (current != Some(*digest)).then_some(RuleException::StaleTagInOutage)
                         } else {
@@ -484,8 +506,11 @@ impl PullJudge {
             }
             return None;
         };
-        let is_down =
-            pull.state.outage.is_some() && matches!(failed.direct.answer, HostAnswer::Outage(_));
+        let is_down = pull
+            .state
+            .outage
+            .is_some_and(|outage| !matches!(outage, RegistryOutage::Account(_)))
+            && matches!(failed.direct.answer, HostAnswer::Outage(_));
         let is_of_image = is_whole_pull || failed.step.request == first.request;
         (is_down && is_of_image && self.held.contains(&key)).then(|| Violation {
             kind: "answer: a held public image is not served in an outage".to_owned(),

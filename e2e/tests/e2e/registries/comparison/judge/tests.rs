@@ -175,24 +175,30 @@ fn a_stale_tag_expires_after_a_day_or_if_private_an_hour() {
 }
 
 #[test]
-fn a_backoff_ends_after_a_minute() {
-    for (served, exception) in [
-        (
-            HostAnswer::Content(image().digest),
-            RuleException::StaleTagInBackoff,
-        ),
-        (outage(), RuleException::ErrorInBackoff),
-    ] {
+fn an_earlier_failure_excuses_an_error_for_a_minute_and_a_stale_tag_only_for_its_retry_after() {
+    let after = |status| {
         let mut history = MadeUpHistory::new(PUBLIC, Wanted::tag("v1"));
         history.log.push(RegistryLogEntry {
-            status: Some(503),
+            status: Some(status),
             digest: None,
             is_public: false,
             ..history.log[0].clone()
         });
-        history.served = served;
-        history.assert_ends(exception, 1, &MISSING);
+        history
+    };
+    MadeUpHistory {
+        served: outage(),
+        ..after(503)
     }
+    .assert_ends(RuleException::ErrorInBackoff, 1, &MISSING);
+    after(429).assert_ends(RuleException::StaleTagInBackoff, 0, &MISSING);
+    assert_eq!(
+        after(503)
+            .pull(Duration::from_millis(1), &MISSING)
+            .violations
+            .len(),
+        1
+    );
 }
 
 #[test]
