@@ -160,6 +160,16 @@ impl Resolver {
         self.search(repository, target, asker, !is_seed).await
     }
 
+    /// Like [`Resolver::look_up_now`], but without the owners.
+    pub(crate) async fn look_up_alone(
+        &self,
+        repository: &Repository,
+        target: &ResolveTarget,
+        asker: Asker,
+    ) -> LookupAnswer {
+        self.search(repository, target, asker, false).await
+    }
+
     /// The last known answer, from this node or another, for a caller whose own request has failed.
     pub(crate) async fn last_known(
         &self,

@@ -218,7 +218,7 @@ mod timed {
     use super::*;
 
     #[test]
-    fn a_silent_registry_costs_one_timeout() {
+    fn a_silent_registry_costs_one_timeout_for_each_tag() {
         scene::run("off_silent", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let clock = Clock::new(scene, "up")?;
@@ -232,17 +232,20 @@ mod timed {
             clock.set_ahead(Duration::from_secs(660))?;
             upstream.rule(InjectionRule::new("/v2/", InjectedFault::Silent));
             let client = TestClient::new(&up, NAME)?;
-            for limit in [11, 2].map(Duration::from_secs) {
-                let started = Instant::now();
-                client.pull(image).await?;
-                check_time(started.elapsed(), limit)?;
-            }
+            client.pull(image).await?;
+            // The tag has shown the silence, so no blob waits for the whole five seconds.
+            let started = Instant::now();
+            let blob = client
+                .range(&image.blob_path(image.largest()?), "0-9")
+                .await?;
+            ensure!(blob.status == 206, "{}", blob.describe());
+            check_time(started.elapsed(), Duration::from_secs(5))?;
             Ok(())
         });
     }
 
     #[test]
-    fn a_silent_registry_costs_one_timeout_when_the_cluster_holds_the_image() {
+    fn a_silent_registry_costs_one_timeout_for_each_tag_when_the_cluster_holds_the_image() {
         scene::run("off_silent_cluster", async |scene| {
             let upstream = TestUpstream::start(scene).await?;
             let shape = seeds(1).mirrors(3);

@@ -10,6 +10,7 @@ use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
 use darner_proto::peer::{FailureCause, ResolveTarget};
 use darner_proto::timeouts;
+use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, StatusCode, header};
@@ -30,6 +31,8 @@ use crate::content::service::resolution::{AnswerSources, LookupPurpose};
 /// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
 const PING_AFTER: Duration = Duration::from_secs(1);
 
+/// The kubelet repeats a failed pull within this time at first.
+const RETRIED_WITHIN: Duration = Duration::from_secs(60);
 /// Enough to read this node's own record.
 const LAST_KNOWN_WAIT: Duration = Duration::from_millis(200);
 
@@ -264,6 +267,9 @@ impl<'a> ResolveCall<'a> {
                 || facts.view == ClientView::Operator && facts.resolves_name
             {
                 Box::pin(resolver.look_up_now(repository, target, asker)).await
+            } else if facts.view == ClientView::WithoutLogin && self.retries_refused_name() {
+                // This node would check the owner's refusal again anyway.
+                Box::pin(resolver.look_up_alone(repository, target, asker)).await
             } else {
                 resolver.look_up(repository, target, asker).await
             }
@@ -305,6 +311,21 @@ impl<'a> ResolveCall<'a> {
             lacks_token_service: facts.view == ClientView::BeforeChallenge
                 && self.upstream.lacks_token_service(),
         }
+    }
+
+    /// Whether the name has just been refused, at a registry that answers this very node.
+    fn retries_refused_name(&self) -> bool {
+        let refused_ms = self
+            .service
+            .0
+            .resolver
+            .withdrawn_at(self.repository, Some(self.target));
+        let age = refused_ms.map(|ms| Duration::from_millis(now_ms().saturating_sub(ms)));
+        let is_recent = |age: Option<Duration>| age.is_some_and(|age| age < RETRIED_WITHIN);
+        self.caller.is_head
+            && self.resolves_name()
+            && is_recent(age)
+            && is_recent(self.upstream.responded_at().map(|at| at.elapsed()))
     }
 
     /// The client's time may be shorter than the registry's.

@@ -22,7 +22,7 @@ use crate::timeouts;
 const LIMITED_BLOB_RETRIES: usize = 4;
 /// The sum of the pauses for a manifest, a list or a token. A seed, a mirror and the client's own account may try in turn.
 const MAX_PAUSES: Duration = Duration::from_millis(1500);
-/// The same for the check of a blob.
+/// The same for the check of a client's access to a blob.
 const MAX_BLOB_PAUSES: Duration = Duration::from_secs(8);
 
 /// The pauses of one request. Pure.
@@ -48,9 +48,9 @@ impl RetryPauses {
         is_requeued: bool,
     ) -> Option<Duration> {
         let (policy, is_download) = (request.policy, request.download.is_some());
-        let get_follows = request.is_head
-            && (request.kind() == UpstreamRequestKind::Manifest
-                || matches!(request.account, RequestAccount::Node(_)));
+        let is_of_node = matches!(request.account, RequestAccount::Node(_));
+        let get_follows =
+            request.is_head && (request.kind() == UpstreamRequestKind::Manifest || is_of_node);
         let retries = match fault {
             _ if is_requeued => return self.next(None, LIMITED_BLOB_RETRIES, MAX_BLOB_PAUSES),
             // The layer above falls back to another request.
@@ -59,7 +59,7 @@ impl RetryPauses {
             // Another node may reach the registry sooner.
             _ if is_download && fault.is_timed_out() => 0,
             _ if fault.is_limit() && (is_download || !policy.retries_limits) => 0,
-            _ if fault.is_limit() && request.kind() == UpstreamRequestKind::Blob => {
+            _ if fault.is_limit() && request.kind() == UpstreamRequestKind::Blob && !is_of_node => {
                 return self.next(fault.retry_after(), LIMITED_BLOB_RETRIES, MAX_BLOB_PAUSES);
             }
             _ if fault.is_limit() || fault.is_transient() => policy.retries,
