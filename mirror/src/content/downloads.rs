@@ -24,6 +24,7 @@ mod restore;
 mod scope;
 pub mod shared;
 mod throttle;
+pub(crate) mod waits;
 mod window;
 mod write_queue;
 
@@ -519,7 +520,6 @@ impl Downloads {
             partial,
             span.as_parent(),
         );
-        self.inner.parts.metrics.began();
         let downloads = self.clone();
         let shared = live.shared.clone();
         let download = async move {
@@ -569,7 +569,6 @@ impl Downloads {
             Entry::Occupied(_) => return,
             Entry::Vacant(vacant) => vacant.insert(Arc::new(OnceCell::new_with(Some(live)))),
         };
-        self.inner.parts.metrics.began();
         let start = DownloadStart {
             scope,
             origins,
@@ -590,7 +589,7 @@ impl Downloads {
         trace: TraceParent,
     ) -> (RunningDownload, Arc<DownloadContext>, DownloadInbox) {
         let meter = self.measure(*digest, origin);
-        let shared = Arc::new(SharedDownload::new(*digest, partial, meter.meter()));
+        let shared = Arc::new(SharedDownload::new(*digest, partial));
         meter.received(ByteSource::Store, shared.held_bytes());
         let place = PiecePlace::File(shared.clone());
         let (context, inbox) = self.context(scope, shared.progress.clone(), place, meter);
@@ -612,6 +611,7 @@ impl Downloads {
     ) -> (DownloadContext, DownloadInbox) {
         let parts = &self.inner.parts;
         let digest = shared.digest;
+        meter.observe(shared.waits.clone());
         let follows_mismatch = self.inner.mismatched.lock().contains(&digest);
         shared.view().follows_mismatch = follows_mismatch;
         // Without a key, no access can be proved.
@@ -627,7 +627,7 @@ impl Downloads {
             place,
             events,
             stops,
-            // The upstream reader applies the limits itself, so that the meter shows when it is throttled.
+            // The upstream reader applies the limits itself, so that the download knows when it is throttled.
             upstreams: parts.upstreams.clone().limited(unlimited).for_download(),
             relayed: relay.map(RelayedDownload::new).map(Arc::new),
             store: parts.store.clone(),

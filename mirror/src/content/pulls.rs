@@ -1,6 +1,6 @@
 //! Keeps one record for each pull of an image or model, and totals of the node's traffic.
 //!
-//! A [`PullRequest`] measures one request, and a [`DownloadMeter`] one download. [`grouping`] (pure) joins requests into
+//! A [`PullRequest`] measures one request, and a [`MeteredDownload`] one download. [`grouping`] (pure) joins requests into
 //! pulls. [`PullRecorder`] gives it the time, and passes ended pulls on to the log, the metrics and the manager.
 //!
 //! The log's target is `pull`. Bytes count as from the store only if the node held them before the pull began. The
@@ -12,7 +12,6 @@ mod meter;
 mod metrics;
 mod request;
 mod totals;
-mod waits;
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -32,15 +31,16 @@ use darner_service::metrics::MetricsRegistry;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
 
+pub(crate) use crate::content::downloads::waits::Bottleneck;
+use crate::content::downloads::waits::{NamedWaits, micros};
 pub(crate) use grouping::PullTarget;
 use grouping::{EndedPull, ManifestListing, PullGrouping};
 use meter::RecentMeters;
-pub(crate) use meter::{DownloadMeter, MeteredDownload, PreheatedContent};
+pub(crate) use meter::{MeteredDownload, PreheatedContent};
 use metrics::PullMetrics;
 use request::OpenRequest;
 pub(crate) use request::{PullClient, PullRequest};
 use totals::NodeTotals;
-pub(crate) use waits::Bottleneck;
 
 /// The name in the log filter.
 const LOG_TARGET: &str = "pull";
@@ -217,10 +217,6 @@ impl PullsSource for PullRecorder {
     fn end_idle_pulls(&self) {
         self.end_quiet_pulls(u64::MAX);
     }
-}
-
-const fn micros(time: Duration) -> u64 {
-    time.as_micros() as u64
 }
 
 fn log(record: &PullRecord) {

@@ -36,10 +36,11 @@ use super::place::PiecePlace;
 use super::priority::ClientActivity;
 use super::relayed::RelayedDownload;
 use super::shared::{DownloadFailure, DownloadProgress, SharedDownload, SharedDownloadPhase};
+use super::waits::Bottleneck;
 use super::window::PieceWindow;
 use super::{DownloadScope, ServedFrom, fetch, read, restore};
 use crate::content::access::credentials::CredentialCache;
-use crate::content::pulls::{Bottleneck, MeteredDownload};
+use crate::content::pulls::MeteredDownload;
 
 /// The resolution of a download's timers.
 const TICK: Duration = Duration::from_millis(100);
@@ -128,7 +129,8 @@ impl DownloadContext {
     pub(super) async fn buffer(&self, index: u32, length: usize) -> Buffer {
         match &self.place {
             PiecePlace::File(_) => {
-                self.meter
+                self.shared
+                    .waits
                     .during(
                         Bottleneck::Disk,
                         self.buffers.take(length, self.shared.geometry.size()),
@@ -145,7 +147,8 @@ impl DownloadContext {
     /// Waits until the limits allow `bytes` more from outside the cluster.
     pub(super) async fn upstream_limits(&self, bytes: u64) {
         let upstream = self.bandwidth.upstream.take(bytes);
-        self.meter
+        self.shared
+            .waits
             .during(Bottleneck::UPSTREAM_LIMIT, upstream)
             .await;
         self.download_limits(bytes).await;
@@ -154,9 +157,15 @@ impl DownloadContext {
     /// Waits until the limits on all that the node downloads, and on this download, allow `bytes` more.
     pub(super) async fn download_limits(&self, bytes: u64) {
         let of_node = self.bandwidth.download.take(bytes);
-        self.meter.during(Bottleneck::DOWNLOAD_LIMIT, of_node).await;
+        self.shared
+            .waits
+            .during(Bottleneck::DOWNLOAD_LIMIT, of_node)
+            .await;
         let of_job = self.shared.pace.take(bytes);
-        self.meter.during(Bottleneck::JOB_LIMIT, of_job).await;
+        self.shared
+            .waits
+            .during(Bottleneck::JOB_LIMIT, of_job)
+            .await;
     }
 
     /// Pieces have been verified and written.
@@ -276,6 +285,8 @@ pub(super) async fn run(
     inbox: DownloadInbox,
     span: TraceSpan,
 ) -> Vec<ContentOrigin> {
+    let running = context.activity.begin_download();
+    context.metrics.began();
     span.text("darner.digest", shared.digest);
     span.count("darner.size", shared.geometry.size());
     let (ended, origins) = span
@@ -297,6 +308,7 @@ pub(super) async fn run(
             Outcome::Failed
         }
     };
+    drop(running);
     context.metrics.ended(reported);
     context
         .report(SessionInput::Leave(context.task, reported))
@@ -319,7 +331,11 @@ pub(super) fn back_off_from_mirrors(context: &DownloadContext) {
 
 /// Verifies the whole digest once every piece is held, then commits the content to the store.
 async fn finish(context: &DownloadContext, shared: &SharedDownload) -> Result<(), DownloadFailure> {
-    context.meter.set_activity(DownloadActivity::Verifying);
+    context
+        .shared
+        .waits
+        .set_activity(DownloadActivity::Verifying);
+    context.meter.completed();
     match shared.partial.verify().await {
         Ok(()) => {}
         // The store has discarded it.
@@ -442,7 +458,7 @@ async fn drive(
                     break Err(DownloadFailure::Stopping);
                 }
                 driver.update_cluster_condition();
-                driver.state.set_own_wait(context.meter.own_wait());
+                driver.state.set_own_wait(context.shared.waits.own_wait());
                 DownloadEvent::Tick
             }
             () = tokio::time::sleep(pause), if wake.is_some() => DownloadEvent::Tick,
@@ -522,7 +538,7 @@ impl DownloadDriver {
             DownloadActivity::Paused | DownloadActivity::ReadPaused
         );
         if !is_paused || now >= BACKGROUND_DELAY {
-            self.context.meter.set_activity(activity);
+            self.context.shared.waits.set_activity(activity);
         }
         if activity.is_reader() {
             self.context.shared.note(|view| view.has_reader = true);
@@ -552,7 +568,7 @@ impl DownloadDriver {
 
     /// Tells the download how many downloads share this node, if that has changed.
     fn share(&mut self, now: Duration) -> Vec<DownloadAction> {
-        let downloads = self.context.metrics.running().max(1);
+        let downloads = self.context.activity.running_downloads().max(1);
         if std::mem::replace(&mut self.running_downloads, downloads) == downloads {
             return Vec::new();
         }

@@ -165,7 +165,7 @@ async fn run_of_pieces(
             pieces: pieces.clone(),
         })
         .await;
-    context.meter.set_parent_throttled(body.is_throttled);
+    context.shared.waits.set_parent_throttled(body.is_throttled);
     let from = source_of(parent, context.swarm.me());
     receive_pieces(&mut IncomingPieces { body, context }, pieces, want, from).await
 }

@@ -263,7 +263,7 @@ impl PassThrough {
         window.needs_ranges = *reason == PassThroughReason::Peek;
         let window = Arc::new(window);
         let meter = downloads.measure(*digest, Some(origin));
-        let progress = Arc::new(DownloadProgress::new(*digest, geometry, meter.meter()));
+        let progress = Arc::new(DownloadProgress::new(*digest, geometry));
         progress.view().awaited.insert(window.pieces.start);
         let (mut context, inbox) =
             downloads.context(scope, progress, PiecePlace::Window(window.clone()), meter);

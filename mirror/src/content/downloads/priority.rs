@@ -13,6 +13,7 @@ use darner_mirror_exchange::SMALL_CONTENT;
 use darner_mirror_exchange::download::Leeway;
 use darner_proto::peer::Priority;
 use parking_lot::Mutex;
+use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 /// A download renews its need at every tick. This bridges the ticks, and the gap between two layers of a pull.
 const AWAITED_FOR: Duration = Duration::from_millis(250);
@@ -23,9 +24,12 @@ const QUIET_AFTER_URGENT: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(10);
 const TURN: Duration = Duration::from_secs(1);
 
-/// When clients wait for downloads of this node. Clones share it.
+/// How many downloads this node runs, and when clients wait for them. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct ClientActivity(Arc<Mutex<Option<BusyPeriod>>>);
+pub struct ClientActivity {
+    busy: Arc<Mutex<Option<BusyPeriod>>>,
+    running: TaskTracker,
+}
 
 #[derive(Debug)]
 struct BusyPeriod {
@@ -35,9 +39,18 @@ struct BusyPeriod {
 }
 
 impl ClientActivity {
+    /// Counts a download into a store until the result is dropped.
+    pub(super) fn begin_download(&self) -> TaskTrackerToken {
+        self.running.token()
+    }
+
+    pub(super) fn running_downloads(&self) -> u32 {
+        u32::try_from(self.running.len()).unwrap_or(u32::MAX)
+    }
+
     /// Records the need for one download of `size` bytes, and returns the leeway for its background work.
     pub(super) fn update(&self, now: Instant, need: Priority, size: u64) -> Leeway {
-        let mut period = self.0.lock();
+        let mut period = self.busy.lock();
         period.take_if(|busy| now >= busy.awaited_until.max(busy.quiet_until));
         if period.is_none() && need == Priority::Background {
             return Leeway::Full;

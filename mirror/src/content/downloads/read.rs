@@ -31,9 +31,9 @@ use super::DownloadFailure;
 use super::driver::DownloadContext;
 use super::intake::MeasuredRead;
 use super::relayed::{RelayedOpening, RelayedRead};
+use super::waits::Bottleneck;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
-use crate::content::pulls::Bottleneck;
 use crate::relay::RelayedSource;
 pub(super) use open::later_requests;
 pub(crate) use open::open_blob;
@@ -283,7 +283,7 @@ impl UpstreamRangeReader {
                 {
                     let _limited = error
                         .retry_after()
-                        .map(|_| self.context.meter.block(self.rate_limit()));
+                        .map(|_| self.context.shared.waits.block(self.rate_limit()));
                     let quota = error
                         .retry_after()
                         .filter(|_| error.short_limit().is_none());
@@ -376,8 +376,11 @@ impl UpstreamRangeReader {
     ) -> Result<Option<UpstreamError>, ReadError> {
         let (body, source) = self.open(origin).await?;
         self.measured.answered();
-        let (is_patch, meter) = (source == RelayedSource::Patch, self.context.meter.meter());
-        let _patching = is_patch.then(|| meter.block(Bottleneck::PATCH));
+        let (is_patch, waits) = (
+            source == RelayedSource::Patch,
+            self.context.shared.waits.clone(),
+        );
+        let _patching = is_patch.then(|| waits.block(Bottleneck::Patch));
         if !body.ranged && self.context.place.needs_ranges() {
             return Err(ReadError::NoRanges);
         }
@@ -478,7 +481,7 @@ impl UpstreamRangeReader {
             } else {
                 is_queued.then_some(Bottleneck::CONNECTION_LIMIT)
             };
-            let _limited = limit.map(|limit| self.context.meter.block(limit));
+            let _limited = limit.map(|limit| self.context.shared.waits.block(limit));
             if let Ok(opened) = tokio::time::timeout(LIMIT_CHECK_INTERVAL, &mut opening).await {
                 return opened;
             }

@@ -25,8 +25,8 @@ use super::DownloadScope;
 use super::driver::DownloadContext;
 use super::intake::MeasuredRead;
 use super::read::{ReadError, open_blob};
+use super::waits::Bottleneck;
 use crate::content::bases::{BaseLayer, SiteBases};
-use crate::content::pulls::Bottleneck;
 use crate::relay::{
     RelayClient, RelayError, RelayPlan, RelayRequest, RelayRequestKind, RelayResponse,
     RelayedSource,
@@ -174,7 +174,7 @@ impl RelayedRead {
         range: Range<u64>,
     ) -> Result<Option<BlobBody>, RelayError> {
         let is_patch = source == RelayedSource::Patch;
-        let _waiting = is_patch.then(|| self.context.meter.block(Bottleneck::PATCH));
+        let _waiting = is_patch.then(|| self.context.shared.waits.block(Bottleneck::Patch));
         let mut bytes = if is_patch {
             Box::pin(self.open_patch(range.clone())).await?
         } else {

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::ServedFrom;
 use super::throttle::DownloadThrottle;
-use crate::content::pulls::DownloadMeter;
+use super::waits::DownloadWaits;
 
 /// A download into the store.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct DownloadProgress {
     pub digest: Digest,
     /// How it is cut into pieces.
     pub geometry: Geometry,
-    pub(crate) meter: Arc<DownloadMeter>,
+    pub(super) waits: Arc<DownloadWaits>,
     view: Mutex<DownloadView>,
     /// This download's own rate limit, in addition to the node's.
     pub(super) pace: DownloadThrottle,
@@ -110,7 +110,7 @@ pub enum DownloadFailure {
 }
 
 impl DownloadProgress {
-    pub(super) fn new(digest: Digest, geometry: Geometry, meter: Arc<DownloadMeter>) -> Self {
+    pub(super) fn new(digest: Digest, geometry: Geometry) -> Self {
         let pieces = geometry.pieces() as usize;
         Self {
             digest,
@@ -129,7 +129,7 @@ impl DownloadProgress {
                 follows_mismatch: false,
                 phase: SharedDownloadPhase::Arriving,
             }),
-            meter,
+            waits: Arc::default(),
             pace: DownloadThrottle::default(),
             version: watch::channel(0).0,
         }
@@ -149,7 +149,7 @@ impl DownloadProgress {
 
     /// What children are told of the readers.
     pub fn reader_report(&self) -> ReaderReport {
-        let (wait, is_rate_limited) = (self.meter.reader_wait(), self.meter.is_rate_limited());
+        let (wait, is_rate_limited) = (self.waits.reader_wait(), self.waits.is_rate_limited());
         let view = self.view();
         ReaderReport {
             wait,
@@ -161,7 +161,7 @@ impl DownloadProgress {
 
     /// Keeps a parent's report, to pass it on unchanged.
     pub(super) fn parent_announced(&self, frame: &Availability) {
-        self.meter.parent_announced(frame);
+        self.waits.parent_announced(frame);
         let reader = frame.reader;
         let last_byte_at = reader
             .last_byte
@@ -193,8 +193,8 @@ impl DownloadProgress {
 
 impl SharedDownload {
     /// A download into `partial`, with what that already holds.
-    pub(super) fn new(digest: Digest, partial: PartialContent, meter: Arc<DownloadMeter>) -> Self {
-        let progress = Arc::new(DownloadProgress::new(digest, partial.geometry(), meter));
+    pub(super) fn new(digest: Digest, partial: PartialContent) -> Self {
+        let progress = Arc::new(DownloadProgress::new(digest, partial.geometry()));
         let new = Self { progress, partial };
         let held_bytes = new.held_bytes();
         new.view().received_bytes = held_bytes;

@@ -60,7 +60,7 @@ async fn a_failed_start_does_not_hide_the_next_download() {
         open(1 << 20).await,
         Ok(OpenedContent::Arriving(_))
     ));
-    assert_eq!(downloads.inner.parts.metrics.running(), 1);
+    assert_eq!(downloads.inner.tracker.len(), 1);
 }
 
 #[tokio::test]

@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 use super::driver::DownloadContext;
 use super::place::PiecePlace;
 use super::shared::SharedDownload;
+use super::waits::{Bottleneck, DownloadWaits};
 use super::window::PieceWindow;
-use crate::content::pulls::{Bottleneck, DownloadMeter};
 
 /// The most bytes that may be queued for writing.
 const MAX_QUEUED_BYTES: u64 = 2 << 20;
@@ -114,7 +114,7 @@ impl WindowWriter {
 /// Queued pieces are still written after it is dropped.
 pub(super) struct FileWriteQueue {
     sender: mpsc::Sender<(u32, Bytes)>,
-    meter: Arc<DownloadMeter>,
+    waits: Arc<DownloadWaits>,
     writer: JoinHandle<Result<(), PieceWriteError>>,
 }
 
@@ -127,7 +127,7 @@ impl FileWriteQueue {
     ) -> Self {
         let capacity = context.shared.geometry.pieces_in(MAX_QUEUED_BYTES).max(1) as usize;
         let (sender, mut receiver) = mpsc::channel(capacity);
-        let (shutdown, meter) = (context.shutdown.clone(), context.meter.meter());
+        let (shutdown, waits) = (context.shutdown.clone(), context.shared.waits.clone());
         let writer = shutdown.spawn(async move {
             let mut pieces = Vec::with_capacity(capacity);
             while receiver.recv_many(&mut pieces, capacity).await > 0 {
@@ -146,19 +146,19 @@ impl FileWriteQueue {
         });
         Self {
             sender,
-            meter,
+            waits,
             writer,
         }
     }
 
     async fn take(&self, index: u32, piece: Bytes) -> bool {
         let queued = self.sender.send((index, piece));
-        self.meter.during(Bottleneck::Disk, queued).await.is_ok()
+        self.waits.during(Bottleneck::Disk, queued).await.is_ok()
     }
 
     async fn end(self) -> Result<(), PieceWriteError> {
         drop(self.sender);
-        let written = self.meter.during(Bottleneck::Disk, self.writer).await;
+        let written = self.waits.during(Bottleneck::Disk, self.writer).await;
         // The writer panicked, or the process is shutting down.
         written.unwrap_or(Err(PieceWriteError::Store))
     }

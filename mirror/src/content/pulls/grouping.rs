@@ -19,7 +19,7 @@ use darner_proto::pulls::{
     MAX_RECORDS, PullId, PullKind, PullProblem, PullRecord, SourceBytes, WaitTimes,
 };
 
-use super::waits::NamedWaits;
+use super::NamedWaits;
 pub(super) use layer::LayerRead;
 use pull::{RequestFit, TrackedPull};
 

@@ -4,22 +4,18 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::{Arc, Weak};
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use darner_mirror_exchange::download::DownloadActivity;
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::name::Repository;
-use darner_proto::peer::Availability;
-use darner_proto::pulls::{ByteSource, SourceBytes, WaitCause, bounded_text};
+use darner_proto::pulls::{ByteSource, SourceBytes, bounded_text};
 use parking_lot::Mutex;
 use url::{Position, Url};
 
-use super::waits::{Bottleneck, DownloadClock, NamedWaits};
 use super::{PullRecorder, micros};
+use crate::content::downloads::waits::{DownloadWaits, NamedWaits};
 
 /// Meters of ended downloads that are kept, and names of files.
 const MAX_REMEMBERED: usize = 1024;
@@ -51,7 +47,9 @@ pub(crate) struct DownloadMeter {
 
 #[derive(Debug, Default)]
 struct DownloadMeterState {
-    clock: DownloadClock,
+    /// Of the latest download. A pass-through has one for each range.
+    waits: Arc<DownloadWaits>,
+    earlier_waits: NamedWaits,
     bytes: SourceBytes,
     /// Concurrent pass-throughs of one content share a meter.
     users: usize,
@@ -67,8 +65,6 @@ pub(crate) struct MeteredDownload {
     meter: Arc<DownloadMeter>,
     recorder: PullRecorder,
 }
-
-struct BlockedTransfer<'a>(&'a DownloadMeter, Bottleneck);
 
 impl PullRecorder {
     pub(crate) fn begin_download(
@@ -87,7 +83,6 @@ impl PullRecorder {
                 epoch: self.0.epoch,
                 began_at: self.now(),
                 state: Mutex::new(DownloadMeterState {
-                    clock: DownloadClock::new(self.now()),
                     is_preheat: meters
                         .preheats
                         .iter()
@@ -173,10 +168,6 @@ impl PullRecorder {
 }
 
 impl MeteredDownload {
-    pub(crate) fn meter(&self) -> Arc<DownloadMeter> {
-        self.meter.clone()
-    }
-
     pub(crate) fn received(&self, source: ByteSource, bytes: u64) {
         self.state.lock().bytes[source] += bytes;
         self.recorder.0.metrics.received(source, bytes);
@@ -223,77 +214,28 @@ impl RecentMeters {
 }
 
 impl DownloadMeter {
-    pub(crate) fn set_activity(&self, activity: DownloadActivity) {
+    pub(crate) fn observe(&self, waits: Arc<DownloadWaits>) {
         let mut state = self.state.lock();
-        if state.clock.activity() != activity {
-            let now = self.now();
-            state.clock.set_activity(now, activity);
-            state.complete_at = (activity == DownloadActivity::Verifying).then_some(now);
-        }
+        let earlier = std::mem::replace(&mut state.waits, waits).totals(Instant::now());
+        state.earlier_waits.add(earlier.times, earlier.limit.0);
+        state.complete_at = None;
     }
 
-    pub(crate) fn set_parent_throttled(&self, is_throttled: bool) {
-        self.state.lock().clock.is_parent_throttled = is_throttled;
-    }
-
-    /// Books the time that `waiting` takes. It costs nothing if that is ready at once.
-    pub(crate) async fn during<T>(
-        &self,
-        blocker: Bottleneck,
-        waiting: impl Future<Output = T>,
-    ) -> T {
-        let mut waiting = pin!(waiting);
-        if let Poll::Ready(done) = futures_util::poll!(&mut waiting) {
-            return done;
-        }
-        let _blocked = self.block(blocker);
-        waiting.await
-    }
-
-    /// Books the time until the result is dropped.
-    pub(crate) fn block(&self, blocker: Bottleneck) -> impl Send + '_ {
-        self.state.lock().clock.block(self.now(), blocker);
-        BlockedTransfer(self, blocker)
-    }
-
-    pub(crate) fn parent_announced(&self, frame: &Availability) {
-        if let Some((cause, age)) = frame.reader.wait {
-            let clock = &mut self.state.lock().clock;
-            if cause == WaitCause::Limit {
-                clock.is_rate_limited = frame.reader.is_rate_limited;
-            }
-            clock.reader_waited(self.now(), cause, micros(age));
-        }
-    }
-
-    /// See [`darner_proto::peer::ReaderReport::is_rate_limited`].
-    pub(crate) fn is_rate_limited(&self) -> bool {
-        self.state.lock().clock.is_rate_limited
-    }
-
-    pub(crate) fn own_wait(&self) -> Option<WaitCause> {
-        self.state.lock().clock.own_wait(self.now())
-    }
-
-    /// See [`darner_proto::peer::ReaderReport::wait`].
-    pub(crate) fn reader_wait(&self) -> Option<(WaitCause, Duration)> {
-        let (cause, age) = self.state.lock().clock.report(self.now())?;
-        Some((cause, Duration::from_micros(age)))
+    /// The download has all pieces.
+    pub(crate) fn completed(&self) {
+        self.state.lock().complete_at = Some(self.now());
     }
 
     pub(super) fn waits(&self, now: u64) -> NamedWaits {
         let state = self.state.lock();
-        state.clock.waits(state.ended_at.unwrap_or(now))
+        let until = self.epoch + Duration::from_micros(state.ended_at.unwrap_or(now));
+        let mut waits = state.waits.totals(until);
+        waits.add(state.earlier_waits.times, state.earlier_waits.limit.0);
+        waits
     }
 
     fn now(&self) -> u64 {
         micros(self.epoch.elapsed())
-    }
-}
-
-impl Drop for BlockedTransfer<'_> {
-    fn drop(&mut self) {
-        self.0.state.lock().clock.unblock(self.0.now(), self.1);
     }
 }
 

@@ -12,10 +12,10 @@ use darner_service::clock::now_ms;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
+use super::Bottleneck;
 use super::PullRecorder;
 use super::grouping::{LayerRead, ManifestListing, PullTarget, RequestStart, RequestSummary};
 use super::meter::{ContentKey, DownloadMeter};
-use super::waits::Bottleneck;
 use crate::content::holdings::HeldManifest;
 use crate::content::service::Descriptor;
 

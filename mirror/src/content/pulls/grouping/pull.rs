@@ -15,7 +15,7 @@ use darner_proto::pulls::{
 
 use super::layer::{LayerRead, TrackedLayer};
 use super::{EndedPull, ManifestListing, PullTarget, RequestStart, RequestSummary};
-use crate::content::pulls::waits::{Bottleneck, NamedWaits};
+use crate::content::pulls::{Bottleneck, NamedWaits};
 
 const SECOND: u64 = 1_000_000;
 /// A pull without a request for this long has ended.

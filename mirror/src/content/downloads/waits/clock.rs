@@ -18,6 +18,8 @@ pub(crate) enum Bottleneck {
     Registry,
     /// With its name for operators.
     Limit(&'static str),
+    /// A relay makes and sends a patch.
+    Patch,
     Peer,
     Disk,
     Client,
@@ -35,8 +37,7 @@ impl Bottleneck {
     pub(crate) const NODE_RATE_LIMIT: Self = Self::Limit("the registry's rate limit for this node");
     pub(crate) const CLIENT_RATE_LIMIT: Self =
         Self::Limit("the registry's rate limit for the client's account");
-    /// As a limit, it keeps other nodes from reading a part of the same patch to compare their speed.
-    pub(crate) const PATCH: Self = Self::Limit("the speed of the relay's patch");
+
     const READER_RATE_LIMIT: Self =
         Self::Limit("the registry's rate limit for the node that reads it");
     const UPLOAD_LIMIT: Self = Self::Limit("the upload limit in a parent's settings or rules");
@@ -50,6 +51,8 @@ impl Bottleneck {
         match self {
             Self::Registry => (WaitCause::Registry, ""),
             Self::Limit(name) => (WaitCause::Limit, name),
+            // Another reader would wait for the same patch, so schedulers must not try one.
+            Self::Patch => (WaitCause::Limit, "the speed of the relay's patch"),
             Self::Peer => (WaitCause::Peer, ""),
             Self::Disk => (WaitCause::Disk, ""),
             Self::Client => (WaitCause::Client, ""),
@@ -58,19 +61,19 @@ impl Bottleneck {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct NamedWaits {
-    pub(super) times: WaitTimes,
+pub(crate) struct NamedWaits {
+    pub(crate) times: WaitTimes,
     /// The limit that has most of the time for limits, if one has, and its lead over the others.
-    pub(super) limit: (&'static str, u64),
+    pub(crate) limit: (&'static str, u64),
 }
 
 impl NamedWaits {
-    pub(super) fn book(&mut self, bottleneck: Bottleneck, time: u64) {
+    pub(crate) fn book(&mut self, bottleneck: Bottleneck, time: u64) {
         let (cause, limit) = bottleneck.cause();
         self.add(WaitTimes::of(cause, time), limit);
     }
 
-    pub(super) fn add(&mut self, times: WaitTimes, limit: &'static str) {
+    pub(crate) fn add(&mut self, times: WaitTimes, limit: &'static str) {
         self.times += times;
         // Boyer and Moore's majority vote.
         self.limit = match self.limit {
@@ -97,7 +100,8 @@ pub(super) struct DownloadClock {
 }
 
 impl DownloadClock {
-    pub(super) fn new(now: u64) -> Self {
+    #[cfg(test)]
+    fn new(now: u64) -> Self {
         Self {
             booked_until: now,
             ..Self::default()
@@ -120,7 +124,7 @@ impl DownloadClock {
     pub(super) fn block(&mut self, now: u64, blocker: Bottleneck) {
         self.book(now);
         self.blockers.push(blocker);
-        if matches!(blocker, Bottleneck::Limit(_)) {
+        if blocker.cause().0 == WaitCause::Limit {
             self.is_rate_limited =
                 [Bottleneck::NODE_RATE_LIMIT, Bottleneck::CLIENT_RATE_LIMIT].contains(&blocker);
         }
