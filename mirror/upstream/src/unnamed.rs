@@ -89,6 +89,11 @@ impl Upstreams {
         table.registries.contains_key(name) || table.wildcard(name).is_some()
     }
 
+    /// Whether an entry has exactly this name, and not only a pattern that matches it.
+    pub fn has_entry(&self, name: &RegistryName) -> bool {
+        self.table().registries.contains_key(name)
+    }
+
     /// Admits a registry that an operator has named until the result is dropped, and from then on if it has answered. A seed
     /// that cannot reach it thus declines it again, and leaves it to the mirrors.
     #[must_use]

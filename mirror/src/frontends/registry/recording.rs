@@ -37,7 +37,7 @@ impl RegistryFront {
     /// Records a request for a registry that is not configured.
     pub(super) fn record_not_mirrored(&self, parts: &Parts) {
         let all = KnownRegistries {
-            known: |_: &RegistryName| true,
+            known: |_: &RegistryName, _| true,
             takes_unnamed: true,
             default: &self.default_upstream,
         };

@@ -65,6 +65,25 @@ pub(super) struct KnownRegistries<'a, F> {
     pub(super) default: &'a RegistryName,
 }
 
+/// Which entries of the settings make a registry known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NameMatch {
+    Exact,
+    /// Also an entry such as `*.example`.
+    Pattern,
+}
+
+impl NameMatch {
+    /// Docker names no registry, and `*` would match the `library` of `library/redis`.
+    fn in_path(element: &RegistryName) -> Self {
+        if element.as_str().contains(['.', ':']) {
+            Self::Pattern
+        } else {
+            Self::Exact
+        }
+    }
+}
+
 /// Refuses methods other than GET and HEAD, and requests with a body.
 pub(super) fn check_method(method: &Method, headers: &HeaderMap) -> Result<(), RegistryRefusal> {
     if method != Method::GET && method != Method::HEAD {
@@ -95,7 +114,7 @@ pub(super) fn parse<F>(
     registries: KnownRegistries<'_, F>,
 ) -> Result<RegistryRequest, RegistryRefusal>
 where
-    F: Fn(&RegistryName) -> bool,
+    F: Fn(&RegistryName, NameMatch) -> bool,
 {
     if uri
         .path_and_query()
@@ -240,7 +259,7 @@ pub(super) fn repository<F>(
     registries: KnownRegistries<'_, F>,
 ) -> Result<Repository, RegistryRefusal>
 where
-    F: Fn(&RegistryName) -> bool,
+    F: Fn(&RegistryName, NameMatch) -> bool,
 {
     let first = path.split_once('/');
     let prefix = first.and_then(|(first, rest)| Some((of_path(first)?, rest)));
@@ -254,7 +273,9 @@ where
             }
         }
         None => match prefix {
-            Some((prefix, rest)) if (registries.known)(&prefix) => (prefix, rest),
+            Some((prefix, rest)) if (registries.known)(&prefix, NameMatch::in_path(&prefix)) => {
+                (prefix, rest)
+            }
             // Docker Hub has no owner with a dot in its name. Other registries may.
             Some((prefix, rest))
                 if registries.takes_unnamed
@@ -266,7 +287,7 @@ where
             _ => (registries.default.clone(), path),
         },
     };
-    if !registries.takes_unnamed && !(registries.known)(&registry) {
+    if !registries.takes_unnamed && !(registries.known)(&registry, NameMatch::Pattern) {
         let message = format!("{registry} is not a registry this mirror is configured for");
         return Err(RegistryRefusal::new(
             StatusCode::NOT_FOUND,

@@ -165,10 +165,13 @@ impl RegistryFront {
         (RequestKind::Other, refusal.into_reply())
     }
 
-    pub(super) fn registries(&self) -> KnownRegistries<'_, impl Fn(&RegistryName) -> bool> {
+    pub(super) fn registries(
+        &self,
+    ) -> KnownRegistries<'_, impl Fn(&RegistryName, request::NameMatch) -> bool> {
         KnownRegistries {
-            known: |name: &RegistryName| {
-                self.upstreams.is_named(name)
+            known: |name: &RegistryName, by| {
+                self.upstreams.has_entry(name)
+                    || by == request::NameMatch::Pattern && self.upstreams.is_named(name)
                     || !self.is_public_only && self.content.has_imports_of(name)
             },
             takes_unnamed: self.takes_unnamed,

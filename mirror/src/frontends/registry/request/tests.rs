@@ -10,7 +10,7 @@ fn parse_path(path: &str) -> Result<RegistryRequest, RegistryRefusal> {
     let known = ["docker.io", "reg.test", "127.0.0.1:5000"];
     let registries = KnownRegistries {
         takes_unnamed: false,
-        known: |name: &RegistryName| known.contains(&name.as_str()),
+        known: |name: &RegistryName, _| known.contains(&name.as_str()),
         default: &default,
     };
     parse(&path.parse().unwrap(), registries)
@@ -283,7 +283,7 @@ proptest! {
         if let Ok(uri) = path.parse::<Uri>()
             && let Ok(RegistryRequest::Of(request)) = {
                 let default: RegistryName = "docker.io".parse().unwrap();
-                let registries = KnownRegistries { takes_unnamed: false, known: |name: &RegistryName| name.as_str() == "docker.io", default: &default };
+                let registries = KnownRegistries { takes_unnamed: false, known: |name: &RegistryName, _| name.as_str() == "docker.io", default: &default };
                 parse(&uri, registries)
             }
         {
@@ -313,7 +313,7 @@ fn mutated_requests_are_refused_or_have_valid_names() {
             let default: RegistryName = "docker.io".parse().unwrap();
             let registries = KnownRegistries {
                 takes_unnamed: false,
-                known: |name: &RegistryName| name.as_str() != "a",
+                known: |name: &RegistryName, _| name.as_str() != "a",
                 default: &default,
             };
             if let Ok(RegistryRequest::Of(request)) = parse(&uri, registries) {
@@ -323,4 +323,25 @@ fn mutated_requests_are_refused_or_have_valid_names() {
             }
         },
     );
+}
+
+#[test]
+fn a_pattern_takes_only_a_host_name_from_the_path() {
+    let registries = KnownRegistries {
+        takes_unnamed: false,
+        known: |name: &RegistryName, by| by == NameMatch::Pattern || name.as_str() == "harbor",
+        default: &"docker.io".parse().unwrap(),
+    };
+    for (path, namespace, expected) in [
+        ("library/redis", None, "docker.io/library/redis"),
+        ("r.example/app", None, "r.example/app"),
+        ("nexus_5000/app", None, "nexus:5000/app"),
+        ("harbor/app", None, "harbor/app"),
+        ("app", Some("nexus"), "nexus/app"),
+    ] {
+        assert_eq!(
+            repository(path, namespace, registries).unwrap().to_string(),
+            expected
+        );
+    }
 }
