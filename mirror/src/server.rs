@@ -210,6 +210,7 @@ impl MirrorServer {
             peers: peers.clone(),
             buffers: Buffers::new(metrics),
             intake: Default::default(),
+            parted: Default::default(),
             bandwidth,
             activity: Default::default(),
             signer: signer.clone(),

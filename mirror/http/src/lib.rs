@@ -126,12 +126,26 @@ pub trait Front: Send + Sync + 'static {
         Some(self.options().name)
     }
 
+    /// Completes when clients need no further request to finish what they have begun. A process that drains keeps the
+    /// listener and its connections open until then.
+    fn finished(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
     /// Answers one request, which has [`PeerCaller`], `Option<TlsSessionId>` and [`ClientAddress`] as extensions. Content from files
     /// goes to `outlet`. The front itself must limit the time for reading the request's body.
     fn answer(self: Arc<Self>, request: Request<Incoming>, outlet: BodyOutlet) -> PendingResponse;
 }
 
-/// Accepts connections until the process drains. Open connections continue as tasks of `shutdown`.
+async fn closing(front: &dyn Front, shutdown: &ProcessShutdown) {
+    shutdown.draining().await;
+    tokio::select! {
+        () = front.finished() => {}
+        () = shutdown.cancelled() => {}
+    }
+}
+
+/// Accepts connections until the process drains and the front has finished. Open connections continue as tasks of `shutdown`.
 pub async fn accept(
     listener: TcpListener,
     front: Arc<dyn Front>,
@@ -150,7 +164,7 @@ pub async fn accept(
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = shutdown.draining() => return,
+            () = closing(&*front, &shutdown) => return,
         };
         let (stream, slot, from) = match accepted {
             Ok(accepted) => accepted,
@@ -217,7 +231,7 @@ async fn connection(
     let mut first = [0];
     let peeked = tokio::select! {
         peeked = timeout(HEAD_TIMEOUT, stream.peek(&mut first)) => peeked,
-        () = shutdown.draining() => return,
+        () = closing(&*front, &shutdown) => return,
     };
     match peeked {
         Ok(Ok(1)) if first[0] == TLS_HANDSHAKE => {
@@ -325,9 +339,17 @@ async fn serve(
     let (activity, address) = (client.activity(), client.address);
     let stream = TimedStream::new(stream, activity.clone(), options.stall_timeout);
     let stream = TokioIo::new(stream.in_slot(client.slot));
+    let answering = front.clone();
     let service = service_fn(move |request| {
         let caller = caller.clone();
-        respond(front.clone(), request, &outlet, caller, address, &activity)
+        respond(
+            answering.clone(),
+            request,
+            &outlet,
+            caller,
+            address,
+            &activity,
+        )
     });
     let serving = http1::Builder::new()
         .max_header_size(head_limits::PARSED_HEAD_BYTES)
@@ -338,7 +360,7 @@ async fn serve(
     let mut serving = std::pin::pin!(serving);
     let served = tokio::select! {
         served = serving.as_mut() => served,
-        () = shutdown.draining() => {
+        () = closing(&*front, &shutdown) => {
             serving.as_mut().graceful_shutdown();
             tokio::select! {
                 served = serving => served,

@@ -15,6 +15,7 @@ mod intake;
 pub(crate) mod integrity;
 pub mod metrics;
 mod parent;
+mod parted;
 pub(crate) mod pass_through;
 mod place;
 mod priority;
@@ -65,6 +66,7 @@ pub use follower::DownloadFollower;
 pub use intake::UpstreamIntake;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
+pub(crate) use parted::PartedFetches;
 use place::PiecePlace;
 pub use priority::ClientActivity;
 use relayed::RelayedDownload;
@@ -211,6 +213,7 @@ pub struct DownloadDependencies {
     pub bandwidth: Bandwidth,
     /// When clients wait for any download of the node.
     pub activity: ClientActivity,
+    pub(crate) parted: PartedFetches,
     /// Signs the piece hashes that this node computes.
     pub signer: Arc<PieceSigner>,
     pub metrics: DownloadMetrics,
@@ -400,6 +403,12 @@ impl Downloads {
 
     /// Completes when the process drains and no download is under way any more.
     pub async fn idle(&self) {
+        let parts = self.parts();
+        parts
+            .shutdown
+            .cancellation()
+            .run_until_cancelled(parts.parted.finished())
+            .await;
         self.inner.tracker.close();
         self.inner.tracker.wait().await;
     }
@@ -646,6 +655,7 @@ impl Downloads {
             metrics: parts.metrics.clone(),
             meter,
             activity: parts.activity.clone(),
+            parted: parts.parted.clone(),
             intake: parts.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };

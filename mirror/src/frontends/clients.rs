@@ -1,6 +1,8 @@
 //! The listeners for clients, which route each request to its front end: the one at `[registry] listen` for images, models
 //! and files, the one at `[models] listen` for models alone, and the one at `[pods] listen` for public images alone.
 
+mod stopping;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use hyper::body::Incoming;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use crate::content::downloads::PartedFetches;
 use crate::frontends::accounting::{BUSY, RequestAccounting};
 use crate::frontends::diagnosis::{self, DiagnosisFront};
 use crate::frontends::files::{FileFront, FileRefusal, local};
@@ -26,6 +29,7 @@ use crate::frontends::imports::{self, ImportsFront};
 use crate::frontends::models::{self, ModelsFront};
 use crate::frontends::records::{self, RecordsFront};
 use crate::frontends::registry::{PodFront, RegistryFront};
+use stopping::OrderlyStop;
 
 /// A bound listener. Connections wait until [`ClientListener::serve`].
 #[derive(Debug)]
@@ -67,9 +71,19 @@ impl<Routes: Front> ClientListener<Routes> {
         self.address
     }
 
-    /// Serves until the process drains; requests in progress continue as tasks of the process.
-    pub(crate) async fn serve(self, metrics: ListenMetrics, shutdown: ProcessShutdown) {
-        darner_mirror_http::accept(self.listener, Arc::new(self.routes), metrics, shutdown).await;
+    /// Serves until the process drains and `parted` has finished; requests in progress continue as tasks of the process.
+    pub(crate) async fn serve(
+        self,
+        parted: PartedFetches,
+        metrics: ListenMetrics,
+        shutdown: ProcessShutdown,
+    ) {
+        let front = OrderlyStop {
+            routes: Arc::new(self.routes),
+            parted,
+            shutdown: shutdown.clone(),
+        };
+        darner_mirror_http::accept(self.listener, Arc::new(front), metrics, shutdown).await;
     }
 }
 

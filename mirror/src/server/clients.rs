@@ -11,7 +11,7 @@ use darner_service::settings::Settings;
 use darner_service::shutdown::ProcessShutdown;
 
 use super::MirrorStartError;
-use crate::content::downloads::DownloadDependencies;
+use crate::content::downloads::{DownloadDependencies, PartedFetches};
 use crate::content::holdings::StoreScanner;
 use crate::content::imports::{ImportReplicator, ImportUploads};
 use crate::content::service::{ContentService, FileService, ImportService};
@@ -30,6 +30,7 @@ use crate::frontends::registry::{
 #[derive(Debug)]
 pub(super) struct ClientListeners {
     pub(super) runtime_requests: RuntimeRequests,
+    parted: PartedFetches,
     registry: ClientListener<AllRoutes>,
     proxy: Option<ForwardProxyListener>,
     models: Option<ClientListener<ModelRoutes>>,
@@ -114,6 +115,7 @@ impl ClientListeners {
         let mut listeners = Self {
             runtime_requests: images.runtime_requests.clone(),
             registry: registry.map_err(failed)?,
+            parted: parts.parted.clone(),
             proxy: None,
             models: None,
             pods: None,
@@ -157,15 +159,22 @@ impl ClientListeners {
     }
 
     pub(super) fn serve(self, metrics: &ListenMetrics, shutdown: &ProcessShutdown) {
-        shutdown.spawn(self.registry.serve(metrics.clone(), shutdown.clone()));
+        shutdown.spawn(
+            self.registry
+                .serve(self.parted.clone(), metrics.clone(), shutdown.clone()),
+        );
         if let Some(proxy) = self.proxy {
             shutdown.spawn(proxy.serve(metrics.clone()));
         }
         if let Some(pods) = self.pods {
-            shutdown.spawn(pods.serve(metrics.clone(), shutdown.clone()));
+            shutdown.spawn(pods.serve(self.parted, metrics.clone(), shutdown.clone()));
         }
         if let Some(models) = self.models {
-            shutdown.spawn(models.serve(metrics.clone(), shutdown.clone()));
+            shutdown.spawn(models.serve(
+                PartedFetches::default(),
+                metrics.clone(),
+                shutdown.clone(),
+            ));
         }
     }
 }

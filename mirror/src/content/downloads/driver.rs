@@ -32,6 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::buffers::{Buffer, Buffers};
 use super::intake::UpstreamIntake;
 use super::metrics::DownloadMetrics;
+use super::parted::PartedFetches;
 use super::place::PiecePlace;
 use super::priority::ClientActivity;
 use super::relayed::RelayedDownload;
@@ -80,6 +81,7 @@ pub(super) struct DownloadContext {
     pub(super) metrics: DownloadMetrics,
     pub(super) meter: MeteredDownload,
     pub(super) activity: ClientActivity,
+    pub(super) parted: PartedFetches,
     pub(super) intake: UpstreamIntake,
     pub(super) shutdown: ProcessShutdown,
 }
@@ -454,7 +456,10 @@ async fn drive(
             Some(ended) = stops.recv() => break Err(ended),
             _ = tick.tick() => {
                 // What was received stays on disk for the next start.
-                if context.shutdown.is_draining() && !driver.state.has_readers() {
+                if context.shutdown.is_draining()
+                    && !driver.state.has_readers()
+                    && !context.parted.is_under_way(&context.shared.digest)
+                {
                     break Err(DownloadFailure::Stopping);
                 }
                 driver.update_cluster_condition();

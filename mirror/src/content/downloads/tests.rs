@@ -35,6 +35,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
         buffers: Buffers::new(&metrics),
         intake: Default::default(),
+        parted: Default::default(),
         bandwidth: Bandwidth::default(),
         activity: ClientActivity::default(),
         kind: StoreKind::Public,

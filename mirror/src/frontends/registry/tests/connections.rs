@@ -93,3 +93,30 @@ async fn connections_are_kept_between_requests() {
         .await;
     assert_eq!(answers.matches("HTTP/1.1 200 OK").count(), 3);
 }
+
+#[tokio::test]
+async fn a_stopping_mirror_serves_only_the_parts_of_begun_layers() {
+    let fake = MockRegistry::start();
+    let image = fake.image("a", 3000);
+    let front = RegistryFront::start(&fake).await;
+    let path = format!("/v2/a/blobs/{}", image.layer);
+    let part = async |range| {
+        front
+            .send(
+                reqwest::Method::GET,
+                &path,
+                &[("range", range), ("connection", "close")],
+            )
+            .await
+    };
+    part("bytes=0-").await.bytes().await.unwrap();
+    part("bytes=1000-").await.bytes().await.unwrap();
+    front.shutdown.drain();
+    assert_eq!(front.get("/v2/a/manifests/v1").await.status(), 503);
+    assert_eq!(part("bytes=0-").await.status(), 503);
+    assert_eq!(
+        part("bytes=2000-").await.bytes().await.unwrap(),
+        image.layer_bytes[2000..]
+    );
+    assert!(front.shutdown.finish(Duration::from_secs(15)).await);
+}

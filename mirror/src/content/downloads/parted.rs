@@ -1,0 +1,140 @@
+//! Tracks the layers that clients fetch in parts, so that a stopping mirror finishes them.
+//!
+//! With `concurrent_layer_fetch_buffer`, containerd requests `bytes=0-`, `bytes=N-`, `bytes=2N-` and so on, and reads `N`
+//! bytes of each response. Only the first request falls back to another host. So the port must stay open, and the
+//! download must go on, also between two parts.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use darner_proto::digest::Digest;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+/// How long the mirror waits for a part that may not exist.
+const POSSIBLE_PART_WITHIN: Duration = Duration::from_secs(3);
+/// The same for a part that the client is known to lack. Its request queues behind those for other layers.
+const MISSING_PART_WITHIN: Duration = Duration::from_secs(20);
+/// Beyond this number, only layers with an open request are tracked. The listeners limit those.
+const MAX_LAYERS: usize = 4096;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Clones share the state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PartedFetches(Arc<Mutex<HashMap<Digest, PartedLayer>>>);
+
+#[derive(Debug)]
+struct PartedLayer {
+    open_requests: usize,
+    idle_since: Instant,
+    /// The lowest offset above zero.
+    part_length: Option<u64>,
+    /// The length of the shortest response, which is that to the highest offset.
+    shortest_rest: Option<u64>,
+}
+
+/// An open request for a part.
+#[derive(Debug)]
+pub(crate) struct PartRequest {
+    fetches: PartedFetches,
+    digest: Digest,
+}
+
+impl PartedLayer {
+    fn is_under_way(&self) -> bool {
+        let wait = match (self.part_length, self.shortest_rest) {
+            (_, None) => Duration::ZERO,
+            (Some(length), Some(rest)) if rest > length => MISSING_PART_WITHIN,
+            _ => POSSIBLE_PART_WITHIN,
+        };
+        self.open_requests > 0 || self.idle_since.elapsed() < wait
+    }
+}
+
+impl PartedFetches {
+    /// Records a request for `bytes=offset-`. `None` if the client only resumes a broken response.
+    pub(crate) fn begin(&self, digest: Digest, offset: u64) -> Option<PartRequest> {
+        let mut layers = self.0.lock();
+        if offset == 0 {
+            if layers.len() >= MAX_LAYERS {
+                layers.retain(|_, layer| layer.open_requests > 0);
+            }
+            let open_requests = layers.get(&digest).map_or(0, |layer| layer.open_requests);
+            layers.insert(
+                digest,
+                PartedLayer {
+                    open_requests,
+                    idle_since: Instant::now(),
+                    part_length: None,
+                    shortest_rest: None,
+                },
+            );
+        }
+        let layer = layers.get_mut(&digest)?;
+        layer.open_requests += 1;
+        if offset > 0 {
+            layer.part_length = Some(layer.part_length.unwrap_or(offset).min(offset));
+        }
+        Some(PartRequest {
+            fetches: self.clone(),
+            digest,
+        })
+    }
+
+    pub(super) fn is_under_way(&self, digest: &Digest) -> bool {
+        self.0
+            .lock()
+            .get(digest)
+            .is_some_and(PartedLayer::is_under_way)
+    }
+
+    /// Returns when no further part is expected.
+    pub(crate) async fn finished(&self) {
+        while self.0.lock().values().any(PartedLayer::is_under_way) {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+impl PartRequest {
+    /// The response has the last `length` bytes of the layer.
+    pub(crate) fn answered(&self, length: u64) {
+        if let Some(layer) = self.fetches.0.lock().get_mut(&self.digest) {
+            layer.shortest_rest = Some(layer.shortest_rest.unwrap_or(length).min(length));
+        }
+    }
+}
+
+impl Drop for PartRequest {
+    fn drop(&mut self) {
+        if let Some(layer) = self.fetches.0.lock().get_mut(&self.digest) {
+            layer.open_requests -= 1;
+            layer.idle_since = Instant::now();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_is_long_only_while_parts_are_missing() {
+        for (offsets, wait) in [
+            (&[10][..], Duration::ZERO),
+            (&[0], POSSIBLE_PART_WITHIN),
+            (&[0, 20, 10], MISSING_PART_WITHIN),
+            (&[0, 10, 30, 20], POSSIBLE_PART_WITHIN),
+        ] {
+            let (fetches, began_at) = (PartedFetches::default(), Instant::now());
+            for offset in offsets {
+                fetches
+                    .begin(Digest::sha256(b""), *offset)
+                    .inspect(|part| part.answered(35 - offset));
+            }
+            fetches.finished().await;
+            assert_eq!(began_at.elapsed().as_secs(), wait.as_secs(), "{offsets:?}");
+        }
+    }
+}
