@@ -42,13 +42,13 @@ pub(super) struct RepositoryRecord {
     pub(super) used_ms: u64,
 }
 
-fn versioned(capacity: usize) -> Vec<u8> {
+pub(super) fn versioned(capacity: usize) -> Vec<u8> {
     let mut value = Vec::with_capacity(capacity + 1);
     value.push(VERSION);
     value
 }
 
-fn unversioned(value: &[u8]) -> Option<&[u8]> {
+pub(super) fn unversioned(value: &[u8]) -> Option<&[u8]> {
     let (version, rest) = value.split_first()?;
     (*version == VERSION).then_some(rest)
 }

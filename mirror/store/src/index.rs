@@ -44,6 +44,8 @@ pub(super) enum IndexTable {
     Links,
     /// Repository and name to the time at which upstream refused it.
     Withdrawals,
+    /// Digest to the registries that have sent the content.
+    Senders,
     /// The store's own state.
     State,
 }
@@ -51,7 +53,7 @@ pub(super) enum IndexTable {
 type IndexTableDefinition = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
 impl IndexTable {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Blobs,
         Self::PieceMaps,
         Self::Contents,
@@ -60,6 +62,7 @@ impl IndexTable {
         Self::Tags,
         Self::Links,
         Self::Withdrawals,
+        Self::Senders,
         Self::State,
     ];
 
@@ -73,6 +76,7 @@ impl IndexTable {
             Self::Tags => "tags",
             Self::Links => "links",
             Self::Withdrawals => "withdrawals",
+            Self::Senders => "senders",
             Self::State => "state",
         })
     }
@@ -115,6 +119,7 @@ pub(super) struct LoadedIndex {
     pub(super) links: IndexRows,
     pub(super) ttls: IndexRows,
     pub(super) withdrawals: IndexRows,
+    pub(super) senders: IndexRows,
 }
 
 impl StoreIndex {
@@ -261,6 +266,7 @@ fn load(database: &Database) -> Result<LoadedIndex, redb::Error> {
         links: rows(database, IndexTable::Links)?,
         ttls: rows(database, IndexTable::Ttls)?,
         withdrawals: rows(database, IndexTable::Withdrawals)?,
+        senders: rows(database, IndexTable::Senders)?,
     })
 }
 

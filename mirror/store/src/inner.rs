@@ -29,6 +29,7 @@ use super::records::StoreRecords;
 use super::reserve::{DiskReserve, EvictionScope};
 use super::runtime_evidence::RuntimeEvidence;
 use super::scrub::ScrubTurn;
+use super::senders::SenderRecords;
 use super::shared_disk::SharedDisk;
 use super::wrong_bytes::WrongBytesRecords;
 use super::{
@@ -50,6 +51,8 @@ pub(super) struct StoreInner {
     /// Signals that a download has changed its phase.
     pub(super) partials_changed: Condvar,
     pub(super) records: Mutex<StoreRecords>,
+    /// Locked after `records`, and before `ledger`.
+    pub(super) senders: Mutex<SenderRecords>,
     pub(super) events: broadcast::Sender<StoreEvent>,
     pub(super) checks: CorruptionChecks,
     pub(super) runtime_evidence: RuntimeEvidence,
@@ -127,6 +130,12 @@ impl StoreInner {
         let (last_use, scrub_turn) = shared.unwrap_or_default();
         recovered.ledger.share_last_use(last_use.clone());
         metrics.totals(recovered.ledger.totals());
+        let mut records = StoreRecords::load(&loaded);
+        let mut senders = SenderRecords::load(&loaded);
+        let linked = std::mem::take(&mut records.linked_without_proof);
+        recovered
+            .changes
+            .extend(senders.migrate(&index, &recovered.ledger, linked));
         let (maintenance, stop) = sync_channel(1);
         let (scrub, scrub_stop) = sync_channel(1);
         let inner = Arc::new(Self {
@@ -134,7 +143,8 @@ impl StoreInner {
             index,
             ledger: Mutex::new(recovered.ledger),
             partials_changed: Condvar::new(),
-            records: Mutex::new(StoreRecords::load(&loaded)),
+            records: Mutex::new(records),
+            senders: Mutex::new(senders),
             events: broadcast::Sender::new(EVENTS),
             checks: CorruptionChecks::default(),
             runtime_evidence: RuntimeEvidence::default(),

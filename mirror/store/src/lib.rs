@@ -39,6 +39,7 @@ mod ledger;
 mod maintenance;
 mod metrics;
 mod partial;
+mod protection;
 mod publish;
 mod records;
 mod recover;
@@ -48,6 +49,7 @@ mod retention;
 mod runtime;
 mod runtime_evidence;
 mod scrub;
+mod senders;
 mod shared_disk;
 mod span;
 mod verify;
@@ -86,6 +88,7 @@ pub use retention::MAX_TTL_SECONDS;
 pub use runtime::RuntimeFileOutcome;
 pub use runtime_evidence::PassedBlob;
 pub use scrub::ScrubSchedule;
+pub use senders::Senders;
 pub use span::{FileSpan, MAX_SPAN};
 
 #[derive(Debug, Clone)]

@@ -1,7 +1,7 @@
 //! Records about repositories: kept in memory, and written to the index when they change.
 //!
 //! Their number is limited. The least recently used repositories are dropped, and within a
-//! repository the oldest records.
+//! repository the oldest records. Records without [protection](super::protection) go first.
 
 use std::collections::HashMap;
 
@@ -10,6 +10,7 @@ use darner_proto::name::{Repository, Tag};
 
 use super::encoding::RepositoryRecord;
 use super::index::{IndexChange, IndexTable, LoadedIndex};
+use super::protection::{UNPROTECTED_SHARE, stored_protection, with_protection};
 use super::withdrawals::Withdrawals;
 use super::{LinkRecord, TagRecord};
 
@@ -19,6 +20,8 @@ const MAX_REPOSITORIES: usize = 4096;
 const MAX_PER_REPOSITORY: usize = 50_000;
 /// Tags and links of all repositories: some tens of megabytes.
 const MAX_RECORDS: usize = 200_000;
+/// An eviction of unprotected records frees 1/N of a limit.
+const EVICTED_AT_ONCE: usize = 16;
 /// The accuracy of stored times of use.
 const USE_GRAIN_MS: u64 = 60 * 60 * 1000;
 
@@ -41,6 +44,8 @@ pub(super) struct StoreRecords {
     pub(super) repositories: HashMap<Repository, RepositoryEntry>,
     pub(super) count: usize,
     pub(super) withdrawals: Withdrawals,
+    /// What versions up to 0.3.0 have linked to public repositories. Emptied when the store opens.
+    pub(super) linked_without_proof: Vec<Digest>,
     /// Increases with every record.
     age: u64,
     bounds: RecordLimits,
@@ -60,6 +65,13 @@ pub(super) struct RepositoryEntry {
 pub(super) struct AgedRecord<T> {
     pub(super) record: T,
     pub(super) set_at: u64,
+    pub(super) is_protected: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RecordClass {
+    Protected,
+    Unprotected,
 }
 
 impl StoreRecords {
@@ -69,6 +81,7 @@ impl StoreRecords {
             repositories: HashMap::new(),
             count: 0,
             withdrawals: Withdrawals::load(loaded),
+            linked_without_proof: Vec::new(),
             age: 0,
             bounds: BOUNDS,
         };
@@ -88,7 +101,8 @@ impl StoreRecords {
                 Some((repository, tag, TagRecord::decode(value)?))
             });
             if let Some((repository, tag, record)) = tag {
-                records.put_tag(&repository, tag, record);
+                let is_protected = stored_protection(value, &record.encode()).unwrap_or(true);
+                records.put_tag(&repository, tag, record).is_protected = is_protected;
             }
         }
         for (key, value) in &loaded.links {
@@ -100,7 +114,13 @@ impl StoreRecords {
                 ))
             });
             if let Some((repository, digest, record)) = link {
-                records.put_link(&repository, digest, record);
+                let protection = stored_protection(value, &record.encode());
+                if protection.is_none() && records.public_since(&repository).is_some() {
+                    records.linked_without_proof.push(digest);
+                }
+                if let Some(link) = records.put_link(&repository, digest, record) {
+                    link.is_protected = protection.unwrap_or(true);
+                }
             }
         }
         records
@@ -155,12 +175,10 @@ impl StoreRecords {
         record: &TagRecord,
         now_ms: u64,
     ) -> Vec<IndexChange> {
-        self.put_tag(repository, tag.clone(), record.clone());
-        let mut changes = vec![IndexChange::set(
-            IndexTable::Tags,
-            tag_key(repository, tag),
-            record.encode(),
-        )];
+        let mut changes = vec![
+            self.put_tag(repository, tag.clone(), record.clone())
+                .change(repository, tag),
+        ];
         self.used(repository, now_ms, &mut changes);
         changes
     }
@@ -173,10 +191,8 @@ impl StoreRecords {
     ) -> Vec<IndexChange> {
         let mut changes = Vec::new();
         for (digest, record) in links {
-            if self.put_link(repository, *digest, record.clone()) {
-                let key = link_key(repository, digest);
-                changes.push(IndexChange::set(IndexTable::Links, key, record.encode()));
-            }
+            let changed = self.put_link(repository, *digest, record.clone());
+            changes.extend(changed.map(|link| link.change(repository, digest)));
         }
         self.used(repository, now_ms, &mut changes);
         changes
@@ -196,31 +212,41 @@ impl StoreRecords {
         changes
     }
 
-    fn put_tag(&mut self, repository: &Repository, tag: Tag, record: TagRecord) {
+    fn put_tag(
+        &mut self,
+        repository: &Repository,
+        tag: Tag,
+        record: TagRecord,
+    ) -> &mut AgedRecord<TagRecord> {
         self.age += 1;
-        let set_at = self.age;
-        let records = self.repositories.entry(repository.clone()).or_default();
-        let old = records.tags.insert(tag, AgedRecord { record, set_at });
-        self.count += usize::from(old.is_none());
+        let tags = &mut self
+            .repositories
+            .entry(repository.clone())
+            .or_default()
+            .tags;
+        self.count += usize::from(!tags.contains_key(&tag));
+        let aged = AgedRecord::replacing(tags.get(&tag), record, self.age);
+        tags.entry(tag).insert_entry(aged).into_mut()
     }
 
-    /// Returns whether the record has changed.
-    fn put_link(&mut self, repository: &Repository, digest: Digest, record: LinkRecord) -> bool {
+    /// Returns the record if it has changed.
+    fn put_link(
+        &mut self,
+        repository: &Repository,
+        digest: Digest,
+        record: LinkRecord,
+    ) -> Option<&mut AgedRecord<LinkRecord>> {
         self.age += 1;
-        let set_at = self.age;
-        let records = self.repositories.entry(repository.clone()).or_default();
-        match records.links.get_mut(&digest) {
-            Some(known) => {
-                let changes = known.record != record;
-                *known = AgedRecord { record, set_at };
-                changes
-            }
-            None => {
-                records.links.insert(digest, AgedRecord { record, set_at });
-                self.count += 1;
-                true
-            }
-        }
+        let links = &mut self
+            .repositories
+            .entry(repository.clone())
+            .or_default()
+            .links;
+        let known = links.get(&digest);
+        self.count += usize::from(known.is_none());
+        let has_changed = known.is_none_or(|known| known.record != record);
+        let aged = AgedRecord::replacing(known, record, self.age);
+        has_changed.then_some(links.entry(digest).insert_entry(aged).into_mut())
     }
 
     /// Records a use of the repository, and enforces the limits.
@@ -237,6 +263,9 @@ impl StoreRecords {
             }
         }
         self.trim(repository, changes);
+        if self.repositories.len() > self.bounds.repositories || self.count > self.bounds.records {
+            self.evict_unprotected(repository, changes);
+        }
         while self.repositories.len() > self.bounds.repositories
             || (self.count > self.bounds.records && self.repositories.len() > 1)
         {
@@ -253,45 +282,95 @@ impl StoreRecords {
         }
     }
 
-    /// Drops the oldest half of the records if a repository has too many.
+    /// Makes room at the cost of unprotected records that exceed their share. It visits all records, so it frees some more.
+    fn evict_unprotected(&mut self, in_use: &Repository, changes: &mut Vec<IndexChange>) {
+        let mut candidates = Vec::new();
+        let (mut records, mut repositories) = (0, 0);
+        for (repository, entry) in &self.repositories {
+            let unprotected = entry.ages(RecordClass::Unprotected).count();
+            let is_whole = unprotected == entry.len();
+            records += unprotected;
+            repositories += usize::from(is_whole);
+            if repository != in_use && (is_whole || unprotected > 0) {
+                candidates.push((entry.used_ms, repository.clone(), unprotected, is_whole));
+            }
+        }
+        candidates.sort_unstable();
+        let exceeds = |all, unprotected, limit: usize| {
+            all > limit - limit / EVICTED_AT_ONCE && unprotected > limit / UNPROTECTED_SHARE
+        };
+        for (_, repository, unprotected, is_whole) in candidates {
+            let needs_records = exceeds(self.count, records, self.bounds.records);
+            if is_whole
+                && (needs_records
+                    || exceeds(
+                        self.repositories.len(),
+                        repositories,
+                        self.bounds.repositories,
+                    ))
+            {
+                self.forget(&repository, changes);
+                repositories -= 1;
+            } else if needs_records {
+                self.keep_newest(&repository, RecordClass::Unprotected, 0, changes);
+            } else {
+                continue;
+            }
+            records -= unprotected;
+        }
+    }
+
+    /// If a repository has too many records, drops the oldest down to half of the limit.
     fn trim(&mut self, repository: &Repository, changes: &mut Vec<IndexChange>) {
-        let max_records = self.bounds.per_repository;
-        let Some(records) = self.repositories.get_mut(repository) else {
+        let limit = self.bounds.per_repository;
+        let Some(entry) = self
+            .repositories
+            .get(repository)
+            .filter(|entry| entry.len() > limit)
+        else {
             return;
         };
-        let before = records.tags.len() + records.links.len();
-        if before <= max_records {
-            return;
+        let (unprotected, share) = (
+            entry.ages(RecordClass::Unprotected).count(),
+            limit / UNPROTECTED_SHARE,
+        );
+        let protected = entry.len() - unprotected;
+        if protected + share <= limit {
+            let kept = (limit / 2).saturating_sub(protected).max(share);
+            self.keep_newest(repository, RecordClass::Unprotected, kept, changes);
+        } else {
+            self.keep_newest(repository, RecordClass::Unprotected, share, changes);
+            self.keep_newest(repository, RecordClass::Protected, limit / 2, changes);
         }
-        let tags = records.tags.values().map(|tag| tag.set_at);
-        let links = records.links.values().map(|link| link.set_at);
-        let mut ages: Vec<u64> = tags.chain(links).collect();
+    }
+
+    fn keep_newest(
+        &mut self,
+        repository: &Repository,
+        class: RecordClass,
+        kept: usize,
+        changes: &mut Vec<IndexChange>,
+    ) {
+        let Some(entry) = self.repositories.get_mut(repository) else {
+            return;
+        };
+        let mut ages: Vec<u64> = entry.ages(class).collect();
         ages.sort_unstable();
-        let oldest = ages
-            .get(before - max_records / 2)
-            .copied()
-            .unwrap_or(u64::MAX);
-        records.tags.retain(|tag, aged| {
-            let stays = aged.set_at >= oldest;
-            if !stays {
-                changes.push(IndexChange::remove(
-                    IndexTable::Tags,
-                    tag_key(repository, tag),
-                ));
-            }
-            stays
-        });
-        records.links.retain(|digest, aged| {
-            let stays = aged.set_at >= oldest;
-            if !stays {
-                changes.push(IndexChange::remove(
-                    IndexTable::Links,
-                    link_key(repository, digest),
-                ));
-            }
-            stays
-        });
-        self.count -= before - (records.tags.len() + records.links.len());
+        let dropped = ages.len().saturating_sub(kept);
+        let oldest = ages.get(dropped).copied().unwrap_or(u64::MAX);
+        let tags = entry
+            .tags
+            .extract_if(|_, tag| tag.age_in(class).is_some_and(|age| age < oldest));
+        changes.extend(
+            tags.map(|(tag, _)| IndexChange::remove(IndexTable::Tags, tag_key(repository, &tag))),
+        );
+        let links = entry
+            .links
+            .extract_if(|_, link| link.age_in(class).is_some_and(|age| age < oldest));
+        changes.extend(links.map(|(digest, _)| {
+            IndexChange::remove(IndexTable::Links, link_key(repository, &digest))
+        }));
+        self.count -= dropped;
     }
 
     fn forget(&mut self, repository: &Repository, changes: &mut Vec<IndexChange>) {
@@ -327,7 +406,54 @@ impl StoreRecords {
     }
 }
 
+impl<T> AgedRecord<T> {
+    fn replacing(known: Option<&Self>, record: T, set_at: u64) -> Self {
+        Self {
+            record,
+            set_at,
+            is_protected: known.is_some_and(|known| known.is_protected),
+        }
+    }
+
+    fn age_in(&self, class: RecordClass) -> Option<u64> {
+        (self.is_protected == (class == RecordClass::Protected)).then_some(self.set_at)
+    }
+}
+
+impl AgedRecord<TagRecord> {
+    pub(super) fn change(&self, repository: &Repository, tag: &Tag) -> IndexChange {
+        IndexChange::set(
+            IndexTable::Tags,
+            tag_key(repository, tag),
+            with_protection(self.record.encode(), self.is_protected),
+        )
+    }
+}
+
+impl AgedRecord<LinkRecord> {
+    pub(super) fn change(&self, repository: &Repository, digest: &Digest) -> IndexChange {
+        IndexChange::set(
+            IndexTable::Links,
+            link_key(repository, digest),
+            with_protection(self.record.encode(), self.is_protected),
+        )
+    }
+}
+
 impl RepositoryEntry {
+    fn len(&self) -> usize {
+        self.tags.len() + self.links.len()
+    }
+
+    fn ages(&self, class: RecordClass) -> impl Iterator<Item = u64> {
+        let tags = self.tags.values().filter_map(move |tag| tag.age_in(class));
+        tags.chain(
+            self.links
+                .values()
+                .filter_map(move |link| link.age_in(class)),
+        )
+    }
+
     fn change(&self, repository: &Repository) -> IndexChange {
         let record = RepositoryRecord {
             public_ms: self.public_ms,

@@ -66,7 +66,7 @@ impl ContentStore {
 }
 
 impl StoreRecords {
-    fn drop_records(&mut self, forgotten: &RecordsToRemove) -> Vec<IndexChange> {
+    pub(super) fn drop_records(&mut self, forgotten: &RecordsToRemove) -> Vec<IndexChange> {
         let mut changes = Vec::new();
         for (repository, tag) in &forgotten.tags {
             let records = self.repositories.get_mut(repository);

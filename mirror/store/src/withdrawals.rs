@@ -3,7 +3,8 @@
 //!
 //! The `target` of a withdrawal is `None` for the whole repository.
 //!
-//! The newest 10,000 are kept, in a table of the index that earlier versions ignore.
+//! 10,000 are kept, in a table of the index that earlier versions ignore. Those without [protection](super::protection) are
+//! dropped first. The record that a dropped withdrawal has outranked is dropped with it.
 
 use std::collections::HashMap;
 
@@ -12,7 +13,9 @@ use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::ResolveTarget;
 
 use super::index::{IndexChange, IndexTable, LoadedIndex};
-use super::{ContentStore, StoreError, blocking, now_ms, records};
+use super::protection::UNPROTECTED_SHARE;
+use super::records::StoreRecords;
+use super::{ContentStore, RecordsToRemove, StoreError, blocking, now_ms, records};
 
 /// About two megabytes.
 const MAX_WITHDRAWALS: usize = 10_000;
@@ -24,7 +27,11 @@ type WithdrawalKey = (Repository, Option<ResolveTarget>);
 struct WithdrawalRecord {
     was_held: bool,
     at_ms: u64,
+    is_protected: bool,
 }
+
+/// `was_held` and `is_protected` by the stored byte. Versions up to 0.3.0 write the first two.
+const FLAGS: [(bool, bool); 4] = [(false, false), (true, true), (true, false), (false, true)];
 
 #[derive(Debug, Default)]
 pub(super) struct Withdrawals(HashMap<WithdrawalKey, WithdrawalRecord>);
@@ -61,12 +68,17 @@ impl ContentStore {
                 .is_some_and(|link| !link.manifest),
         };
         let outdates = was_held && self.withdrawn_at(repository, target).is_none();
-        let (key, record) = (
-            (repository.clone(), target.cloned()),
-            WithdrawalRecord { was_held, at_ms },
-        );
+        let key = (repository.clone(), target.cloned());
         log_failure(self.inner.record(|records| {
-            let mut changes = records.withdrawals.set(key, record);
+            let is_protected = was_held && records.is_protected(repository, target);
+            let mut changes = records.set_withdrawal(
+                key,
+                WithdrawalRecord {
+                    was_held,
+                    at_ms,
+                    is_protected,
+                },
+            );
             if target.is_none() && was_held {
                 changes.extend(records.set_public(repository, None, now_ms()));
             }
@@ -110,33 +122,90 @@ fn log_failure(result: Result<(), StoreError>) {
     }
 }
 
+impl StoreRecords {
+    fn set_withdrawal(&mut self, key: WithdrawalKey, record: WithdrawalRecord) -> Vec<IndexChange> {
+        let (mut changes, mut outranked) = (Vec::new(), RecordsToRemove::default());
+        for (dropped, record) in self.withdrawals.surplus() {
+            changes.push(self.withdrawals.remove(&dropped));
+            let (repository, target) = dropped;
+            match target.filter(|_| record.was_held) {
+                None => {}
+                Some(ResolveTarget::Manifest(Reference::Tag(tag))) => {
+                    outranked.tags.push((repository, tag))
+                }
+                Some(
+                    ResolveTarget::Manifest(Reference::Digest(digest))
+                    | ResolveTarget::Blob(digest),
+                ) => outranked.links.push((repository, digest)),
+            }
+        }
+        changes.extend(self.drop_records(&outranked));
+        changes.push(self.withdrawals.set(key, record));
+        changes
+    }
+}
+
 impl Withdrawals {
     pub(super) fn load(loaded: &LoadedIndex) -> Self {
         let rows = loaded.withdrawals.iter();
         Self(rows.filter_map(|(key, value)| decode(key, value)).collect())
     }
 
-    fn set(&mut self, key: WithdrawalKey, mut record: WithdrawalRecord) -> Vec<IndexChange> {
+    /// Returns whether there is such a withdrawal.
+    pub(super) fn protect(
+        &mut self,
+        repository: &Repository,
+        target: Option<&ResolveTarget>,
+        changes: &mut Vec<IndexChange>,
+    ) -> bool {
+        let key = (repository.clone(), target.cloned());
+        let known = self.0.get(&key).copied();
+        if let Some(known) = known.filter(|known| !known.is_protected) {
+            changes.push(self.set(
+                key,
+                WithdrawalRecord {
+                    is_protected: true,
+                    ..known
+                },
+            ));
+        }
+        known.is_some()
+    }
+
+    /// What to drop before another is added.
+    fn surplus(&self) -> Vec<(WithdrawalKey, WithdrawalRecord)> {
+        if self.0.len() < MAX_WITHDRAWALS {
+            return Vec::new();
+        }
+        let (protected, unprotected): (Vec<_>, Vec<_>) = self
+            .0
+            .clone()
+            .into_iter()
+            .partition(|(_, record)| record.is_protected);
+        let mut dropped = if unprotected.len() > MAX_WITHDRAWALS / UNPROTECTED_SHARE {
+            unprotected
+        } else {
+            protected
+        };
+        dropped.sort_unstable_by_key(|(_, record)| *record);
+        dropped.truncate(MAX_WITHDRAWALS / 10);
+        dropped
+    }
+
+    fn set(&mut self, key: WithdrawalKey, mut record: WithdrawalRecord) -> IndexChange {
         if let Some(known) = self.0.get(&key) {
             record.was_held |= known.was_held;
+            record.is_protected |= known.is_protected;
             record.at_ms = record.at_ms.max(known.at_ms);
         }
         let mut value = record.at_ms.to_be_bytes().to_vec();
-        value.push(u8::from(record.was_held));
-        let mut changes = Vec::new();
-        if self.0.len() >= MAX_WITHDRAWALS {
-            let mut all: Vec<_> = self.0.clone().into_iter().collect();
-            all.sort_unstable_by_key(|(_, record)| *record);
-            let dropped = all.iter().take(MAX_WITHDRAWALS / 10);
-            changes.extend(dropped.map(|(key, _)| self.remove(key)));
-        }
-        changes.push(IndexChange::set(
-            IndexTable::Withdrawals,
-            encode(&key),
-            value,
-        ));
+        let flags = FLAGS
+            .iter()
+            .position(|flags| *flags == (record.was_held, record.is_protected));
+        value.extend(flags.map(|flags| flags as u8));
+        let change = IndexChange::set(IndexTable::Withdrawals, encode(&key), value);
         self.0.insert(key, record);
-        changes
+        change
     }
 
     fn remove(&mut self, key: &WithdrawalKey) -> IndexChange {
@@ -165,9 +234,11 @@ fn decode(key: &[u8], value: &[u8]) -> Option<(WithdrawalKey, WithdrawalRecord)>
         [b'b', digest @ ..] => Some(ResolveTarget::Blob(Digest::from_wire(digest).ok()?)),
         _ => return None,
     };
-    let (at_ms, was_held) = value.split_first_chunk()?;
+    let (at_ms, flags) = value.split_first_chunk()?;
+    let (was_held, is_protected) = *FLAGS.get(usize::from(*flags.first()?))?;
     let record = WithdrawalRecord {
-        was_held: was_held == [1],
+        was_held,
+        is_protected,
         at_ms: u64::from_be_bytes(*at_ms),
     };
     Some(((repository, target), record))
@@ -203,9 +274,14 @@ mod tests {
         ];
         for (key, at_ms) in keys.into_iter().zip(1..) {
             let was_held = at_ms > 2;
-            let change = withdrawals
-                .set(key, WithdrawalRecord { was_held, at_ms })
-                .remove(0);
+            let change = withdrawals.set(
+                key,
+                WithdrawalRecord {
+                    was_held,
+                    at_ms,
+                    is_protected: at_ms % 2 == 0,
+                },
+            );
             loaded.withdrawals.push((change.key, change.value.unwrap()));
         }
         loaded
@@ -216,14 +292,23 @@ mod tests {
     }
 
     #[test]
-    fn requests_for_unknown_tags_do_not_displace_a_deleted_one() {
-        let mut withdrawals = Withdrawals::default();
-        let record = |was_held, at_ms| WithdrawalRecord { was_held, at_ms };
-        withdrawals.set(manifest("deleted"), record(true, 1));
-        for number in 0..MAX_WITHDRAWALS + 1 {
-            withdrawals.set(manifest(&number.to_string()), record(false, 2));
+    fn a_flood_displaces_neither_a_deleted_tag_nor_a_protected_withdrawal() {
+        let record = |was_held, is_protected, at_ms| WithdrawalRecord {
+            was_held,
+            at_ms,
+            is_protected,
+        };
+        for (kept, flood) in [
+            (record(true, false, 1), record(false, false, 2)),
+            (record(false, true, 1), record(true, false, 2)),
+        ] {
+            let mut records = StoreRecords::load(&LoadedIndex::default());
+            records.set_withdrawal(manifest("deleted"), kept);
+            for number in 0..MAX_WITHDRAWALS + 1 {
+                records.set_withdrawal(manifest(&number.to_string()), flood);
+            }
+            assert!(records.withdrawals.0.len() <= MAX_WITHDRAWALS);
+            assert!(records.withdrawals.0.contains_key(&manifest("deleted")));
         }
-        assert!(withdrawals.0.len() <= MAX_WITHDRAWALS);
-        assert!(withdrawals.0.contains_key(&manifest("deleted")));
     }
 }

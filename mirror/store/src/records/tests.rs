@@ -157,3 +157,54 @@ fn invalid_rows_are_skipped() {
     let records = StoreRecords::load(&loaded);
     assert_eq!(records.names(), []);
 }
+
+#[test]
+fn no_flood_displaces_a_protected_record() {
+    let bounds = RecordLimits {
+        repositories: 16,
+        per_repository: 40,
+        records: 100,
+    };
+    let tagged = TagRecord {
+        digest: blob(0),
+        checked_ms: 1,
+    };
+    for repositories in [1, 5, 500] {
+        let mut before = records(bounds);
+        let mut changes =
+            before.add_links(&repository(0), &[(blob(0), link(1)), (blob(1), link(1))], 1);
+        before.protect(
+            &repository(0),
+            &darner_proto::peer::ResolveTarget::Blob(blob(0)),
+            &mut changes,
+        );
+        let mut records = StoreRecords {
+            bounds,
+            ..StoreRecords::load(&index(&changes))
+        };
+        for number in 2..500 {
+            let (flooded, now) = (
+                repository(number as usize % repositories),
+                u64::from(number),
+            );
+            records.add_links(&flooded, &[(blob(number), link(1))], now);
+            records.set_tag(
+                &flooded,
+                &format!("v{number}").parse().unwrap(),
+                &tagged,
+                now,
+            );
+            assert!(records.link(&flooded, &blob(number), now).is_some());
+            assert!(records.count <= 100 && records.repositories.len() <= 16);
+        }
+        assert!(records.link(&repository(0), &blob(0), 0).is_some());
+        assert_eq!(
+            records.count,
+            records
+                .repositories
+                .values()
+                .map(RepositoryEntry::len)
+                .sum::<usize>()
+        );
+    }
+}
