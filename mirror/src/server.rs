@@ -303,7 +303,14 @@ impl MirrorServer {
             leases,
             orders: directory.orders().clone(),
             held_images_reporter: HeldImagesReporter::new(scanner, &directory),
-            runtime: runtime(settings, health, &store, private.as_ref(), resolver),
+            runtime: runtime(
+                settings,
+                health,
+                &store,
+                private.as_ref(),
+                resolver,
+                &content,
+            ),
             remover: remover(&store, private.as_ref(), &directory),
             imports,
             store,
@@ -411,6 +418,7 @@ fn runtime(
     store: &ContentStore,
     private: Option<&PrivateContent>,
     resolver: Resolver,
+    service: &ContentService,
 ) -> Option<(RuntimeContent, RuntimeImageList, HealthPart)> {
     let folder = settings.store.runtime_content.as_ref()?;
     let private = private.map(|private| private.links().clone());
@@ -422,7 +430,7 @@ fn runtime(
         private,
         upstreams,
     );
-    let images = RuntimeImageList::new(&content, resolver);
+    let images = RuntimeImageList::new(&content, resolver, service.clone());
     let part = health.part("runtime_content");
     part.ready();
     Some((content, images, part))

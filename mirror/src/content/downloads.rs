@@ -19,6 +19,7 @@ mod parted;
 pub(crate) mod pass_through;
 mod place;
 mod priority;
+pub(crate) mod provenance;
 pub(crate) mod read;
 mod relayed;
 mod restore;
@@ -600,6 +601,11 @@ impl Downloads {
         let meter = self.measure(*digest, origin);
         let shared = Arc::new(SharedDownload::new(*digest, partial));
         meter.received(ByteSource::Store, shared.held_bytes());
+        if !shared.own_pieces.lock().is_empty() {
+            shared
+                .provenance
+                .add_source(&provenance::unrecorded_senders(&self.parts().store, digest));
+        }
         let place = PiecePlace::File(shared.clone());
         let (context, inbox) = self.context(scope, shared.progress.clone(), place, meter);
         let live = RunningDownload {

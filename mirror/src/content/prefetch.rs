@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 
 use crate::content::downloads::ClientKind;
 use crate::content::names::links;
-use crate::content::service::{Caller, ContentService, Descriptor};
+use crate::content::service::{Caller, CallerKind, ContentService, Descriptor};
 
 /// The most bytes that are wasted for a client that cancels its pull.
 const MAX_BYTES: u64 = 64 << 20;
@@ -176,7 +176,7 @@ impl Prefetcher {
         if layers.is_empty() {
             return;
         }
-        let caller = if blob.is_private() {
+        let caller = if blob.is_private() || caller.kind == CallerKind::PublicOnly {
             caller
         } else {
             Caller::anonymous(caller.deadline)

@@ -3,7 +3,7 @@
 //!
 //! containerd hashes a blob before it moves it to a name that is its digest, and changes it no more. So names are
 //! trusted: receivers verify everything. Only an old file is hashed, and only before it replaces a store's verified copy. Content that
-//! the stores do not hold is offered to all only if it is known to be public: see [`origins`]. The layers of
+//! the stores do not hold is offered to all only if a registry has proved that it is public: see [`images`]. The layers of
 //! other images go to the private store, and so to the nodes that prove their keys.
 //!
 //! containerd may remove a file at any time. While the disk has room, the store keeps the files open that it has served,
@@ -103,6 +103,7 @@ impl RuntimeContent {
         upstreams: Upstreams,
     ) -> Self {
         let max_open = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARE_OF_FILES;
+        origins::migrate(data_dir, &public);
         let origins = RuntimeBlobOrigins::load(data_dir);
         let labels: Arc<[_]> = origins.labels().into();
         for store in std::iter::once(&public).chain(private.as_ref().map(PrivateLinks::store)) {
@@ -206,12 +207,11 @@ impl RuntimeContent {
             }
         };
         self.update_files(&listed, now);
-        // An empty folder may be a mount point, behind which the files are still there.
-        if !listed.is_empty() {
-            self.origins.update(&listed, &self.public);
-        }
+
         let since = |repository: &_| public_horizon_ms(&self.upstreams, repository);
-        let is_origin = |repository: &_, digest: &_| self.origins.accepts(repository, digest);
+        let is_origin = |repository: &Repository, digest: &_| {
+            listed.contains_key(digest) && self.public.may_be_sent_by(&repository.registry, digest)
+        };
         let public = self.public.public_contents(since, is_origin);
 
         let passed = self.public.clone();

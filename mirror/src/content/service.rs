@@ -18,6 +18,8 @@
 //! | [`listed`] | describe what a manifest lists |
 //! | [`referrers`] | hold lists of referrers for an outage, and list those of imported images |
 //! | [`open`] | read ranges of content for a client |
+//! | [`proofs`] | let held content pass as public only if the registry has sent it |
+//! | [`protection`] | keep pods from displacing the records of what other clients use |
 //! | [`blocks`] | check content against the operator's blocks |
 //! | [`holders`] | list the nodes that hold a blob |
 //! | this one | `fetch` content to the store, and report what is stored or downloading |
@@ -35,6 +37,8 @@ mod no_storage;
 mod open;
 mod peek;
 mod private;
+pub(crate) mod proofs;
+mod protection;
 mod referrers;
 pub(crate) mod relay;
 mod resolution;
@@ -64,6 +68,7 @@ use crate::content::access::renewal::WaitingLogin;
 use crate::content::blocked::Blocklist;
 pub(crate) use crate::content::blocked::ContentBlocked;
 use crate::content::downloads::pass_through::{PassThrough, PassThroughReason, PassThroughRequest};
+use crate::content::downloads::provenance::Provenance;
 use crate::content::downloads::{DownloadError, Downloads, OpenedContent, ServedFrom};
 use crate::content::names::Resolver;
 use crate::content::pulls::PullRecorder;
@@ -104,6 +109,8 @@ struct ContentServiceInner {
     /// The only permit for a download that tests the way to a storage host.
     storage_probe: Arc<Semaphore>,
     peeks: SentPeeks,
+    proofs: proofs::ProofState,
+    used_names: protection::UsedNames,
     decisions: DecisionMetrics,
 }
 
@@ -118,6 +125,10 @@ pub(crate) struct Descriptor {
     /// Where upstream has it; `None` for a file that was put into the cluster.
     origin: Option<ContentOrigin>,
     is_private: bool,
+    /// Set if the caller may read the content only because it is public in its registry.
+    proof: Option<proofs::ProofDemand>,
+    /// Collects the sources of one response, while the store has no proof.
+    provenance: Option<Provenance>,
     /// The check of a private blob that upstream has not answered yet. No byte is sent before it succeeds.
     unchecked: Option<Box<AccessRequest>>,
     /// Lets the download of a private blob renew its token, as long as the caller holds this descriptor.
@@ -175,6 +186,8 @@ impl Descriptor {
             freshness: Freshness::Current,
             origin,
             is_private: false,
+            proof: None,
+            provenance: None,
             unchecked: None,
             _login: None,
         }
@@ -184,6 +197,7 @@ impl Descriptor {
     pub(in crate::content) fn into_private(self) -> Self {
         Self {
             is_private: true,
+            proof: None,
             ..self
         }
     }
@@ -232,6 +246,8 @@ impl ContentService {
             not_public: LazyCache::expiring(MAX_NOT_PUBLIC, NOT_PUBLIC_TTL),
             private_heads: LazyCache::expiring(MAX_NOT_PUBLIC, FIRST_GET_WITHIN),
             peeks: SentPeeks::default(),
+            proofs: Default::default(),
+            used_names: Default::default(),
             decisions: DecisionMetrics::new(metrics),
         }))
     }
@@ -252,10 +268,13 @@ impl ContentService {
             error: Box::new(error),
         };
         match self.find_or_download(content, limit).await? {
-            OpenedContent::Stored(_) => Ok(()),
-            OpenedContent::Arriving(download) => download.stored().await.map_err(failed),
-            OpenedContent::Bypass => self.require_stored(content),
+            OpenedContent::Stored(_) => {}
+            OpenedContent::Arriving(download) => download.stored().await.map_err(failed)?,
+            OpenedContent::Bypass => self.require_stored(content)?,
         }
+        // For a later outage. After a failure, the first client's request tries again.
+        self.may_send_stored(content).await;
+        Ok(())
     }
 
     /// Fails with the reason why the store lacks content that was fetched.
@@ -354,6 +373,7 @@ impl ContentService {
             origin: origin.clone(),
             digest: content.digest,
             size: content.size,
+            provenance: content.provenance.clone().unwrap_or_default(),
         };
         self.own_downloads(content)
             .pass_through(request, ranges)

@@ -2,7 +2,7 @@
 //! and look-ups in the repositories it owns. Paths are in [`darner_proto::peer`].
 //!
 //! [`darner_mirror_exchange::uploads`] decides which child gets which piece and when, and [`upload_queue`] makes the requests wait.
-//! Public content goes to any member: whether it is public was decided when it entered the store.
+//! Public content goes to any member, with the registries that have sent it.
 //! Private content is in another store, and [`private`] demands a proof of its key.
 
 mod availability;
@@ -11,6 +11,7 @@ mod gossip;
 pub mod hold_requests;
 mod imports;
 pub mod private;
+mod proofs;
 mod throttle;
 pub mod upload_queue;
 mod wanted_pieces;
@@ -31,7 +32,7 @@ use darner_mirror_http::{BodyOutlet, FrontOptions, ListenMetrics, PendingRespons
 use darner_mirror_limits::bandwidth::{Bandwidth, SharedPriority};
 use darner_mirror_limits::connections;
 use darner_mirror_store::{ContentStore, FileSpan, StoredContent};
-use darner_mirror_swarm::peers::{is_multiplexed, operation};
+use darner_mirror_swarm::peers::{SENDERS, is_multiplexed, operation};
 use darner_mirror_upstream::files::Files;
 use darner_proto::digest::Digest;
 use darner_proto::geometry::Geometry;
@@ -41,7 +42,7 @@ use darner_proto::invalid::Invalid;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::peer::{
     BUSY_FOR, CHILD, CONTENT_SIZE, FIRST_PIECE, PATH_PREFIX, PIECE_COUNT, PRIVATE_PREFIX, Priority,
-    ResolveRequest, ResolveTarget, THROTTLED,
+    ResolveReply, ResolveRequest, ResolveTarget, THROTTLED,
 };
 use darner_proto::piece_set::PieceSet;
 use darner_proto::wire;
@@ -192,6 +193,15 @@ impl PeerListener {
                 post(hold_requests::hold),
             )
             .route(&format!("{PATH_PREFIX}/resolve"), post(resolve))
+            .route(&format!("{PATH_PREFIX}/protect"), post(protect))
+            .route(
+                &format!("{PATH_PREFIX}/tasks/{{task}}/senders"),
+                get(proofs::senders),
+            )
+            .route(
+                &format!("{PATH_PREFIX}/tasks/{{task}}/excerpt"),
+                post(proofs::excerpt),
+            )
             .route(
                 &format!("{PATH_PREFIX}/repositories/{{key}}/images"),
                 get(held_images),
@@ -373,7 +383,11 @@ async fn send_run(
         .bandwidth
         .upload
         .with_priority(&SharedPriority::new(priority));
-    let mut response = Response::builder();
+    let mut senders = serving.store.senders(&digest);
+    if let ServedContent::Running(download) = &held {
+        senders.add(&download.senders().unwrap_or_default());
+    }
+    let mut response = Response::builder().header(SENDERS, senders.to_string());
     if limit.delays(length) {
         response = response.header(THROTTLED, 1);
     }
@@ -440,9 +454,33 @@ async fn resolve(
         request.backoff = Duration::ZERO;
     }
     let reply = serving.resolver.answer(request).await;
-    Ok(wire::ResolveReply::from(&reply)
-        .encode_to_vec()
-        .into_response())
+    Ok(resolve_response(&serving.store, &reply))
+}
+
+pub(crate) fn resolve_response(store: &ContentStore, reply: &ResolveReply) -> Response {
+    let senders = match reply {
+        ResolveReply::Found(found) => store.senders(&found.digest).to_string(),
+        _ => String::new(),
+    };
+    (
+        [(SENDERS, senders)],
+        wire::ResolveReply::from(reply).encode_to_vec(),
+    )
+        .into_response()
+}
+
+/// A client of another node, and not a pod, has used this name.
+async fn protect(
+    State(serving): State<PeerServerState>,
+    body: Body,
+) -> Result<StatusCode, PieceRefusal> {
+    let name: wire::ResolveRequest = message(body, MAX_REQUEST).await?;
+    let name = ResolveRequest::try_from(name)?;
+    serving
+        .content
+        .protect(&name.repository, &name.target)
+        .await;
+    Ok(StatusCode::OK)
 }
 
 /// A node of the same site looks for the base of a patch.

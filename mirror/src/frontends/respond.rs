@@ -71,7 +71,8 @@ pub(crate) async fn respond(
     if call.method == Method::HEAD {
         return Ok(Reply {
             response: with_content(response, content, WantedRange::Whole),
-            source: service.is_stored(content).then_some(ServedFrom::Store),
+            source: (service.is_stored(content) && !service.lacks_proof(content))
+                .then_some(ServedFrom::Store),
         });
     }
     let error = match respond_with_bytes(service, call, content, described).await {

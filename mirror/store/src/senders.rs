@@ -22,7 +22,7 @@ const PRUNE_AFTER: usize = 50_000;
 const MAX_TEXT: usize = 2048;
 const PRESUMED_MARK: &str = "?";
 /// This key of the store's state is set once senders are recorded.
-const MIGRATED: &[u8] = b"senders";
+pub(super) const MIGRATED: &[u8] = b"senders";
 
 /// The registries that have sent some bytes to an anonymous request. As text, a list with commas: `docker.io,quay.io`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

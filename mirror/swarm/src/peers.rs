@@ -9,6 +9,7 @@ mod imports;
 mod proofs;
 mod reachability;
 mod runs;
+mod senders;
 
 use std::io;
 use std::time::Duration;
@@ -37,6 +38,7 @@ use connection_pool::PieceConnectionPool;
 use proofs::{PeerSessions, PrivateBlob};
 pub use reachability::{Reachability, Unreachable};
 pub use runs::{MAX_RUN, PieceBody};
+pub use senders::SENDERS;
 
 /// Kept-alive connections to one peer.
 const IDLE_PER_PEER: usize = 8;
@@ -137,21 +139,32 @@ impl Peers {
         &self.reachability
     }
 
-    /// Asks a repository's owner, or any holder of its records. The caller limits the time.
+    /// Asks a repository's owner, or any holder of its records. The reply comes with its [`SENDERS`]. The caller limits the time.
     pub async fn resolve(
         &self,
         host: &Host,
         request: &ResolveRequest,
-    ) -> Result<ResolveReply, PeerError> {
+    ) -> Result<(ResolveReply, Option<HeaderValue>), PeerError> {
         let body = wire::ResolveRequest::from(request).encode_to_vec();
         let peer_request = PeerRequest {
             body: body.into(),
             ..PeerRequest::new(Method::POST, "/resolve".to_owned())
         };
-        let bytes = read_bounded(self.send(host, peer_request).await?).await?;
+        let mut response = self.send(host, peer_request).await?;
+        let senders = response.headers_mut().remove(SENDERS);
+        let bytes = read_bounded(response).await?;
         let reply = wire::ResolveReply::decode(bytes)
             .map_err(|error| Invalid::new("resolve reply", error.to_string()))?;
-        Ok(reply.try_into()?)
+        Ok((reply.try_into()?, senders))
+    }
+
+    /// Asks an owner to protect its records of a name. Best effort: versions up to 0.3.0 refuse it.
+    pub async fn protect(&self, host: &Host, name: &ResolveRequest) {
+        let request = PeerRequest {
+            body: wire::ResolveRequest::from(name).encode_to_vec().into(),
+            ..PeerRequest::new(Method::POST, "/protect".to_owned())
+        };
+        let _ = self.send_with_timeout(host, request).await;
     }
 
     /// Streams which pieces of `task` the peer has. A seed that has no such task starts one, to read it from `origins`.

@@ -347,10 +347,11 @@ fn earlier_images_are_served_in_an_outage(seeds: usize) {
         };
         wait::until("the registry to confirm the tag", has_tag).await?;
         let requests = rig.upstream.request_log().requests();
+        let mut read = std::collections::HashSet::new();
         ensure!(
-            requests[before..]
-                .iter()
-                .all(|it| it.method == Method::HEAD || !it.path.contains("/manifests/")),
+            requests[before..].iter().all(|it| it.method == Method::HEAD
+                || !it.path.contains("/manifests/")
+                || read.insert(&it.path)),
             "{}",
             rig.upstream.request_log().describe()
         );

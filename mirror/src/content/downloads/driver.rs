@@ -349,6 +349,11 @@ async fn finish(context: &DownloadContext, shared: &SharedDownload) -> Result<()
         }
     }
     shared.change(|view| view.phase = SharedDownloadPhase::Verified);
+    if context.scope.is_public() {
+        context
+            .store
+            .add_senders(&shared.digest, &shared.senders().unwrap_or_default());
+    }
     let runs = shared
         .partial
         .runs_of(&PieceSet::full(shared.geometry.pieces()));

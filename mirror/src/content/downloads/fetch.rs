@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::driver::{DownloadContext, HEARTBEAT_INTERVAL};
 use super::parent::{MinThroughputGuard, ParentClient, PieceFetchError, failure_of};
+use super::provenance::stated_senders;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use super::{DownloadFailure, source_of};
 
@@ -166,6 +167,12 @@ async fn run_of_pieces(
         })
         .await;
     context.shared.waits.set_parent_throttled(body.is_throttled);
+    let senders = stated_senders(
+        body.senders.as_ref(),
+        &context.store,
+        &context.shared.digest,
+    );
+    context.shared.provenance.add_source(&senders);
     let from = source_of(parent, context.swarm.me());
     receive_pieces(&mut IncomingPieces { body, context }, pieces, want, from).await
 }

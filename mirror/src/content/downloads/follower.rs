@@ -141,6 +141,11 @@ impl DownloadFollower {
         }
     }
 
+    /// See [`SharedDownload::senders`].
+    pub(crate) fn senders(&self) -> Option<darner_mirror_store::Senders> {
+        self.shared.senders()
+    }
+
     /// The content's total size in bytes.
     pub fn size(&self) -> u64 {
         self.shared.geometry.size()

@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout};
 
 use super::driver::{self, DownloadContext};
 use super::place::PiecePlace;
+use super::provenance::Provenance;
 use super::shared::DownloadProgress;
 use super::window::PieceWindow;
 use super::{DownloadError, DownloadFailure, DownloadScope, Downloads, ServedFrom};
@@ -54,6 +55,8 @@ pub(crate) struct PassThroughRequest {
     pub(crate) origin: ContentOrigin,
     pub(crate) digest: Digest,
     pub(crate) size: u64,
+    /// Gets the sources of all ranges.
+    pub(crate) provenance: Provenance,
 }
 
 /// Dropping it ends its download.
@@ -256,6 +259,7 @@ impl PassThrough {
             origin,
             digest,
             size,
+            provenance,
         } = &self.request;
         let downloads = &self.downloads;
         let geometry = Geometry::of(*size);
@@ -263,7 +267,7 @@ impl PassThrough {
         window.needs_ranges = *reason == PassThroughReason::Peek;
         let window = Arc::new(window);
         let meter = downloads.measure(*digest, Some(origin));
-        let progress = Arc::new(DownloadProgress::new(*digest, geometry));
+        let progress = Arc::new(DownloadProgress::new(*digest, geometry, provenance.clone()));
         progress.view().awaited.insert(window.pieces.start);
         let (mut context, inbox) =
             downloads.context(scope, progress, PiecePlace::Window(window.clone()), meter);

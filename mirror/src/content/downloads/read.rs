@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_store::Senders;
 use darner_mirror_upstream::Upstreams;
 use darner_mirror_upstream::{BlobBody, ByteStream, SlotKind, UpstreamError, UpstreamErrorKind};
 use darner_proto::digest::Digest;
@@ -376,6 +377,14 @@ impl UpstreamRangeReader {
     ) -> Result<Option<UpstreamError>, ReadError> {
         let (body, source) = self.open(origin).await?;
         self.measured.answered();
+        let sender = origin
+            .repository()
+            .filter(|_| self.context.scope.is_public())
+            .map(|it| Senders::only(&it.registry));
+        self.context
+            .shared
+            .provenance
+            .add_source(&sender.unwrap_or_default());
         let (is_patch, waits) = (
             source == RelayedSource::Patch,
             self.context.shared.waits.clone(),

@@ -10,15 +10,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use darner_mirror_exchange::download::SourceFailure;
-use darner_mirror_store::{PartialContent, StoredContent};
+use darner_mirror_store::{ContentStore, PartialContent, Senders, StoredContent};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::peer::{Availability, ReaderReport};
+use darner_proto::piece_set::PieceSet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::ServedFrom;
+use super::provenance::Provenance;
 use super::throttle::DownloadThrottle;
 use super::waits::DownloadWaits;
 
@@ -28,6 +30,10 @@ pub struct SharedDownload {
     pub(super) progress: Arc<DownloadProgress>,
     /// Where it is written.
     pub partial: PartialContent,
+    /// The pieces that the provenance covers. An upload of the same digest writes to the same file.
+    pub(super) own_pieces: Mutex<PieceSet>,
+    /// The registries that have proved to have these bytes in another way than by sending them to the download.
+    proved: Mutex<Senders>,
 }
 
 impl Deref for SharedDownload {
@@ -45,6 +51,7 @@ pub struct DownloadProgress {
     /// How it is cut into pieces.
     pub geometry: Geometry,
     pub(super) waits: Arc<DownloadWaits>,
+    pub(super) provenance: Provenance,
     view: Mutex<DownloadView>,
     /// This download's own rate limit, in addition to the node's.
     pub(super) pace: DownloadThrottle,
@@ -110,7 +117,7 @@ pub enum DownloadFailure {
 }
 
 impl DownloadProgress {
-    pub(super) fn new(digest: Digest, geometry: Geometry) -> Self {
+    pub(super) fn new(digest: Digest, geometry: Geometry, provenance: Provenance) -> Self {
         let pieces = geometry.pieces() as usize;
         Self {
             digest,
@@ -130,6 +137,7 @@ impl DownloadProgress {
                 phase: SharedDownloadPhase::Arriving,
             }),
             waits: Arc::default(),
+            provenance,
             pace: DownloadThrottle::default(),
             version: watch::channel(0).0,
         }
@@ -194,13 +202,47 @@ impl DownloadProgress {
 impl SharedDownload {
     /// A download into `partial`, with what that already holds.
     pub(super) fn new(digest: Digest, partial: PartialContent) -> Self {
-        let progress = Arc::new(DownloadProgress::new(digest, partial.geometry()));
-        let new = Self { progress, partial };
+        let progress = Arc::new(DownloadProgress::new(
+            digest,
+            partial.geometry(),
+            Provenance::default(),
+        ));
+        let mut on_disk = partial.unchecked();
+        on_disk.union(&partial.held());
+        let new = Self {
+            progress,
+            partial,
+            own_pieces: Mutex::new(on_disk),
+            proved: Mutex::default(),
+        };
         let held_bytes = new.held_bytes();
         new.view().received_bytes = held_bytes;
         // An earlier process may have sent them.
         new.view().has_sent_unverified = held_bytes > 0 || !new.partial.unchecked().is_empty();
         new
+    }
+
+    /// The senders of all bytes that can be read now; `None` before the first source.
+    pub(crate) fn senders(&self) -> Option<Senders> {
+        let held = self.partial.held();
+        if !held.is_subset(&self.own_pieces.lock()) {
+            return Some(Senders::default());
+        }
+        let mut senders = self.provenance.senders()?;
+        senders.add(&self.proved.lock());
+        Some(senders)
+    }
+
+    /// Adds senders whose bytes match those of this download. The store records them only once the digest has matched too.
+    pub(crate) fn add_proved(&self, senders: &Senders, store: &ContentStore) {
+        self.proved.lock().add(senders);
+        let is_verified = matches!(
+            self.view().phase,
+            SharedDownloadPhase::Verified | SharedDownloadPhase::Stored(_)
+        );
+        if is_verified {
+            store.add_senders(&self.digest, senders);
+        }
     }
 
     /// Bytes of the verified pieces.
@@ -227,6 +269,7 @@ impl SharedDownload {
     pub(super) fn note_source(&self, pieces: impl Iterator<Item = u32>, from: ServedFrom) {
         let mut view = self.view();
         for index in pieces.filter(|index| !self.partial.holds(*index)) {
+            self.own_pieces.lock().insert(index);
             view.from[index as usize] = from;
             view.reads |= from == ServedFrom::Upstream;
         }

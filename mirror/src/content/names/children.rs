@@ -2,7 +2,7 @@
 //!
 //! The blobs that a public manifest lists become links of its repository, with their sizes, so pulling them needs no
 //! further look-up. Upstream is asked again only if manifests disagree about a size, or a blob has another size than
-//! its manifest says.
+//! its manifest says. A link gives no access to held bytes: those need a proof.
 
 use darner_mirror_store::LinkRecord;
 use darner_proto::digest::Digest;

@@ -1,7 +1,5 @@
-//! Has registries confirm the images that the container runtime holds. That takes `HEAD` requests, which no registry counts
-//! as pulls. Only a tag that has moved costs a `GET`.
-
-use std::time::Duration;
+//! Has registries confirm the images that the container runtime holds. Each manifest costs the cluster one `GET`, which
+//! proves that it is public. Renewals take `HEAD` requests, which no registry counts as pulls.
 
 use bytes::Bytes;
 use darner_mirror_upstream::declared_media_type;
@@ -9,13 +7,8 @@ use darner_proto::digest::Digest;
 use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::{ImageName, Manifest};
 use darner_proto::peer::ResolveTarget;
-use tokio::time::sleep;
 
 use super::{Asker, LookupAnswer, Resolver, children};
-
-/// How often, and at what interval, an owner is asked whether it has fetched a manifest from this node.
-const HOLD_TRIES: u32 = 10;
-const HOLD_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The result of a question about an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,8 +23,8 @@ pub(crate) enum LearnImageOutcome {
 }
 
 impl Resolver {
-    /// Records that the image with this `manifest` is part of a repository, if its configuration is public there: the
-    /// configuration names the content of every layer. Registries do not count this request as a pull.
+    /// Records that the image with this `manifest` is part of a repository, if the registry has sent that manifest and still
+    /// has its configuration there. That says nothing about its layers.
     pub(crate) async fn learn_image(
         &self,
         repository: &Repository,
@@ -43,10 +36,26 @@ impl Resolver {
         let Some(config) = children::config(manifest).filter(|_| is_mirrored) else {
             return LearnImageOutcome::Known;
         };
-        match self
+        let mut answer = self
             .look_up(repository, &ResolveTarget::Blob(config), Asker::Client)
-            .await
+            .await;
+        if matches!(answer, LookupAnswer::Found(_))
+            && !records.store.is_sent_by(&repository.registry, digest)
         {
+            answer = self
+                .look_up(
+                    repository,
+                    &ResolveTarget::Manifest(Reference::Digest(*digest)),
+                    Asker::Client,
+                )
+                .await;
+        }
+        match answer {
+            LookupAnswer::Found(_)
+                if !records.store.may_be_sent_by(&repository.registry, digest) =>
+            {
+                LearnImageOutcome::Unanswered
+            }
             LookupAnswer::Found(_) => {
                 let media_type = declared_media_type(manifest).unwrap_or_default();
                 records
@@ -80,19 +89,6 @@ impl Resolver {
         };
         if !is_worth_asking {
             return LearnImageOutcome::Known;
-        }
-        // With the manifest at hand, neither this node nor the owner sends a `GET`.
-        if records.store.put(digest, manifest.clone()).await.is_err() {
-            return LearnImageOutcome::Unanswered;
-        }
-        if let Some(owner) = self.nodes.owners(repository, &target).first() {
-            let size = manifest.len() as u64;
-            for _ in 0..HOLD_TRIES {
-                match self.nodes.peers.hold(owner, digest, size, None).await {
-                    Ok(held) if held < size => sleep(HOLD_INTERVAL).await,
-                    _ => break,
-                }
-            }
         }
         match self.look_up(repository, &target, Asker::Client).await {
             LookupAnswer::Found(found) if !found.stale => LearnImageOutcome::Public,

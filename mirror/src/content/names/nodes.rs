@@ -250,7 +250,7 @@ impl OtherNodes {
             repository, target, ..
         } = request;
         let reply = match timeout(time_limit, self.peers.resolve(host, request)).await {
-            Ok(Ok(reply)) => reply,
+            Ok(Ok(reply)) => self.records.keep_stated(reply),
             Ok(Err(error)) => {
                 tracing::debug!(host = %host.id, source = %repository, %error, "a look-up at another node failed");
                 return None;

@@ -11,14 +11,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darner_mirror_limits::cache::LazyCache;
-use darner_mirror_store::{ContentStore, LinkRecord, RecordsToRemove, StoreError, TagRecord};
+use darner_mirror_store::{
+    ContentStore, LinkRecord, RecordsToRemove, Senders, StoreError, TagRecord,
+};
 use darner_mirror_swarm::SwarmHandle;
 use darner_mirror_upstream::{Upstream, Upstreams, declared_media_type};
 use darner_proto::digest::Digest;
 use darner_proto::id::repository_key;
 use darner_proto::name::{Reference, RegistryName, Repository, Tag};
-use darner_proto::peer::ResolveTarget;
+use darner_proto::peer::{ResolveReply, ResolveTarget};
 use darner_service::clock::now_ms;
+use http::HeaderValue;
 use tokio::time::Instant;
 
 use super::answer::PublicContent;
@@ -26,6 +29,7 @@ use super::freshness::{self, MAX_STALE_AGE, PUBLIC_FOR, RecordAge, RecordFreshne
 use super::{MAX_MANIFEST, children};
 use crate::content::access::grants::GRANT_LIFETIME;
 use crate::content::downloads::ServedFrom;
+use crate::content::downloads::provenance::{is_manifest_proved, stated_senders};
 
 /// The limit on remembered times of records from the future.
 const MAX_FUTURE_TIMES: u64 = 10_000;
@@ -202,16 +206,21 @@ impl Records {
                 if !limit.admits(record_age.state) {
                     return None;
                 }
-                self.manifest(repository, &record.digest, record_age, public)
+                self.manifest(repository, &record.digest, limit, record_age, public)
                     .await
             }
             ResolveTarget::Manifest(Reference::Digest(digest)) => {
-                self.manifest(repository, digest, public, public).await
+                self.manifest(repository, digest, limit, public, public)
+                    .await
             }
             ResolveTarget::Blob(digest) => {
                 let link = self.store.link(repository, digest)?;
                 // A manifest may be wrong about a size; the size of held content is certain.
-                let size = self.store.size_of(digest).unwrap_or(link.size);
+                let size = self
+                    .store
+                    .size_of(digest)
+                    .filter(|_| self.store.may_be_sent_by(&repository.registry, digest))
+                    .unwrap_or(link.size);
                 let known = !link.manifest;
                 known.then(|| found(*digest, size, public, public))
             }
@@ -222,6 +231,7 @@ impl Records {
         &self,
         repository: &Repository,
         digest: &Digest,
+        limit: StalenessLimit,
         record_age: RecordAge,
         public: RecordAge,
     ) -> Option<PublicContent> {
@@ -229,7 +239,13 @@ impl Records {
         if !link.manifest {
             return None;
         }
-        let content = self.bytes(digest).await?;
+        let is_presumed =
+            limit != StalenessLimit::Fresh && self.store.senders(digest).is_presumed();
+        let content = if is_presumed {
+            self.read(digest).await?
+        } else {
+            self.bytes(repository, digest).await?
+        };
         let media_type = if link.media_type.is_empty() {
             declared_media_type(&content)?
         } else {
@@ -244,8 +260,37 @@ impl Records {
         size.is_some_and(|size| size <= MAX_MANIFEST)
     }
 
-    /// Held content that could be a manifest.
-    pub(super) async fn bytes(&self, digest: &Digest) -> Option<Bytes> {
+    /// A held manifest that the repository's registry has sent. A `HEAD` or an index can name any digest.
+    pub(super) async fn bytes(&self, repository: &Repository, digest: &Digest) -> Option<Bytes> {
+        if !is_manifest_proved(&self.store, repository, digest) {
+            return None;
+        }
+        self.read(digest).await
+    }
+
+    /// Records that the registry has just sent a manifest to an anonymous request.
+    pub(super) fn keep_sent(&self, repository: &Repository, digest: &Digest) {
+        self.store
+            .add_senders(digest, &Senders::only(&repository.registry));
+    }
+
+    /// Records the senders that another node has stated for the manifest in its reply.
+    pub(super) fn keep_stated(
+        &self,
+        (reply, senders): (ResolveReply, Option<HeaderValue>),
+    ) -> ResolveReply {
+        if let ResolveReply::Found(found) = &reply
+            && !found.content.is_empty()
+        {
+            self.store.add_senders(
+                &found.digest,
+                &stated_senders(senders.as_ref(), &self.store, &found.digest),
+            );
+        }
+        reply
+    }
+
+    async fn read(&self, digest: &Digest) -> Option<Bytes> {
         let content = self.store.get(digest)?;
         // A link may call anything a manifest: a layer must not end up in memory.
         if content.size() > MAX_MANIFEST {

@@ -316,6 +316,7 @@ impl RunningCheck {
         } = manifest;
         let (records, repository) = (self.records(), &self.repository);
         records.keep_public(repository, self.requested_ms);
+        records.keep_sent(repository, &digest);
         records
             .keep_manifest(repository, &digest, &media_type, &bytes)
             .await;
@@ -326,7 +327,7 @@ impl RunningCheck {
 
     /// Held bytes that upstream says are a manifest of this repository.
     async fn held_manifest(&self, digest: Digest) -> Option<PublicContent> {
-        let content = self.records().bytes(&digest).await?;
+        let content = self.records().bytes(&self.repository, &digest).await?;
         let media_type = declared_media_type(&content).unwrap_or_else(|| self.media_type.clone());
         self.records()
             .keep_manifest(&self.repository, &digest, &media_type, &content)

@@ -164,10 +164,10 @@ impl Resolver {
     }
 }
 
-async fn answer(State(resolver): State<Resolver>, body: Bytes) -> Vec<u8> {
+async fn answer(State(resolver): State<Resolver>, body: Bytes) -> axum::response::Response {
     let request = wire::ResolveRequest::decode(body).unwrap();
     let reply = resolver.answer(request.try_into().unwrap()).await;
-    wire::ResolveReply::from(&reply).encode_to_vec()
+    crate::frontends::peers::resolve_response(&resolver.nodes.records.store, &reply)
 }
 
 fn repository_named(repository: &str) -> Repository {

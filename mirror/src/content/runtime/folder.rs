@@ -97,7 +97,7 @@ impl RuntimeFolder {
     }
 }
 
-fn list_blobs(folder: &Path) -> io::Result<HashMap<Digest, u64>> {
+pub(super) fn list_blobs(folder: &Path) -> io::Result<HashMap<Digest, u64>> {
     let mut listed = HashMap::new();
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;

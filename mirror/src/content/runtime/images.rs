@@ -1,17 +1,21 @@
 //! Images that the runtime had before it pulled through this node: `darner setup runtime-images` lists their
 //! repositories and names. The registry is asked about each, so a wrong entry costs a request and makes nothing public.
+//! The layers of each confirmed manifest are then [proved](crate::content::service::proofs), one at a time.
 //! No pull renews these answers, so they are renewed here, and the cluster can serve the images in an outage weeks later.
 
 use std::collections::HashSet;
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use darner_mirror_store::ContentStore;
 use darner_proto::digest::Digest;
-use darner_proto::name::Repository;
+use darner_proto::name::{Reference, Repository};
 use darner_proto::oci::ImageName;
+use darner_proto::peer::ResolveTarget;
 use darner_service::backoff::Pauses;
 use darner_service::shutdown::ProcessShutdown;
 use parking_lot::Mutex;
@@ -19,8 +23,11 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::folder::list_blobs;
 use super::{RuntimeContent, open};
-use crate::content::names::{LearnImageOutcome, MAX_MANIFEST, Resolver};
+use crate::content::names::{LearnImageOutcome, MAX_MANIFEST, Resolver, links};
+use crate::content::service::ContentService;
+use crate::content::service::proofs::excerpts::ProofFailure;
 
 /// Only these configurations name the content of every layer. That of an artifact is often empty, and the same in
 /// public and private repositories.
@@ -43,6 +50,8 @@ pub(crate) struct RuntimeImageList {
     confirmed: Arc<Notify>,
     not_public: Arc<Mutex<HashSet<Repository>>>,
     resolver: Resolver,
+    service: ContentService,
+    public: ContentStore,
 }
 
 #[derive(Deserialize)]
@@ -57,7 +66,11 @@ struct RuntimeConfigJson {
 }
 
 impl RuntimeImageList {
-    pub(crate) fn new(content: &RuntimeContent, resolver: Resolver) -> Self {
+    pub(crate) fn new(
+        content: &RuntimeContent,
+        resolver: Resolver,
+        service: ContentService,
+    ) -> Self {
         Self {
             labels: content.origins.labels(),
             names: content.origins.names.clone(),
@@ -65,6 +78,8 @@ impl RuntimeImageList {
             confirmed: content.confirmed.clone(),
             not_public: content.not_public.clone(),
             resolver,
+            service,
+            public: content.public.clone(),
         }
     }
 
@@ -103,6 +118,7 @@ impl RuntimeImageList {
         labels: Vec<(Digest, Repository)>,
     ) -> Vec<(Digest, Repository)> {
         let (mut unanswered, mut not_public) = (Vec::new(), Vec::new());
+        let mut public = Vec::new();
         for (digest, repository) in labels {
             let Some(manifest) = read_json(&self.folder, digest)
                 .await
@@ -118,14 +134,62 @@ impl RuntimeImageList {
                 LearnImageOutcome::Known => continue,
                 LearnImageOutcome::Unanswered => unanswered.push((digest, repository)),
                 LearnImageOutcome::NotPublic => not_public.push(repository),
-                LearnImageOutcome::Public => self.confirmed.notify_one(),
+                LearnImageOutcome::Public => {
+                    self.service.protect_in_cluster(
+                        &repository,
+                        &ResolveTarget::Manifest(Reference::Digest(digest)),
+                    );
+                    public.push((digest, repository));
+                }
             }
             sleep(PAUSE).await;
+        }
+        let (folder, store) = (self.folder.clone(), self.public.clone());
+        let private = tokio::task::spawn_blocking(move || private_blobs(&folder, &store)).await;
+        let Ok(Ok(private)) = private else {
+            return [unanswered, public].concat();
+        };
+        self.service.set_private_in_runtime(private);
+        for (digest, repository) in public {
+            if self.prove_blobs(&repository, digest).await == Err(ProofFailure::Unavailable) {
+                unanswered.push((digest, repository));
+            }
+            self.confirmed.notify_one();
         }
         // Only now, so that a layer that a public image has too is offered as public.
         self.not_public.lock().extend(not_public);
         self.confirmed.notify_one();
         unanswered
+    }
+
+    /// Proves those blobs of a public manifest that the runtime has. A refused one does not hold up the others.
+    async fn prove_blobs(
+        &self,
+        repository: &Repository,
+        manifest: Digest,
+    ) -> Result<(), ProofFailure> {
+        let manifest = read_json(&self.folder, manifest).await.unwrap_or_default();
+        for (digest, _) in links(&manifest) {
+            let path = self.folder.join(digest.hex());
+            let opened = tokio::task::spawn_blocking(move || {
+                let file = open(&path).ok()?;
+                Some((file.metadata().ok()?.len(), file))
+            });
+            let Ok(Some((size, file))) = opened.await else {
+                continue;
+            };
+            match self
+                .service
+                .prove_runtime_file(repository, digest, file, size)
+                .await
+            {
+                Err(ProofFailure::Refused) => {
+                    tracing::warn!(source = %repository, %digest, "a layer of the container runtime is not shared as public, because this registry has not sent it")
+                }
+                proved => proved?,
+            }
+        }
+        Ok(())
     }
 
     /// Returns those that got no answer.
@@ -138,12 +202,30 @@ impl RuntimeImageList {
             match self.resolver.learn_name(name, digest, &manifest).await {
                 LearnImageOutcome::Known => continue,
                 LearnImageOutcome::Unanswered => unanswered.push((*digest, name.clone())),
-                LearnImageOutcome::NotPublic | LearnImageOutcome::Public => {}
+                LearnImageOutcome::NotPublic => {}
+                LearnImageOutcome::Public => self.service.protect_in_cluster(
+                    &name.repository,
+                    &ResolveTarget::Manifest(name.reference.clone()),
+                ),
             }
             sleep(PAUSE).await;
         }
         unanswered
     }
+}
+
+/// What the runtime's manifests list that are not public, and those manifests themselves. Blocks.
+fn private_blobs(folder: &Path, public: &ContentStore) -> io::Result<HashSet<Digest>> {
+    let mut private = HashSet::new();
+    for digest in list_blobs(folder)?.into_keys() {
+        if public.senders(&digest).is_empty()
+            && let Some(json) = read_json_blocking(folder, digest)
+        {
+            private.insert(digest);
+            private.extend(links(&json).into_iter().map(|(listed, _)| listed));
+        }
+    }
+    Ok(private)
 }
 
 fn is_image(manifest: &[u8]) -> bool {

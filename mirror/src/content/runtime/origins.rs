@@ -1,18 +1,17 @@
-//! Where the runtime's blobs are from. That a public manifest lists a blob proves nothing, because anyone can write a
-//! manifest with the digest of a private layer. So a public repository's link counts only if the runtime has pulled the
-//! blob from that repository, or if the public store has held the blob.
+//! Where the runtime says that its blobs are from. containerd labels a blob with every repository whose image lists it, even
+//! if that pull fails. So a label only says which registry to ask.
 
 use std::collections::{HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use darner_mirror_store::ContentStore;
+use darner_mirror_store::{ContentStore, Senders};
 use darner_proto::digest::Digest;
 use darner_proto::name::{RegistryName, Repository};
 use darner_proto::oci::ImageName;
 
 /// In the data directory: what `darner setup runtime-images` has found in the runtime's labels.
 const LABELS: &str = "runtime-images";
-/// In the data directory: the runtime's blobs that the public store has held. A digest on each line.
+/// In the data directory: the runtime's blobs that a version up to 0.3.0 took as public. A digest on each line.
 const HELD: &str = "runtime-public";
 /// More than any node has.
 const MAX_ENTRIES: usize = 100_000;
@@ -22,31 +21,20 @@ pub(super) struct RuntimeBlobOrigins {
     labels: HashMap<Digest, Vec<Repository>>,
     /// The images, each with the digest of its index or manifest.
     pub(super) names: Vec<(Digest, ImageName)>,
-    held: HashSet<Digest>,
-    held_file: PathBuf,
-    is_saved: bool,
 }
 
 impl RuntimeBlobOrigins {
     /// Missing files and invalid lines only make the node offer less. Blocks.
     pub(super) fn load(data_dir: &Path) -> Self {
-        let read = |name| {
-            let bytes = std::fs::read(data_dir.join(name)).unwrap_or_default();
-            String::from_utf8_lossy(&bytes).into_owned()
-        };
         let mut labels: HashMap<_, Vec<_>> = HashMap::new();
-        let list = read(LABELS);
+        let list = read(&data_dir.join(LABELS));
         for (digest, repository) in list.lines().filter_map(label).take(MAX_ENTRIES) {
             labels.entry(digest).or_default().push(repository);
         }
-        let held = read(HELD);
-        let held = held.lines().filter_map(|line| line.parse().ok());
+
         Self {
             labels,
             names: list.lines().filter_map(name).take(MAX_ENTRIES).collect(),
-            held: held.take(MAX_ENTRIES).collect(),
-            held_file: data_dir.join(HELD),
-            is_saved: true,
         }
     }
 
@@ -74,33 +62,25 @@ impl RuntimeBlobOrigins {
             .map(|repository| repository.registry.clone())
             .collect()
     }
+}
 
-    /// Whether a link from the public repository `repository` makes the runtime's blob public.
-    pub(super) fn accepts(&self, repository: &Repository, digest: &Digest) -> bool {
-        let repositories = self.labels.get(digest);
-        self.held.contains(digest)
-            || repositories.is_some_and(|repositories| repositories.contains(repository))
-    }
-
-    /// Records which of the runtime's blobs the public store holds, and forgets those that the runtime has removed.
-    /// Blocks.
-    pub(super) fn update(&mut self, listed: &HashMap<Digest, u64>, public: &ContentStore) {
-        let is_held =
-            |digest: &&Digest| self.held.contains(digest) || public.size_of(digest).is_some();
-        let held: HashSet<_> = listed.keys().filter(is_held).copied().collect();
-        if held == self.held && self.is_saved {
-            return;
-        }
-        self.held = held;
-        let lines: String = self.held.iter().map(|one| format!("{one}\n")).collect();
-        let new = self.held_file.with_extension("new");
-        let saved =
-            std::fs::write(&new, lines).and_then(|()| std::fs::rename(new, &self.held_file));
-        self.is_saved = saved.is_ok();
-        if let Err(error) = saved {
-            tracing::debug!(%error, "cannot record which of the runtime's blobs are public; will retry");
+/// Records as presumed public what an earlier version has listed. Blocks.
+pub(super) fn migrate(data_dir: &Path, public: &ContentStore) {
+    let list = read(&data_dir.join(HELD));
+    for digest in list
+        .lines()
+        .filter_map(|line| line.parse().ok())
+        .take(MAX_ENTRIES)
+    {
+        // The list has imported layers too.
+        if public.senders(&digest).is_empty() && public.listed(&digest).is_none() {
+            public.add_senders(&digest, &Senders::PRESUMED);
         }
     }
+}
+
+fn read(path: &Path) -> String {
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
 fn name(line: &str) -> Option<(Digest, ImageName)> {

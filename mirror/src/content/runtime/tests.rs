@@ -71,8 +71,14 @@ impl RuntimeContentFixture {
     }
 }
 
-/// A manifest of a public repository lists the blob.
+/// A public repository lists the blob, and its registry has sent it.
 fn publish(store: &ContentStore, name: &str, digest: &Digest) {
+    list(store, name, digest);
+    store.add_senders(digest, &"r.example".parse().unwrap());
+}
+
+/// A manifest of a public repository lists the blob.
+fn list(store: &ContentStore, name: &str, digest: &Digest) {
     let (registry, name) = name.split_once('/').unwrap();
     let repository = Repository {
         registry: registry.parse().unwrap(),
@@ -135,11 +141,11 @@ fn more_blobs_than_open_files_allow_are_reported_with_the_limit() {
 }
 
 #[test]
-fn a_public_manifest_does_not_open_a_blob_from_elsewhere() {
+fn neither_a_public_manifest_nor_a_label_opens_a_blob() {
     let mut fixture = fixture(&[b"one"]);
     let store = fixture.content.public.clone();
     for digest in [fixture.put(b"one"), fixture.put(b"two")] {
-        publish(&store, "r.example/other/app", &digest);
+        list(&store, REPOSITORY, &digest);
     }
     fixture.scan(Duration::ZERO);
     fixture.scan(SETTLED_AFTER);
@@ -318,4 +324,20 @@ async fn a_file_that_the_runtime_has_just_written_replaces_the_copy_without_hash
     fixture.scan(Duration::ZERO);
     fixture.scan(SETTLED_AFTER);
     assert!(store.is_runtime_backed(&digest));
+}
+
+#[test]
+fn the_public_blobs_of_an_earlier_version_are_offered_as_presumed() {
+    let fixture = fixture(&[]);
+    let digest = fixture.put(b"one");
+    list(&fixture.content.public, REPOSITORY, &digest);
+    std::fs::write(
+        fixture.directory.path().join("runtime-public"),
+        format!("{digest}\n"),
+    )
+    .unwrap();
+    let mut fixture = fixture.restart();
+    fixture.scan(Duration::ZERO);
+    assert!(fixture.content.public.is_runtime_backed(&digest));
+    assert_eq!(fixture.content.public.senders(&digest).to_string(), "?");
 }

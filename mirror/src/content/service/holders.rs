@@ -1,7 +1,10 @@
 //! Finds the nodes that hold a blob, and the images that this one holds.
 
+use darner_mirror_swarm::MAX_OWNERS;
 use darner_proto::digest::Digest;
-use darner_proto::id::Host;
+use darner_proto::id::{Host, repository_key};
+use darner_proto::name::Repository;
+use darner_proto::rendezvous;
 use tokio::time::{Instant, timeout_at};
 
 use super::{ContentBlocked, ContentService};
@@ -16,6 +19,14 @@ pub(crate) struct ContentHolders {
 }
 
 impl ContentService {
+    /// The repository's owners in rendezvous order. This node may be one of them.
+    pub(super) fn owners_of(&self, repository: &Repository) -> Vec<Host> {
+        let candidates = self.0.public.parts().swarm.owners_for(repository);
+        let ordered =
+            rendezvous::order_by_weight(&repository_key(repository), &candidates, |host| host);
+        ordered.into_iter().take(MAX_OWNERS).cloned().collect()
+    }
+
     /// This node's images of the repository that has this key; `None` unless the node is part of a site.
     pub(crate) async fn held_images(&self, key: Digest) -> Option<Vec<SiteImage>> {
         let parts = self.0.public.parts();

@@ -15,6 +15,7 @@ impl ContentService {
     ) -> Result<Descriptor, ContentBlocked> {
         let blob = Descriptor {
             is_private: manifest.is_private,
+            proof: manifest.proof,
             ..Descriptor::public(digest, size, manifest.origin.clone())
         };
         self.check(&blob)?;

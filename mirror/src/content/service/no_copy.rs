@@ -90,6 +90,9 @@ impl ContentService {
                     runs: std::mem::take(&mut runs.lock()),
                 };
                 let store = &service.own_downloads(&blob).parts().store;
+                if let Some(senders) = blob.provenance.as_ref().and_then(|it| it.senders()) {
+                    store.add_senders(&blob.digest, &senders);
+                }
                 store.runtime_evidence().expect(blob.digest, passed);
             }
         });

@@ -137,6 +137,8 @@ impl ContentService {
                 ServedFrom::Upstream,
             ));
         }
+        let gate = self.proof_gate(content);
+        let content = gate.as_ref().map_or(content, |gate| &gate.blob);
         let is_whole = ranges == [0..content.size];
         let is_rest = ranges.iter().any(|range| range.end == content.size);
         let headers_at = (Instant::now() + EARLY_HEADERS_AFTER).min(deadline - BEFORE_DEADLINE);
@@ -172,7 +174,10 @@ impl ContentService {
         let since = since.or_else(|| public.since_wrong_bytes(&content.digest));
         match since.filter(|_| client == ClientKind::Trusting && !is_whole) {
             Some(since) if since < refuse_for => Err(OpenError::CannotResume),
-            _ => opened,
+            _ => match gate {
+                Some(gate) => Box::pin(gate.guard(opened?, headers_at)).await,
+                None => opened,
+            },
         }
     }
 
@@ -280,6 +285,7 @@ impl ContentService {
             Some(first) => reader.first_source(first.clone(), headers_at).await?,
             None => ServedFrom::Store,
         };
+        reader.note_source();
         Ok((reader.into_spans(ranges), from))
     }
 
@@ -314,6 +320,22 @@ impl ContentService {
 }
 
 impl SpanReader {
+    /// Adds the senders of what can be read now to the provenance of the response.
+    fn note_source(&self) {
+        let Some(provenance) = &self.content.provenance else {
+            return;
+        };
+        let senders = match &self.from {
+            SpanSource::Stored(_) => Some(
+                self.service
+                    .store_of(&self.content)
+                    .senders(&self.content.digest),
+            ),
+            SpanSource::Arriving(download) => download.senders(),
+        };
+        senders.inspect(|senders| provenance.add_source(senders));
+    }
+
     /// Waits until the first byte of `range` can be sent.
     async fn first_source(
         &mut self,
@@ -348,6 +370,7 @@ impl SpanReader {
                 return Ok(None);
             };
             let span = reader.span(left.clone()).await?;
+            reader.note_source();
             let left = left.start + span.len()..left.end;
             Ok(Some((span, (reader, left, ranges))))
         });

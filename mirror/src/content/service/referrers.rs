@@ -60,7 +60,9 @@ impl ContentService {
             return false;
         };
         let lookup = resolver.look_up_now(repository, &list, Asker::ClientWithOwnRequest);
-        timeout_at(deadline, lookup).await.is_ok()
+        let has_ended = timeout_at(deadline, lookup).await.is_ok();
+        self.protect_in_cluster(repository, &list);
+        has_ended
     }
 
     /// The last public list that a node has. The registry is not asked.

@@ -283,6 +283,7 @@ async fn fetch_gzip(service: &ContentService, blob: &Descriptor) -> Option<Store
     GZIP.starts_with(&start).then_some(())?;
     while !service.is_stored(blob) && spans.try_next().await.ok()?.is_some() {}
     service.fetch(blob, None).await.ok()?;
+    service.may_send_stored(blob).await.then_some(())?;
     match service.find_or_download(blob, None).await.ok()? {
         OpenedContent::Stored(content) => Some(content),
         OpenedContent::Arriving(_) | OpenedContent::Bypass => None,

@@ -165,7 +165,11 @@ impl ContentService {
         let call = ResolveCall::new(self, (repository, target), caller, false)?;
         let must_log_in =
             call.kind == CallerKind::Anonymous && !call.upstream.opens(&repository.name);
+        let (kind, deadline) = (call.kind, call.caller.deadline);
         let resolved = self.resolve_opened(call).await;
+        let resolved = self.demand_proof(resolved, target, kind, deadline).await;
+        self.record_use((repository, target), kind, resolved.as_ref().ok())
+            .await;
         let ResolveTarget::Manifest(Reference::Tag(tag)) = target else {
             return resolved;
         };
@@ -279,6 +283,7 @@ impl ContentService {
         let target = ResolveTarget::Manifest(Reference::Tag(tag.clone()));
         refuse_resolved(&self.0.blocked, repository, &target, digest)?;
         self.0.resolver.expect_tag(repository, tag, digest);
+        self.protect_in_cluster(repository, &target);
         Ok(())
     }
 
@@ -358,6 +363,7 @@ impl ContentService {
         Descriptor {
             manifest: matches!(target, ResolveTarget::Manifest(_)).then_some(manifest),
             freshness: freshness(target, found.stale),
+            proof: Some(super::proofs::ProofDemand::new(found.stale)),
             ..Descriptor::public(found.digest, found.size, Some(repository.clone().into()))
         }
     }

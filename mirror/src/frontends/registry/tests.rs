@@ -27,6 +27,7 @@ mod logins;
 mod opened;
 mod prefetch;
 mod private;
+mod proofs;
 mod refusals;
 mod removed;
 mod shared;
@@ -34,6 +35,7 @@ mod shared;
 struct RegistryFront {
     address: SocketAddr,
     pieces: SocketAddr,
+    pods: Option<SocketAddr>,
     client: reqwest::Client,
     shutdown: ProcessShutdown,
     metrics: MetricsRegistry,
@@ -64,13 +66,15 @@ impl RegistryFront {
         )
         .await
         .unwrap();
-        let [(_, address), (_, pieces)] = mirror.addresses()[..] else {
+        let [(_, address), (_, pieces), ..] = mirror.addresses()[..] else {
             panic!("there are two listeners");
         };
+        let pods = mirror.addresses().get(2).map(|(_, address)| *address);
         mirror.serve();
         Self {
             address,
             pieces,
+            pods,
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
             shutdown,
             metrics,

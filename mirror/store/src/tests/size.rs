@@ -32,7 +32,12 @@ fn fill(path: &Path) {
         };
         blob_change(&digest, record)
     });
-    index.commit(changes.collect()).unwrap();
+    let migrated = crate::IndexChange::set(
+        crate::IndexTable::State,
+        crate::senders::MIGRATED.to_vec(),
+        vec![1],
+    );
+    index.commit(changes.chain([migrated]).collect()).unwrap();
 }
 
 /// The fastest of several attempts counts, since other processes may slow down the rest.

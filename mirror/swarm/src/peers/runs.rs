@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue, Method, Response};
 use tokio::time::timeout;
 
 use super::connection_pool::PeerResponseBody;
-use super::{PeerError, PeerRequest, Peers, accepted, header};
+use super::{PeerError, PeerRequest, Peers, SENDERS, accepted, header};
 
 /// A run has at most this many pieces: 4 MiB of the smallest.
 pub const MAX_RUN: u32 = 16;
@@ -27,6 +27,8 @@ pub struct PieceBody {
     pub size: u64,
     /// Whether the peer's upload limit delays it.
     pub is_throttled: bool,
+    /// See [`SENDERS`].
+    pub senders: Option<HeaderValue>,
     body: PeerResponseBody,
 }
 
@@ -112,6 +114,7 @@ fn run(
         pieces: first..end,
         size,
         is_throttled: response.headers().contains_key(THROTTLED),
+        senders: response.headers().get(SENDERS).cloned(),
         body,
     })
 }
