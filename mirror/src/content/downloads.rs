@@ -67,7 +67,7 @@ pub use follower::DownloadFollower;
 pub use intake::UpstreamIntake;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
-pub(crate) use parted::PartedFetches;
+pub(crate) use parted::{PartRequest, PartedFetches};
 use place::PiecePlace;
 pub use priority::ClientActivity;
 use relayed::RelayedDownload;

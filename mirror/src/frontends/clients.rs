@@ -75,6 +75,7 @@ impl<Routes: Front> ClientListener<Routes> {
     pub(crate) async fn serve(
         self,
         parted: PartedFetches,
+        grace: Duration,
         metrics: ListenMetrics,
         shutdown: ProcessShutdown,
     ) {
@@ -82,6 +83,8 @@ impl<Routes: Front> ClientListener<Routes> {
             routes: Arc::new(self.routes),
             parted,
             shutdown: shutdown.clone(),
+            grace,
+            stopping_since: Default::default(),
         };
         darner_mirror_http::accept(self.listener, Arc::new(front), metrics, shutdown).await;
     }

@@ -31,6 +31,7 @@ use crate::frontends::registry::{
 pub(super) struct ClientListeners {
     pub(super) runtime_requests: RuntimeRequests,
     parted: PartedFetches,
+    grace: std::time::Duration,
     registry: ClientListener<AllRoutes>,
     proxy: Option<ForwardProxyListener>,
     models: Option<ClientListener<ModelRoutes>>,
@@ -116,6 +117,7 @@ impl ClientListeners {
             runtime_requests: images.runtime_requests.clone(),
             registry: registry.map_err(failed)?,
             parted: parts.parted.clone(),
+            grace: settings.shutdown.grace,
             proxy: None,
             models: None,
             pods: None,
@@ -159,19 +161,22 @@ impl ClientListeners {
     }
 
     pub(super) fn serve(self, metrics: &ListenMetrics, shutdown: &ProcessShutdown) {
-        shutdown.spawn(
-            self.registry
-                .serve(self.parted.clone(), metrics.clone(), shutdown.clone()),
-        );
+        shutdown.spawn(self.registry.serve(
+            self.parted.clone(),
+            self.grace,
+            metrics.clone(),
+            shutdown.clone(),
+        ));
         if let Some(proxy) = self.proxy {
             shutdown.spawn(proxy.serve(metrics.clone()));
         }
         if let Some(pods) = self.pods {
-            shutdown.spawn(pods.serve(self.parted, metrics.clone(), shutdown.clone()));
+            shutdown.spawn(pods.serve(self.parted, self.grace, metrics.clone(), shutdown.clone()));
         }
         if let Some(models) = self.models {
             shutdown.spawn(models.serve(
                 PartedFetches::default(),
+                self.grace,
                 metrics.clone(),
                 shutdown.clone(),
             ));

@@ -3,6 +3,9 @@
 //! With `concurrent_layer_fetch_buffer`, containerd requests `bytes=0-`, `bytes=N-`, `bytes=2N-` and so on, and reads `N`
 //! bytes of each response. Only the first request falls back to another host. So the port must stay open, and the
 //! download must go on, also between two parts.
+//!
+//! A layer that would outlast the grace period is *handed over* to the registry. containerd resumes at another host only if the
+//! body of its earliest unread part breaks off. Any other failure of a part fails the pull.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,6 +21,8 @@ const POSSIBLE_PART_WITHIN: Duration = Duration::from_secs(3);
 const MISSING_PART_WITHIN: Duration = Duration::from_secs(20);
 /// Beyond this number, only layers with an open request are tracked. The listeners limit those.
 const MAX_LAYERS: usize = 4096;
+/// Within this time a client has read what its socket has buffered.
+const CLIENT_READ_TIME: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Clones share the state.
@@ -26,7 +31,9 @@ pub(crate) struct PartedFetches(Arc<Mutex<HashMap<Digest, PartedLayer>>>);
 
 #[derive(Debug)]
 struct PartedLayer {
-    open_requests: usize,
+    /// Their offsets.
+    open_requests: Vec<u64>,
+    is_handed_over: bool,
     idle_since: Instant,
     /// The lowest offset above zero.
     part_length: Option<u64>,
@@ -39,16 +46,18 @@ struct PartedLayer {
 pub(crate) struct PartRequest {
     fetches: PartedFetches,
     digest: Digest,
+    pub(crate) offset: u64,
 }
 
 impl PartedLayer {
     fn is_under_way(&self) -> bool {
         let wait = match (self.part_length, self.shortest_rest) {
             (_, None) => Duration::ZERO,
+            _ if self.is_handed_over => Duration::ZERO,
             (Some(length), Some(rest)) if rest > length => MISSING_PART_WITHIN,
             _ => POSSIBLE_PART_WITHIN,
         };
-        self.open_requests > 0 || self.idle_since.elapsed() < wait
+        !self.open_requests.is_empty() || self.idle_since.elapsed() < wait
     }
 }
 
@@ -58,27 +67,33 @@ impl PartedFetches {
         let mut layers = self.0.lock();
         if offset == 0 {
             if layers.len() >= MAX_LAYERS {
-                layers.retain(|_, layer| layer.open_requests > 0);
+                layers.retain(|_, layer| !layer.open_requests.is_empty());
             }
-            let open_requests = layers.get(&digest).map_or(0, |layer| layer.open_requests);
+            let open_requests = layers
+                .remove(&digest)
+                .map_or_else(Vec::new, |layer| layer.open_requests);
             layers.insert(
                 digest,
                 PartedLayer {
                     open_requests,
                     idle_since: Instant::now(),
+                    is_handed_over: false,
                     part_length: None,
                     shortest_rest: None,
                 },
             );
         }
-        let layer = layers.get_mut(&digest)?;
-        layer.open_requests += 1;
+        let layer = layers
+            .get_mut(&digest)
+            .filter(|layer| !layer.is_handed_over)?;
+        layer.open_requests.push(offset);
         if offset > 0 {
             layer.part_length = Some(layer.part_length.unwrap_or(offset).min(offset));
         }
         Some(PartRequest {
             fetches: self.clone(),
             digest,
+            offset,
         })
     }
 
@@ -98,6 +113,33 @@ impl PartedFetches {
 }
 
 impl PartRequest {
+    /// Returns when the client has read all earlier parts, so that this response can be cut. Further requests for the layer
+    /// count as resumptions.
+    pub(crate) async fn hand_over(&self) {
+        let is_earliest = |layer: &PartedLayer| {
+            layer
+                .open_requests
+                .iter()
+                .all(|offset| *offset >= self.offset)
+        };
+        let mut earliest_since = Instant::now();
+        while earliest_since.elapsed() < CLIENT_READ_TIME {
+            sleep(CHECK_INTERVAL).await;
+            if !self
+                .fetches
+                .0
+                .lock()
+                .get(&self.digest)
+                .is_none_or(is_earliest)
+            {
+                earliest_since = Instant::now();
+            }
+        }
+        if let Some(layer) = self.fetches.0.lock().get_mut(&self.digest) {
+            layer.is_handed_over = true;
+        }
+    }
+
     /// The response has the last `length` bytes of the layer.
     pub(crate) fn answered(&self, length: u64) {
         if let Some(layer) = self.fetches.0.lock().get_mut(&self.digest) {
@@ -109,7 +151,13 @@ impl PartRequest {
 impl Drop for PartRequest {
     fn drop(&mut self) {
         if let Some(layer) = self.fetches.0.lock().get_mut(&self.digest) {
-            layer.open_requests -= 1;
+            if let Some(at) = layer
+                .open_requests
+                .iter()
+                .position(|offset| *offset == self.offset)
+            {
+                layer.open_requests.swap_remove(at);
+            }
             layer.idle_since = Instant::now();
         }
     }
@@ -118,6 +166,21 @@ impl Drop for PartRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_layer_is_handed_over_at_its_earliest_open_part() {
+        let fetches = PartedFetches::default();
+        let begin = |offset| fetches.begin(Digest::sha256(b""), offset);
+        let (first, second) = (begin(0), begin(10).unwrap());
+        assert!(
+            tokio::time::timeout(MISSING_PART_WITHIN, second.hand_over())
+                .await
+                .is_err()
+        );
+        drop(first);
+        second.hand_over().await;
+        assert!(begin(10).is_none());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_wait_is_long_only_while_parts_are_missing() {

@@ -1,10 +1,12 @@
 //! While the mirror stops, a listener serves the remaining parts of [layers that clients have begun](PartedFetches). It
 //! refuses other requests for images, so that clients fall back to the registry as they do at a closed port.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{Method, Request, StatusCode, header};
+use axum::http::{Method, Request, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use darner_mirror_http::{BodyOutlet, Front, FrontOptions, PendingResponse};
 use darner_mirror_upstream::content_length;
@@ -14,13 +16,16 @@ use darner_service::shutdown::ProcessShutdown;
 use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use tokio::time::Instant;
 
-use crate::content::downloads::PartedFetches;
+use crate::content::downloads::{PartRequest, PartedFetches};
 
 pub(super) struct OrderlyStop {
     pub(super) routes: Arc<dyn Front>,
     pub(super) parted: PartedFetches,
     pub(super) shutdown: ProcessShutdown,
+    pub(super) grace: Duration,
+    pub(super) stopping_since: OnceLock<Instant>,
 }
 
 impl Front for OrderlyStop {
@@ -41,6 +46,7 @@ impl Front for OrderlyStop {
     }
 
     fn finished(&self) -> BoxFuture<'_, ()> {
+        self.stopping_since.get_or_init(Instant::now);
         Box::pin(self.parted.finished())
     }
 
@@ -57,10 +63,18 @@ impl Front for OrderlyStop {
             );
             return Box::pin(std::future::ready(refusal.into_response()));
         }
-        let response = self.routes.clone().answer(request, outlet);
         let Some(part) = part else {
-            return response;
+            return self.routes.clone().answer(request, outlet);
         };
+        // The other half is for the parts that are being sent.
+        if self
+            .stopping_since
+            .get()
+            .is_some_and(|since| since.elapsed() > self.grace / 2)
+        {
+            return Box::pin(std::future::ready(cut_response(part)));
+        }
+        let response = self.routes.clone().answer(request, outlet);
         Box::pin(async move {
             let response = response.await;
             if response.status().is_success()
@@ -76,6 +90,22 @@ impl Front for OrderlyStop {
             })
         })
     }
+}
+
+/// Announces one byte, and breaks off when that makes the client resume at the registry.
+fn cut_response(part: PartRequest) -> Response<Body> {
+    let headers = [
+        (
+            header::CONTENT_RANGE,
+            format!("bytes {0}-{0}/*", part.offset),
+        ),
+        (header::CONTENT_LENGTH, "1".to_owned()),
+    ];
+    let cut = futures_util::stream::once(async move {
+        part.hand_over().await;
+        Err::<Vec<u8>, _>(io::Error::other("the mirror is stopping"))
+    });
+    (StatusCode::PARTIAL_CONTENT, headers, Body::from_stream(cut)).into_response()
 }
 
 /// The blob and the offset of a `GET` with `Range: bytes=offset-`.
