@@ -15,15 +15,18 @@ mod intake;
 pub(crate) mod integrity;
 pub mod metrics;
 mod parent;
+mod parted;
 pub(crate) mod pass_through;
 mod place;
 mod priority;
+pub(crate) mod provenance;
 pub(crate) mod read;
 mod relayed;
 mod restore;
 mod scope;
 pub mod shared;
 mod throttle;
+pub(crate) mod waits;
 mod window;
 mod write_queue;
 
@@ -64,6 +67,7 @@ pub use follower::DownloadFollower;
 pub use intake::UpstreamIntake;
 use integrity::IntegrityState;
 use metrics::DownloadMetrics;
+pub(crate) use parted::{PartRequest, PartedFetches};
 use place::PiecePlace;
 pub use priority::ClientActivity;
 use relayed::RelayedDownload;
@@ -212,6 +216,7 @@ pub struct DownloadDependencies {
     pub bandwidth: Bandwidth,
     /// When clients wait for any download of the node.
     pub activity: ClientActivity,
+    pub(crate) parted: PartedFetches,
     /// Signs the piece hashes that this node computes.
     pub signer: Arc<PieceSigner>,
     pub metrics: DownloadMetrics,
@@ -401,6 +406,12 @@ impl Downloads {
 
     /// Completes when the process drains and no download is under way any more.
     pub async fn idle(&self) {
+        let parts = self.parts();
+        parts
+            .shutdown
+            .cancellation()
+            .run_until_cancelled(parts.parted.finished())
+            .await;
         self.inner.tracker.close();
         self.inner.tracker.wait().await;
     }
@@ -521,7 +532,6 @@ impl Downloads {
             partial,
             span.as_parent(),
         );
-        self.inner.parts.metrics.began();
         let downloads = self.clone();
         let shared = live.shared.clone();
         let download = async move {
@@ -571,7 +581,6 @@ impl Downloads {
             Entry::Occupied(_) => return,
             Entry::Vacant(vacant) => vacant.insert(Arc::new(OnceCell::new_with(Some(live)))),
         };
-        self.inner.parts.metrics.began();
         let start = DownloadStart {
             scope,
             origins,
@@ -592,8 +601,13 @@ impl Downloads {
         trace: TraceParent,
     ) -> (RunningDownload, Arc<DownloadContext>, DownloadInbox) {
         let meter = self.measure(*digest, origin);
-        let shared = Arc::new(SharedDownload::new(*digest, partial, meter.meter()));
+        let shared = Arc::new(SharedDownload::new(*digest, partial));
         meter.received(ByteSource::Store, shared.held_bytes());
+        if !shared.own_pieces.lock().is_empty() {
+            shared
+                .provenance
+                .add_source(&provenance::unrecorded_senders(&self.parts().store, digest));
+        }
         let place = PiecePlace::File(shared.clone());
         let (context, inbox) = self.context(scope, shared.progress.clone(), place, meter);
         let live = RunningDownload {
@@ -614,6 +628,7 @@ impl Downloads {
     ) -> (DownloadContext, DownloadInbox) {
         let parts = &self.inner.parts;
         let digest = shared.digest;
+        meter.observe(shared.waits.clone());
         let follows_mismatch = self.inner.mismatched.lock().contains(&digest);
         shared.view().follows_mismatch = follows_mismatch;
         // Without a key, no access can be proved.
@@ -629,7 +644,7 @@ impl Downloads {
             place,
             events,
             stops,
-            // The upstream reader applies the limits itself, so that the meter shows when it is throttled.
+            // The upstream reader applies the limits itself, so that the download knows when it is throttled.
             upstreams: parts.upstreams.clone().limited(unlimited).for_download(),
             relayed: relay.map(RelayedDownload::new).map(Arc::new),
             store: parts.store.clone(),
@@ -648,6 +663,7 @@ impl Downloads {
             metrics: parts.metrics.clone(),
             meter,
             activity: parts.activity.clone(),
+            parted: parts.parted.clone(),
             intake: parts.intake.clone(),
             shutdown: parts.shutdown.clone(),
         };

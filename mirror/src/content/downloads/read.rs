@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use darner_mirror_exchange::download::DownloadEvent;
+use darner_mirror_store::Senders;
 use darner_mirror_upstream::{
     BlobBody, ByteStream, SlotKind, UpstreamError, UpstreamErrorKind, Upstreams,
 };
@@ -33,9 +34,9 @@ use super::DownloadFailure;
 use super::driver::DownloadContext;
 use super::intake::MeasuredRead;
 use super::relayed::{RelayedOpening, RelayedRead};
+use super::waits::Bottleneck;
 use super::write_queue::{PieceWriteError, PieceWriteQueue};
 use crate::content::access::credentials::CredentialCache;
-use crate::content::pulls::Bottleneck;
 use crate::relay::RelayedSource;
 use open::open_origin;
 use piece::ArrivingPiece;
@@ -285,8 +286,7 @@ impl UpstreamRangeReader {
                 {
                     let _limited = error
                         .retry_after()
-                        .map(|_| self.context.meter.block(self.rate_limit()));
-
+                        .map(|_| self.context.shared.waits.block(self.rate_limit()));
                     // An attempt that has timed out was pause enough. Other nodes take over from a reader that resumes late.
                     let pause = outage.next_pause().saturating_sub(attempted_at.elapsed());
                     tokio::time::sleep(pause.max(error.retry_after().unwrap_or_default())).await;
@@ -376,8 +376,19 @@ impl UpstreamRangeReader {
     ) -> Result<Option<UpstreamError>, ReadError> {
         let (body, source) = self.open(origin).await?;
         self.measured.answered();
-        let (is_patch, meter) = (source == RelayedSource::Patch, self.context.meter.meter());
-        let _patching = is_patch.then(|| meter.block(Bottleneck::PATCH));
+        let sender = origin
+            .repository()
+            .filter(|_| self.context.scope.is_public())
+            .map(|it| Senders::only(&it.registry));
+        self.context
+            .shared
+            .provenance
+            .add_source(&sender.unwrap_or_default());
+        let (is_patch, waits) = (
+            source == RelayedSource::Patch,
+            self.context.shared.waits.clone(),
+        );
+        let _patching = is_patch.then(|| waits.block(Bottleneck::Patch));
         if !body.ranged && self.context.place.needs_ranges() {
             return Err(ReadError::NoRanges);
         }
@@ -478,7 +489,7 @@ impl UpstreamRangeReader {
             } else {
                 is_queued.then_some(Bottleneck::CONNECTION_LIMIT)
             };
-            let _limited = limit.map(|limit| self.context.meter.block(limit));
+            let _limited = limit.map(|limit| self.context.shared.waits.block(limit));
             if let Ok(opened) = tokio::time::timeout(LIMIT_CHECK_INTERVAL, &mut opening).await {
                 return opened;
             }

@@ -10,17 +10,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use darner_mirror_exchange::download::SourceFailure;
-use darner_mirror_store::{PartialContent, StoredContent};
+use darner_mirror_store::{ContentStore, PartialContent, Senders, StoredContent};
 use darner_proto::digest::Digest;
 use darner_proto::file::ContentOrigin;
 use darner_proto::geometry::Geometry;
 use darner_proto::peer::{Availability, ReaderReport};
+use darner_proto::piece_set::PieceSet;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::ServedFrom;
+use super::provenance::Provenance;
 use super::throttle::DownloadThrottle;
-use crate::content::pulls::DownloadMeter;
+use super::waits::DownloadWaits;
 
 /// A download into the store.
 #[derive(Debug)]
@@ -28,6 +30,10 @@ pub struct SharedDownload {
     pub(super) progress: Arc<DownloadProgress>,
     /// Where it is written.
     pub partial: PartialContent,
+    /// The pieces that the provenance covers. An upload of the same digest writes to the same file.
+    pub(super) own_pieces: Mutex<PieceSet>,
+    /// The registries that have proved to have these bytes in another way than by sending them to the download.
+    proved: Mutex<Senders>,
 }
 
 impl Deref for SharedDownload {
@@ -44,7 +50,8 @@ pub struct DownloadProgress {
     pub digest: Digest,
     /// How it is cut into pieces.
     pub geometry: Geometry,
-    pub(crate) meter: Arc<DownloadMeter>,
+    pub(super) waits: Arc<DownloadWaits>,
+    pub(super) provenance: Provenance,
     view: Mutex<DownloadView>,
     /// This download's own rate limit, in addition to the node's.
     pub(super) pace: DownloadThrottle,
@@ -110,7 +117,7 @@ pub enum DownloadFailure {
 }
 
 impl DownloadProgress {
-    pub(super) fn new(digest: Digest, geometry: Geometry, meter: Arc<DownloadMeter>) -> Self {
+    pub(super) fn new(digest: Digest, geometry: Geometry, provenance: Provenance) -> Self {
         let pieces = geometry.pieces() as usize;
         Self {
             digest,
@@ -129,7 +136,8 @@ impl DownloadProgress {
                 follows_mismatch: false,
                 phase: SharedDownloadPhase::Arriving,
             }),
-            meter,
+            waits: Arc::default(),
+            provenance,
             pace: DownloadThrottle::default(),
             version: watch::channel(0).0,
         }
@@ -149,7 +157,7 @@ impl DownloadProgress {
 
     /// What children are told of the readers.
     pub fn reader_report(&self) -> ReaderReport {
-        let (wait, is_rate_limited) = (self.meter.reader_wait(), self.meter.is_rate_limited());
+        let (wait, is_rate_limited) = (self.waits.reader_wait(), self.waits.is_rate_limited());
         let view = self.view();
         ReaderReport {
             wait,
@@ -161,7 +169,7 @@ impl DownloadProgress {
 
     /// Keeps a parent's report, to pass it on unchanged.
     pub(super) fn parent_announced(&self, frame: &Availability) {
-        self.meter.parent_announced(frame);
+        self.waits.parent_announced(frame);
         let reader = frame.reader;
         let last_byte_at = reader
             .last_byte
@@ -193,14 +201,48 @@ impl DownloadProgress {
 
 impl SharedDownload {
     /// A download into `partial`, with what that already holds.
-    pub(super) fn new(digest: Digest, partial: PartialContent, meter: Arc<DownloadMeter>) -> Self {
-        let progress = Arc::new(DownloadProgress::new(digest, partial.geometry(), meter));
-        let new = Self { progress, partial };
+    pub(super) fn new(digest: Digest, partial: PartialContent) -> Self {
+        let progress = Arc::new(DownloadProgress::new(
+            digest,
+            partial.geometry(),
+            Provenance::default(),
+        ));
+        let mut on_disk = partial.unchecked();
+        on_disk.union(&partial.held());
+        let new = Self {
+            progress,
+            partial,
+            own_pieces: Mutex::new(on_disk),
+            proved: Mutex::default(),
+        };
         let held_bytes = new.held_bytes();
         new.view().received_bytes = held_bytes;
         // An earlier process may have sent them.
         new.view().has_sent_unverified = held_bytes > 0 || !new.partial.unchecked().is_empty();
         new
+    }
+
+    /// The senders of all bytes that can be read now; `None` before the first source.
+    pub(crate) fn senders(&self) -> Option<Senders> {
+        let held = self.partial.held();
+        if !held.is_subset(&self.own_pieces.lock()) {
+            return Some(Senders::default());
+        }
+        let mut senders = self.provenance.senders()?;
+        senders.add(&self.proved.lock());
+        Some(senders)
+    }
+
+    /// Adds senders whose bytes match those of this download. The store records them only once the digest has matched too.
+    pub(crate) fn add_proved(&self, senders: &Senders, store: &ContentStore) {
+        self.proved.lock().add(senders);
+        let is_verified = matches!(
+            self.view().phase,
+            SharedDownloadPhase::Verified | SharedDownloadPhase::Stored(_)
+        );
+        if is_verified {
+            store.add_senders(&self.digest, senders);
+        }
     }
 
     /// Bytes of the verified pieces.
@@ -227,6 +269,7 @@ impl SharedDownload {
     pub(super) fn note_source(&self, pieces: impl Iterator<Item = u32>, from: ServedFrom) {
         let mut view = self.view();
         for index in pieces.filter(|index| !self.partial.holds(*index)) {
+            self.own_pieces.lock().insert(index);
             view.from[index as usize] = from;
             view.reads |= from == ServedFrom::Upstream;
         }

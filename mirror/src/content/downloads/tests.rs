@@ -35,6 +35,7 @@ pub(super) fn downloads(directory: &std::path::Path) -> Downloads {
         peers: Peers::new(&me.id, &identity, &shutdown).unwrap(),
         buffers: Buffers::new(&metrics),
         intake: Default::default(),
+        parted: Default::default(),
         bandwidth: Bandwidth::default(),
         activity: ClientActivity::default(),
         kind: StoreKind::Public,
@@ -60,7 +61,7 @@ async fn a_failed_start_does_not_hide_the_next_download() {
         open(1 << 20).await,
         Ok(OpenedContent::Arriving(_))
     ));
-    assert_eq!(downloads.inner.parts.metrics.running(), 1);
+    assert_eq!(downloads.inner.tracker.len(), 1);
 }
 
 #[tokio::test]

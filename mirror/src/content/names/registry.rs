@@ -406,6 +406,7 @@ impl RunningCheck {
         } = manifest;
         let (records, repository) = (self.records(), &self.repository);
         records.keep_public(repository, self.requested_ms);
+        records.keep_sent(repository, &digest);
         records
             .keep_manifest(repository, &digest, &media_type, &bytes)
             .await;
@@ -416,7 +417,7 @@ impl RunningCheck {
 
     /// Held bytes that upstream says are a manifest of this repository.
     async fn held_manifest(&self, digest: Digest, named_type: String) -> Option<PublicContent> {
-        let content = self.records().bytes(&digest).await?;
+        let content = self.records().bytes(&self.repository, &digest).await?;
         let media_type =
             declared_media_type(&content).or(Some(named_type).filter(|named| !named.is_empty()))?;
         self.records()

@@ -28,6 +28,7 @@ mod logins;
 mod opened;
 mod prefetch;
 mod private;
+mod proofs;
 mod refusals;
 mod removed;
 mod shared;
@@ -35,6 +36,7 @@ mod shared;
 struct RegistryFront {
     address: SocketAddr,
     pieces: SocketAddr,
+    pods: Option<SocketAddr>,
     client: reqwest::Client,
     shutdown: ProcessShutdown,
     metrics: MetricsRegistry,
@@ -65,13 +67,15 @@ impl RegistryFront {
         )
         .await
         .unwrap();
-        let [(_, address), (_, pieces)] = mirror.addresses()[..] else {
+        let [(_, address), (_, pieces), ..] = mirror.addresses()[..] else {
             panic!("there are two listeners");
         };
+        let pods = mirror.addresses().get(2).map(|(_, address)| *address);
         mirror.serve();
         Self {
             address,
             pieces,
+            pods,
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
             shutdown,
             metrics,
