@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use darner_mock::{
-    InjectionRules, MockLink, MockRequest, MockResponse, MockServer, RegistryContent,
+    BodyEnd, InjectionRules, MockLink, MockRequest, MockResponse, MockServer, RegistryContent,
 };
 use http::header;
 use parking_lot::Mutex;
@@ -259,7 +259,7 @@ impl UpstreamState {
             request.headers.remove(header::AUTHORIZATION);
         }
         let url = format!("http://{address}{}?{}", request.path, request.query);
-        let response = http
+        let mut response = http
             .request(request.method, url)
             .headers(request.headers)
             .send()
@@ -267,9 +267,19 @@ impl UpstreamState {
         let mut headers = response.headers().clone();
         headers.remove(header::CONNECTION);
         headers.remove(header::TRANSFER_ENCODING);
+        let mut body = Vec::new();
+        let end = loop {
+            match response.chunk().await {
+                Ok(Some(chunk)) => body.extend_from_slice(&chunk),
+                Ok(None) => break BodyEnd::Complete,
+                // The registry's 416 announces the length of the blob, and has a shorter body.
+                Err(_) => break BodyEnd::Cut(body.len()),
+            }
+        };
         Ok(MockResponse {
             headers,
-            ..MockResponse::new(response.status().as_u16(), response.bytes().await?)
+            end,
+            ..MockResponse::new(response.status().as_u16(), body)
         })
     }
 }
