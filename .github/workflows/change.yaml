@@ -7,7 +7,7 @@ on:
 permissions: { contents: read }
 concurrency: { group: "change-${{ github.ref }}", cancel-in-progress: true }
 jobs:
-  quick:
+  basic:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
@@ -15,9 +15,9 @@ jobs:
         with: { persist-credentials: false }
       - run: .github/prepare rust
       # Ubuntu restricts user namespaces, and with CI set a skipped test fails. The gate runs those tests.
-      - run: env --unset=CI ./test quick
+      - run: env --unset=CI ./test
   gate:
-    needs: quick
+    needs: basic
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:

@@ -66,12 +66,17 @@ pub fn tool(name: &str) -> Option<PathBuf> {
         .find(|candidate| candidate.is_file())
 }
 
-/// Fails in a plain `./test` even if the tool is there, since that must pass on a machine without it.
-pub fn required_tool(name: &str) -> Result<PathBuf> {
+/// Fails in a plain `./test`, which must also pass on a machine without this tool.
+pub(crate) fn check_may_need(tool: &str) -> Result<()> {
     ensure!(
-        setting("DARNER_TEST_BASIC").is_none() || name == "containerd",
-        "mark this test with #[ignore = \"./test extended: needs {name}\"]"
+        setting("DARNER_TEST_BASIC").is_none() || tool == "containerd",
+        "mark this test with #[ignore = \"./test extended: needs {tool}\"]"
     );
+    Ok(())
+}
+
+pub fn required_tool(name: &str) -> Result<PathBuf> {
+    check_may_need(name)?;
     tool(name).with_context(|| format!("{name} is not installed; run `./test all install` as root"))
 }
 

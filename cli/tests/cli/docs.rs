@@ -156,3 +156,11 @@ fn tests_named_in_commands_exist() {
         assert!(found.success(), "no test matches {filter}");
     }
 }
+
+#[test]
+fn the_example_of_an_end_to_end_test_is_the_compiled_one() {
+    let read = |path| std::fs::read_to_string(workspace().join(path)).unwrap();
+    let source = read("e2e/tests/e2e/example.rs");
+    let (_, test) = source.split_once("#[test]").unwrap();
+    assert!(read("docs/CONTRIBUTING.md").contains(test));
+}

@@ -555,6 +555,7 @@ impl MembershipSimulation {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn lookups_among_two_thousand_churning_members_find_live_holders_only() {
     let mut world = MembershipSimulation::new(1);
     world.run(Duration::from_secs(8));

@@ -22,6 +22,7 @@ pub struct Clock {
 impl Clock {
     /// Creates a clock whose offset is stored in a file of the scene.
     pub fn new(scene: &Scene, name: &str) -> Result<Self> {
+        crate::machine::check_may_need("faketime")?;
         let candidates = std::fs::read_dir("/usr/lib")?.flatten();
         let mut candidates = candidates.map(|entry| entry.path().join(LIBRARY));
         let library = candidates.find(|path| path.is_file());

@@ -124,6 +124,7 @@ fn is_root() -> Result<bool> {
 
 /// Debian installs the programs of each version in a directory outside the search path.
 fn programs() -> Result<PathBuf> {
+    crate::machine::check_may_need("PostgreSQL")?;
     let all = Path::new("/usr/lib/postgresql");
     let versions = std::fs::read_dir(all).context("PostgreSQL is missing: run e2e/install")?;
     let mut found: Vec<PathBuf> = versions

@@ -379,6 +379,7 @@ pub fn client(version: &str) -> Result<Command> {
 
 /// The same with this machine's settings for clients of the hub.
 pub fn client_with_host_settings(version: &str) -> Result<Command> {
+    machine::check_may_need("the Hub's client")?;
     let name = format!("huggingface_hub-{version}/bin/python");
     let path: PathBuf = machine::target()?.join("tools").join(name);
     ensure!(

@@ -86,6 +86,7 @@ fn injected_faults_behave_as_named() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn runtimes_pull_from_a_registry_named_as_their_mirror() {
     scene::run("rig_runtimes", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -107,6 +107,7 @@ fn killed_update_is_rolled_back() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn rollback_can_be_killed_too() {
     // Few files, since the test kills every step in combination with every other.
     let options = options(&["docker.io"]);

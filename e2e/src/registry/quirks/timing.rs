@@ -26,11 +26,11 @@ pub struct PullTimes {
 
 impl PullTimes {
     /// Fails if the pull through the mirror took more than 1.5 times as long as the direct one, plus a margin.
-    /// `detection` is the time that a node needs to notice a fault that the direct pull does not meet.
+    /// `excused` is the time that nodes need to notice a fault which the direct pull does not meet, or were busy.
     #[track_caller]
-    pub fn check(self, detection: Duration) -> Result<()> {
+    pub fn check(self, excused: Duration) -> Result<()> {
         let Self { direct, mirrored } = self;
-        let limit = direct * 3 / 2 + MARGIN + detection;
+        let limit = direct * 3 / 2 + MARGIN + excused;
         check_time(mirrored, limit).with_context(|| format!("the direct pull took {direct:.1?}"))
     }
 }
@@ -41,7 +41,7 @@ pub struct RecordedWaits {
     /// By the name of the node.
     records: Vec<(String, Vec<PullRecord>)>,
     /// The part of the waits that the machine's speed and load explain.
-    busy: Duration,
+    pub busy: Duration,
 }
 
 impl RecordedWaits {

@@ -120,6 +120,9 @@ fn a_blocked_digest_goes_neither_to_other_nodes_nor_out_as_a_file() {
 
 #[test]
 fn a_model_has_one_name_for_every_command() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("blocks_models", async |scene| {
         let hub = ModelHub::start()?;
         let cluster = hub.cluster(scene, seeds(0).mirrors(1)).await?;

@@ -177,6 +177,7 @@ async fn check_all(scene: &Scene, up: &Darner) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn no_process_leaks_a_secret_however_it_is_supplied() {
     scene::run("canaries", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;

@@ -217,6 +217,7 @@ fn joining_under_the_name_of_a_live_member_is_refused() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn a_real_client_pulls_through_a_cluster_with_certificates() {
     scene::run("identity_client", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -261,6 +262,7 @@ fn members_join_a_manager_that_has_lost_everything() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_node_whose_certificate_expired_rejoins_without_a_restart() {
     scene::run("identity_asleep", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -293,6 +295,7 @@ fn has_logged(process: &Darner, what: &str) -> bool {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn rotating_the_authority_fails_no_pull() {
     scene::run("identity_rotation", async |scene| {
         let (upstream, cluster) = interrupted_pull::start(scene, SHAPE).await?;

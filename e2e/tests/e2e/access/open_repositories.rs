@@ -51,6 +51,7 @@ async fn check_is_closed(node: &Darner, image: &TestImage) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn skopeo_reads_an_open_repository_only_at_nodes_that_open_it() {
     scene::run("open_repositories", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -102,6 +103,7 @@ fn skopeo_reads_an_open_repository_only_at_nodes_that_open_it() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn an_open_gated_model_needs_no_token() {
     scene::run("open_models", async |scene| {
         let hub = ModelHub::start()?;

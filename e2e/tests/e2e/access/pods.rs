@@ -61,6 +61,7 @@ async fn check_is_hidden(pod: &TestClient, image: &TestImage) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_pod_shares_public_images_with_its_node_also_in_an_outage() {
     scene::run("pods_public", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
@@ -138,6 +139,7 @@ fn a_pod_gets_no_open_repository() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn a_pod_gets_no_import_and_no_unnamed_registry() {
     scene::run("pods_imports", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -184,6 +186,9 @@ fn a_pod_gets_no_import_and_no_unnamed_registry() {
 
 #[test]
 fn a_pod_reaches_no_other_route_and_other_networks_reach_nothing() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("pods_routes", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let with_hub = settings(scene, &upstream)?.upstream("huggingface.co", &upstream.url());

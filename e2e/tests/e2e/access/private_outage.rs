@@ -208,6 +208,7 @@ async fn check_outage_access(
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn in_an_outage_only_the_right_password_gets_cached_content() {
     scene::run("away_passwords", async |scene| {
         let upstream = with_passwords(scene).await?;
@@ -250,6 +251,7 @@ async fn start_with_clock(scene: &Scene, upstream: &TestUpstream) -> Result<(Dar
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn a_grant_expires_after_an_hour() {
     scene::run("away_hour", async |scene| {
         let mut upstream = with_passwords(scene).await?;

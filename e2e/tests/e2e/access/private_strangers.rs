@@ -103,6 +103,7 @@ fn of_image(registry: &QuirkyRegistry, content: &TestBlob, tag: Option<&str>) ->
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_stranger_gets_nothing_of_a_private_image() {
     scene::run("strangers_images", async |scene| {
         let all = quirks::LIST
@@ -225,6 +226,7 @@ fn of_model(hub: &ModelHub, name: &str, file: &str) -> Result<Wanted> {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_stranger_gets_nothing_of_a_gated_or_private_model_under_any_name() {
     scene::run("strangers_models", async |scene| {
         let hub = ModelHub::start()?;

@@ -14,6 +14,7 @@ const MIB: u64 = 1 << 20;
 const FROM_SERVER: &str = "reading from the file's own server";
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
     scene::run("file_loss_server", async |scene| {
         let mut web = Web::start(scene, "0").await?;
@@ -49,6 +50,7 @@ fn a_cached_file_is_served_by_digest_whatever_its_server_responds() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_download_finishes_after_the_mirror_restarts() {
     scene::run("file_loss_mirror", async |scene| {
         // Slow enough that the server alone would take long.

@@ -21,6 +21,7 @@ async fn start_cluster(scene: &Scene, web: &Web, mirrors: usize) -> Result<TestC
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn get_downloads_a_directory_recursively() {
     scene::run("files_directory", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -89,6 +90,7 @@ async fn holds(node: &Darner, digest: &str) -> Result<bool> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn replicas_hold_a_file_before_put_returns_and_expire_together() {
     scene::run("files_replicas", async |scene| {
         let web = Web::start(scene, "0").await?;

@@ -133,6 +133,7 @@ fn large_size() -> Result<u64> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_signed_file_is_read_from_its_server_once() {
     scene::run("files_signed", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -241,16 +242,19 @@ fn read_while_changing(name: &str, path: &str) {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_file_that_changes_is_read_whole_or_not_at_all() {
     read_while_changing("files_changed", "open/tagged");
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_changing_file_versioned_by_date_is_read_whole_or_not_at_all() {
     read_while_changing("files_changed_dated", "plain/dated");
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn unversioned_and_per_caller_files_are_not_shared() {
     scene::run("files_not_shared", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -319,6 +323,7 @@ fn unversioned_and_per_caller_files_are_not_shared() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_file_put_on_one_node_can_be_read_on_another() {
     scene::run("files_put", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -351,6 +356,7 @@ fn a_file_put_on_one_node_can_be_read_on_another() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_private_host_that_no_route_allows_is_refused_for_good() {
     scene::run("files_private_host", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -375,6 +381,7 @@ fn a_private_host_that_no_route_allows_is_refused_for_good() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn without_a_mirror_the_file_comes_from_its_server() {
     scene::run("files_without_mirror", async |scene| {
         let web = Web::start(scene, "0").await?;

@@ -65,6 +65,7 @@ async fn download_on_all_nodes(scene: &Scene, hub: &ModelHub, cluster: &TestClus
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
     scene::run("models_once", async |scene| {
         let mut hub = ModelHub::start()?;
@@ -85,6 +86,7 @@ fn a_model_is_read_from_the_hub_once_and_served_while_the_hub_is_down() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn files_that_revisions_and_repositories_share_are_read_and_stored_once() {
     scene::run("models_shared", async |scene| {
         let hub = ModelHub::start()?;
@@ -109,6 +111,7 @@ fn files_that_revisions_and_repositories_share_are_read_and_stored_once() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_model_is_served_while_the_hub_hangs() {
     scene::run("models_hanging", async |scene| {
         let hub = ModelHub::start()?;
@@ -167,6 +170,7 @@ fn wrong_bytes_of_the_hub_reach_no_client() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn downloads_continue_when_the_hub_goes_down_or_refuses() {
     scene::run("models_midway", async |scene| {
         let mut hub = ModelHub::start()?;
@@ -194,6 +198,7 @@ fn downloads_continue_when_the_hub_goes_down_or_refuses() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_gated_model_is_served_only_to_authorised_clients() {
     scene::run("models_gated", async |scene| {
         let hub = ModelHub::start()?;
@@ -239,6 +244,7 @@ fn a_gated_model_is_served_only_to_authorised_clients() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_gated_model_loads_under_an_old_or_differently_capitalised_name() {
     scene::run("models_renamed", async |scene| {
         let hub = ModelHub::start()?;
@@ -296,6 +302,7 @@ fn a_deleted_branch_comes_back_from_no_node_when_the_hub_fails() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn wrong_bytes_of_a_peer_reach_no_client() {
     scene::run("models_liar", async |scene| {
         let hub = ModelHub::start()?;
@@ -322,6 +329,7 @@ fn wrong_bytes_of_a_peer_reach_no_client() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn datasets_ranges_and_other_hub_requests_work() {
     scene::run("models_requests", async |scene| {
         let hub = ModelHub::start()?;
@@ -382,6 +390,7 @@ fn datasets_ranges_and_other_hub_requests_work() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_model_is_preheated_on_every_node() {
     scene::run("models_preheat", async |scene| {
         let mut hub = ModelHub::start()?;
@@ -405,6 +414,7 @@ fn a_model_is_preheated_on_every_node() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_gated_model_is_preheated_with_the_nodes_token() {
     scene::run("models_preheat_gated", async |scene| {
         let hub = ModelHub::start()?;

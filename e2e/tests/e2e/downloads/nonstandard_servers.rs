@@ -136,6 +136,7 @@ fn unavailable_files_are_reported_and_the_rest_is_downloaded() {
 }
 
 #[test]
+#[ignore = "./test extended: needs curl"]
 fn files_that_cannot_be_shared_are_still_downloaded() {
     scene::run("odd_files", async |scene| {
         let server = NonstandardServer::start().await?;

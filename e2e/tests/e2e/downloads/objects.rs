@@ -17,6 +17,7 @@ const MODEL: &str = "a/model.bin";
 const OTHER: &str = "deep/other file é";
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn s3_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_s3", async |scene| {
         check_read_once(scene, ObjectStorage::s3().await?).await
@@ -24,6 +25,7 @@ fn s3_objects_are_read_once_and_credentials_stay_with_the_client() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn google_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_google", async |scene| {
         check_read_once(scene, ObjectStorage::google(scene).await?).await
@@ -31,6 +33,7 @@ fn google_objects_are_read_once_and_credentials_stay_with_the_client() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn azure_objects_are_read_once_and_credentials_stay_with_the_client() {
     scene::run("objects_azure", async |scene| {
         check_read_once(scene, ObjectStorage::azure().await?).await

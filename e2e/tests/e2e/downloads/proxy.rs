@@ -37,6 +37,7 @@ fn curl(node: &Darner, url: &str, output: &Path) -> Result<Command> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn curl_gets_a_file_of_the_swarm_and_nothing_that_no_route_allows() {
     scene::run("proxy_curl", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -124,6 +125,7 @@ fn client(node: &Darner) -> Result<reqwest::Client> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn headers_and_redirects_of_a_host_reach_its_clients() {
     scene::run("proxy_told", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -216,6 +218,7 @@ async fn check_version_change(web: &Web, client: &reqwest::Client, path: &str) -
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_client_that_reads_in_parts_notices_another_version() {
     scene::run("proxy_conditions", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -265,6 +268,7 @@ async fn check_private_pull(
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn dockerd_pulls_a_private_image_of_another_registry() {
     scene::run("proxy_dockerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -313,6 +317,7 @@ async fn authority(scene: &Scene) -> Result<(PathBuf, PathBuf)> {
 }
 
 #[test]
+#[ignore = "./test extended: needs openssl"]
 fn dockerd_pulls_through_intercepted_https() {
     scene::run("proxy_intercepted", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

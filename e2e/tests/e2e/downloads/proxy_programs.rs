@@ -45,6 +45,7 @@ fn index(web: &Web, wheel: &str, digest: &Digest) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn pip_installs_what_the_cluster_read_once() {
     scene::run("proxy_pip", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -153,6 +154,7 @@ fn empty_apt_root(scene: &Scene, web: &Web, node: &Darner) -> Result<PathBuf> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn apt_downloads_what_the_cluster_read_once() {
     scene::run("proxy_apt", async |scene| {
         let web = Web::start(scene, "0").await?;
@@ -174,6 +176,7 @@ fn apt_downloads_what_the_cluster_read_once() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_pulls_through_it_without_any_mirror_configured() {
     scene::run("proxy_containerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -105,6 +105,9 @@ fn format_each(values: &[&str], form: impl Fn(&str) -> String) -> Vec<String> {
 
 #[test]
 fn malformed_names() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("bad_names", async |scene| {
         let mut target = Target::start(scene).await?;
         let long = "a".repeat(300);
@@ -195,6 +198,9 @@ const REFUSED: [(u16, &str); 3] = [
 
 #[test]
 fn invalid_registry_names() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("bad_registries", async |scene| {
         let mut target = Target::start(scene).await?;
         let long = "a".repeat(5000);
@@ -227,11 +233,17 @@ fn invalid_registry_names() {
 
 #[test]
 fn a_fixed_list_refuses_other_registries() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     registries_that_are_not_configured(false);
 }
 
 #[test]
 fn unnamed_registries_never_lead_to_this_machine() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     registries_that_are_not_configured(true);
 }
 

@@ -129,6 +129,7 @@ fn wrong_references(name: &str, title: &str) -> Vec<Malformed> {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
     scene::run("rough_malformed", async |scene| {
         let (upstream, mut up, address) = start(scene).await?;
@@ -175,6 +176,7 @@ fn five_thousand_malformed_requests_have_the_right_status_and_cost_nothing() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn malformed_requests_cause_no_outgoing_connection() {
     scene::run("rough_alone", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

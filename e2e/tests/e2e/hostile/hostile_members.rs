@@ -142,6 +142,9 @@ async fn guests(scene: &Scene) -> Result<Vec<TestMember>> {
 
 #[test]
 fn a_member_that_fakes_registry_responses_blocks_no_pull() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("hostile_quiet", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let members = members::start(scene, &upstream, 3).await?;

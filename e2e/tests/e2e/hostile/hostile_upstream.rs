@@ -230,6 +230,7 @@ fn an_upstream_without_ranges_is_read_in_one_stream() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_stalled_body_is_retried() {
     scene::run("upstream_stalls", async |scene| {
         let (upstream, _up, client) = start(scene).await?;

@@ -60,6 +60,7 @@ async fn check_serves(up: &Darner, upstream: &TestUpstream) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs prlimit"]
 fn idle_connections_do_not_use_up_the_open_files() {
     scene::run("idle_connections", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

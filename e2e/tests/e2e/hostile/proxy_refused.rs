@@ -108,6 +108,7 @@ async fn all_refused(node: &Darner, port: u16) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn internal_addresses_are_refused_in_every_notation() {
     scene::run("proxy_refused", async |scene| {
         let (port, sentinels) = sentinels().await?;

@@ -69,6 +69,7 @@ async fn with_tls(
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn containerd_trusts_and_shows_the_same_certificates_as_before() {
     scene::run("host_files_trust", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -133,6 +134,7 @@ fn containerd_trusts_and_shows_the_same_certificates_as_before() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_file_with_a_cache_is_adopted_only_by_a_mirror_that_reads_that_cache() {
     scene::run("host_files_cache", async |scene| {
         let cache = TestUpstream::start(scene).await?;
@@ -159,6 +161,7 @@ fn a_file_with_a_cache_is_adopted_only_by_a_mirror_that_reads_that_cache() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn the_mirror_follows_the_authority_of_an_unnamed_registry_and_the_doctor_sees_that() {
     scene::run("host_files_authority", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

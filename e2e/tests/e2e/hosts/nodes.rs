@@ -17,6 +17,7 @@ use darner_e2e::registry::upstream::{NAME, TestUpstream};
 use darner_e2e::{machine, scene, wait};
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
     scene::run("every_registry", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -49,6 +50,7 @@ fn an_unlisted_registry_is_mirrored_when_all_are_allowed() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_host_file_that_is_removed_is_written_again() {
     scene::run("kept_host_file", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -70,6 +72,7 @@ fn a_host_file_that_is_removed_is_written_again() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_node_whose_containerd_reads_no_host_files_is_reported_until_it_is_set_up() {
     scene::run("node_without_config_path", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -33,6 +33,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
     scene::run("setup_containerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -78,6 +79,7 @@ fn containerd_pulls_through_the_mirror_and_teardown_restores_its_files() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
     scene::run("setup_taken_back", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -105,6 +107,7 @@ fn a_mirror_that_cannot_get_the_image_leaves_everything_as_it_was() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn the_next_run_rolls_back_a_killed_run() {
     scene::run("setup_killed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -150,6 +153,7 @@ fn the_next_run_rolls_back_a_killed_run() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
     scene::run("doctor", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -228,6 +232,7 @@ fn the_doctor_passes_a_healthy_mirror_and_diagnoses_a_broken_one() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn set_up_skopeo_pulls_through_the_mirror() {
     scene::run("setup_skopeo", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -278,6 +283,7 @@ async fn start_for_docker(scene: &Scene, upstream: &TestUpstream) -> Result<Darn
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn dockers_builder_gets_base_images_from_the_mirror() {
     scene::run("setup_docker_build", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -300,6 +306,7 @@ fn dockers_builder_gets_base_images_from_the_mirror() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
     scene::run("setup_docker", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -348,6 +355,9 @@ fn a_running_dockerd_is_configured_and_restored_without_a_restart() {
 
 #[test]
 fn the_doctor_tries_the_configured_credentials() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("doctor_credentials", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         // alice:canary-password-of-a-caller

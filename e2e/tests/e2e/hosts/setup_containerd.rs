@@ -327,6 +327,7 @@ fn set_up_pulls_and_trusts_as_before(name: &str, release: Release) {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_of_debian_12() {
     set_up_pulls_and_trusts_as_before("setup_containerd_12", Release::Bookworm);
 }

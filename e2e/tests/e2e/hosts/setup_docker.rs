@@ -234,6 +234,7 @@ async fn check_pulls_and_trust(scene: &Scene, system: &System, store: ImageStore
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn docker_20_pulls_and_trusts_as_before() {
     pulls_and_trusts_as_before("setup_docker_20", Release::Bookworm, ImageStore::Layers);
 }
@@ -273,6 +274,7 @@ fn docker_29_pulls_and_trusts_as_before() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_mirror_entry_that_disables_tls_checks_for_docker_hub_is_reported_and_fixed() {
     scene::run("setup_docker_mended", async |scene| {
         let mut host = DockerHost::start(

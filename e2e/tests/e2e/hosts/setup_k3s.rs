@@ -23,6 +23,7 @@ fn write(hosts: &Path, registry: &str, server: &str, endpoint: &str) -> Result<(
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_asks_the_mirror_and_then_the_registry_by_the_host_files_of_k3s() {
     scene::run("setup_k3s", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -122,6 +122,7 @@ fn check_settings_unchanged(before: &Map<String, Value>, after: &Map<String, Val
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
     scene::run("setup_podman", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -185,6 +186,7 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn signed_images_come_through_the_mirror() {
     scene::run("setup_signed", async |scene| {
         let source = TestUpstream::start(scene).await?;

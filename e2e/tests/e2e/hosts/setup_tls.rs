@@ -89,6 +89,7 @@ impl Impostor {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
     scene::run("setup_tls_containerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -148,6 +149,7 @@ fn containerd_pulls_over_tls_and_sends_nothing_to_an_impostor() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
     scene::run("setup_tls_skopeo", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -189,6 +191,7 @@ fn skopeo_pulls_over_tls_and_rejects_an_impostor() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loopback() {
     scene::run("setup_tls_docker", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -240,6 +243,7 @@ fn dockerd_pulls_over_tls_with_a_warning_that_it_accepts_any_certificate_on_loop
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_mirror_without_tls_is_reported_and_nothing_is_changed() {
     scene::run("setup_tls_absent", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

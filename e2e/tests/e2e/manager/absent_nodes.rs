@@ -29,6 +29,7 @@ pub(crate) async fn prints(
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn stopped_and_killed_nodes_count_until_they_leave() {
     scene::run("absent_nodes", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

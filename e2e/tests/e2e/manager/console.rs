@@ -2,7 +2,7 @@
 //! schemes, with requests to the manager only; and what it shows when registries and nodes fail.
 //!
 //! These tests make the pictures in the documentation:
-//! `DARNER_WRITE_SCREENSHOTS=1 e2e/alone cargo test --workspace --test e2e console::`.
+//! `DARNER_WRITE_SCREENSHOTS=1 ./test e2e:console`.
 
 mod pulls;
 mod timed;
@@ -602,6 +602,7 @@ async fn text_of(browser: &mut Browser, url: &str, last: &str) -> Result<String>
 }
 
 #[test]
+#[ignore = "./test extended: needs Chromium"]
 fn the_console_works_end_to_end_in_a_browser() {
     scene::run("console", async |scene: &Scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -714,6 +715,7 @@ async fn watch_an_outage(
 }
 
 #[test]
+#[ignore = "./test extended: needs Chromium"]
 fn the_console_shows_registries_and_nodes_that_fail() {
     scene::run("console_failures", async |scene: &Scene| {
         let mut upstream = TestUpstream::start(scene).await?;

@@ -57,6 +57,7 @@ async fn check_lookup_by_index(
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn the_command_and_api_list_which_nodes_hold_which_images() {
     scene::run("images", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -134,6 +135,7 @@ fn held(scene: &Scene, node: &Darner, image: &TestImage) -> usize {
 
 /// The seed is down during the removal, and applies it when it returns.
 #[test]
+#[ignore = "./test extended: slow"]
 fn an_image_removed_everywhere_is_read_from_upstream_again() {
     scene::run("images_removed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -147,6 +147,7 @@ fn a_backup_of_a_running_manager_can_be_restored() {
 }
 
 #[test]
+#[ignore = "./test extended: needs PostgreSQL"]
 fn several_managers_share_a_database_and_go_on_without_it() {
     scene::run("manager_postgres", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -222,6 +223,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_manager_starts_on_a_full_disk_and_recovers_once_there_is_space() {
     scene::run("manager_disk_full", async |scene| {
         let path = scene.path("data-manager");

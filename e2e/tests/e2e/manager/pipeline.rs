@@ -92,11 +92,13 @@ fn check_script_with_company_registry(name: &str, authority: Sides, files: NodeF
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn the_script_needs_no_settings_for_a_registry_in_a_private_network() {
     check_script_with_company_registry("script", Sides::Both, NodeFiles::Nothing);
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn seeds_without_the_registrys_ca_get_a_preheated_image_from_mirrors() {
     check_script_with_company_registry("script_ca", Sides::Neither, NodeFiles::DefaultAuthority);
 }

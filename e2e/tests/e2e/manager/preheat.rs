@@ -58,6 +58,7 @@ async fn pull_without_upstream(
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn an_image_is_on_every_node_and_upstream_was_read_once() {
     scene::run("preheat", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -233,6 +234,7 @@ fn a_private_image_is_preheated_on_nodes_with_credentials() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_manager_that_was_killed_finishes_its_jobs() {
     scene::run("preheat_manager", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -255,6 +257,7 @@ fn a_manager_that_was_killed_finishes_its_jobs() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_job_is_cancelled_and_retried() {
     scene::run("preheat_cancel", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -281,6 +284,7 @@ fn a_job_is_cancelled_and_retried() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_file_is_on_every_node_and_its_server_was_read_once() {
     scene::run("preheat_file", async |scene| {
         let web = Web::start(scene, "0").await?;

@@ -140,6 +140,7 @@ async fn upstream_and_image(scene: &Scene) -> Result<(TestUpstream, TestImage)> 
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn job_progress_matches_the_disks_of_eight_nodes() {
     scene::run("preheat_honest", async |scene| {
         let (upstream, image) = upstream_and_image(scene).await?;

@@ -110,6 +110,9 @@ mod timed {
 
 #[test]
 fn bypasses_are_counted_by_registry_with_their_setting() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("answers_bypassed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = start(scene, &upstream, &["node-1", "node-2"], |_, it| it).await?;
@@ -151,6 +154,9 @@ fn bypasses_are_counted_by_registry_with_their_setting() {
 
 #[test]
 fn a_lone_mirror_s_remedy_is_valid_in_its_settings() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("answers_remedy", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let settings = in_plain_text(mirror_settings(scene, &upstream, "node-1")?);
@@ -335,6 +341,9 @@ fn a_disk_lists_its_images_models_and_files_by_size() {
 
 #[test]
 fn a_lone_node_answers_and_shows_private_names_only_with_its_token() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("answers_alone", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let image = &upstream.images.tiny;

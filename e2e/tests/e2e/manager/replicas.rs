@@ -71,6 +71,7 @@ fn job_starts(node: &Darner) -> BTreeMap<String, usize> {
 }
 
 #[test]
+#[ignore = "./test extended: needs PostgreSQL"]
 fn jobs_of_a_killed_manager_finish_and_run_once() {
     scene::run("replicas_killed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -142,6 +143,7 @@ fn jobs_of_a_killed_manager_finish_and_run_once() {
 }
 
 #[test]
+#[ignore = "./test extended: needs PostgreSQL"]
 fn a_manager_follows_a_failover_to_another_host_of_its_url() {
     scene::run("replicas_failover", async |scene| {
         let mut primary = Postgres::start().await?;

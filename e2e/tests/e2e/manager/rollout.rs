@@ -16,6 +16,9 @@ use crate::manager::absent_nodes::prints;
 
 #[test]
 fn a_rollout_names_the_nodes_that_pull_and_lack_an_image() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("rollout", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let cluster = TestCluster::start(scene, &upstream, seeds(0).mirrors(2)).await?;
@@ -90,6 +93,7 @@ fn a_rollout_is_for_what_the_tag_means_now() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn nodes_that_bypassed_their_mirror_are_listed_apart() {
     scene::run("rollout_bypassed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -129,6 +133,7 @@ fn answer_after(scene: &Scene, image: &str, timeout: &str) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_rollout_agrees_with_a_preheat_and_can_be_awaited() {
     scene::run("rollout_wait", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -155,6 +160,7 @@ fn a_rollout_agrees_with_a_preheat_and_can_be_awaited() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn private_images_count_while_containerd_has_them() {
     scene::run("rollout_containerd", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

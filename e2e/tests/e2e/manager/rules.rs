@@ -64,6 +64,9 @@ fn run_ok(scene: &Scene, arguments: &[&str], input: &str) -> Result<()> {
 
 #[test]
 fn a_registry_set_in_the_manager_is_read_once_with_its_login_and_works_without_the_manager() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("rules_registry", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         upstream.guard(TestUpstreamAuth::Bearer(None));

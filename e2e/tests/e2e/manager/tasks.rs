@@ -76,6 +76,7 @@ async fn downloads_are_unknown(scene: &Scene) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_running_pull_is_listed_with_its_progress() {
     scene::run("tasks", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

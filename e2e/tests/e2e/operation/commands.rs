@@ -99,6 +99,7 @@ fn screen_after(output: &str, width: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "./test extended: needs script"]
 fn pull_leaves_no_progress_bar_on_a_terminal() {
     scene::run("command_pull_terminal", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -260,6 +261,7 @@ async fn type_into(shell: (&str, &str), home: &Path, lines: &[&str]) -> Result<V
 }
 
 #[test]
+#[ignore = "./test extended: needs zsh and fish"]
 fn tab_completes_names_from_the_manager_in_each_shell() {
     scene::run("command_completion", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -14,6 +14,7 @@ use darner_e2e::{machine, process, scene, wait};
 use rustix::process::Signal;
 
 #[test]
+#[ignore = "./test extended: needs promtool"]
 fn every_role_serves_health_and_metrics_that_promtool_accepts() {
     scene::run("surfaces_metrics", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

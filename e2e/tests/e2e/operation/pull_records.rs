@@ -127,6 +127,7 @@ async fn lone_node(scene: &Scene, settings: TestSettings) -> Result<Darner> {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_slow_registry_behind_a_seed_a_slow_seed_and_a_slow_client_are_told_apart() {
     scene::run("records_waits", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -249,6 +250,7 @@ fn private_pulls_are_counted_by_zone_and_named_only_with_the_token() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
     scene::run("records_clients", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -344,6 +346,7 @@ fn each_pull_of_real_clients_is_one_record_on_a_lone_node() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn the_parallel_ranges_of_containerd_count_once() {
     scene::run("records_ranges", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -381,6 +384,7 @@ fn the_parallel_ranges_of_containerd_count_once() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn a_download_of_a_model_is_one_record() {
     scene::run("records_models", async |scene| {
         let (upstream, hub) = (TestUpstream::start(scene).await?, ModelHub::start()?);
@@ -421,6 +425,7 @@ fn a_download_of_a_model_is_one_record() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn preheats_are_recorded_and_mistyped_ones_degrade_nothing() {
     scene::run("records_preheats", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -357,6 +357,7 @@ async fn tap(server: SocketAddr) -> Result<(String, Arc<Mutex<Vec<u8>>>)> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn spans_have_no_secrets_and_upstream_gets_no_trace_header() {
     scene::run("traces_secrets", async |scene| {
         let (upstream, collector) = (

@@ -164,6 +164,7 @@ fn check_read_once(
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn every_client_pulls_only_what_it_is_authorised_for_in_every_scenario() {
     scene::run("clients", async |scene| {
         let mut fixture = ClientsFixture::new(scene).await?;

@@ -38,6 +38,7 @@ const ALL_LAYERS_TIME: Duration = Duration::from_secs(20);
 
 /// Layers queued at a slow registry keep both their clients and their leases.
 #[test]
+#[ignore = "./test extended: slow"]
 fn layers_queue_at_a_slow_registry() {
     scene::run("first_byte_turn", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -97,6 +98,7 @@ fn a_slow_tag_lookup_is_sent_upstream_once() {
 /// Some caches fetch a whole layer before sending a byte, which takes longer than clients wait for headers. The mirror
 /// sends its headers first.
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_pull_survives_a_registry_slower_than_the_client_timeout() {
     scene::run("first_byte_very_late", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

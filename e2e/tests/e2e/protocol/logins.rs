@@ -109,6 +109,7 @@ async fn check_skopeo_login(scene: &Scene, auth: TestUpstreamAuth) -> Result<()>
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn skopeo_logs_in_to_a_registry_with_token_auth() {
     scene::run("logins_bearer", async |scene| {
         check_skopeo_login(
@@ -120,6 +121,7 @@ fn skopeo_logs_in_to_a_registry_with_token_auth() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn skopeo_logs_in_to_a_registry_with_basic_auth() {
     scene::run("logins_basic", async |scene| {
         check_skopeo_login(scene, TestUpstreamAuth::Basic(format!("Basic {ACCOUNT}"))).await
@@ -184,6 +186,7 @@ impl Podman {
 }
 
 #[test]
+#[ignore = "./test extended: needs podman"]
 fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
     scene::run("logins_podman", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -205,6 +208,7 @@ fn podman_logs_in_to_the_mirror_and_pulls_a_private_image() {
 }
 
 #[test]
+#[ignore = "./test extended: needs podman"]
 fn podman_on_two_nodes_gets_a_private_image_with_one_read_of_the_registry() {
     scene::run("logins_seed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -238,6 +242,7 @@ fn podman_on_two_nodes_gets_a_private_image_with_one_read_of_the_registry() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn public_images_need_no_account() {
     scene::run("logins_public", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

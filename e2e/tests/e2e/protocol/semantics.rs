@@ -106,6 +106,7 @@ fn expect_status(response: &HttpAnswer, status: u16) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn whatever_is_stored_comes_back_byte_for_byte() {
     scene::run("semantics_bytes", async |scene| {
         let rig = Rig::start(scene).await?;
@@ -152,6 +153,7 @@ fn whatever_is_stored_comes_back_byte_for_byte() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn a_manifest_may_have_four_mebibytes_and_a_foreign_layer() {
     scene::run("semantics_large", async |scene| {
         let rig = Rig::start(scene).await?;
@@ -181,6 +183,7 @@ fn a_manifest_may_have_four_mebibytes_and_a_foreign_layer() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn empty_blobs_and_sha512() {
     scene::run("semantics_digests", async |scene| {
         let rig = Rig::start(scene).await?;
@@ -215,6 +218,7 @@ fn empty_blobs_and_sha512() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn ranges_as_the_conformance_suite_asks_for_them() {
     scene::run("semantics_ranges", async |scene| {
         let rig = Rig::start(scene).await?;
@@ -253,6 +257,7 @@ fn ranges_as_the_conformance_suite_asks_for_them() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn tags_are_listed_by_pages_that_stay_on_this_mirror() {
     scene::run("semantics_tags", async |scene| {
         let rig = Rig::start(scene).await?;
@@ -301,6 +306,7 @@ fn tags_are_listed_by_pages_that_stay_on_this_mirror() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn referrers_of_a_registry_without_the_api_come_from_their_tag() {
     scene::run("semantics_referrers", async |scene| {
         let rig = Rig::start(scene).await?;
@@ -358,6 +364,7 @@ fn referrers_of_a_registry_without_the_api_come_from_their_tag() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn writes_are_refused_as_unsupported() {
     scene::run("semantics_writes", async |scene| {
         let rig = Rig::start(scene).await?;

@@ -1,7 +1,7 @@
 //! `darner up` between a real runtime and a real registry.
 
 use anyhow::{Result, ensure};
-use darner_e2e::clients::containerd::{Containerd, Platforms};
+use darner_e2e::clients::containerd::{self, Containerd, Platforms};
 use darner_e2e::clients::skopeo::Skopeo;
 use darner_e2e::cluster::start_up;
 use darner_e2e::data::image::TestImage;
@@ -10,6 +10,9 @@ use darner_e2e::scene;
 
 #[test]
 fn containerd_pulls_by_tag_and_the_second_pull_reads_nothing_from_upstream() {
+    if !containerd::is_available() {
+        return;
+    }
     scene::run("containerd_by_tag", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -21,6 +24,9 @@ fn containerd_pulls_by_tag_and_the_second_pull_reads_nothing_from_upstream() {
 
 #[test]
 fn containerd_pulls_by_digest_and_the_second_pull_reads_nothing_from_upstream() {
+    if !containerd::is_available() {
+        return;
+    }
     scene::run("containerd_by_digest", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let up = start_up(scene, &upstream).await?;
@@ -68,6 +74,7 @@ async fn pull_twice(
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_pulls_and_unpacks_an_image_of_some_hundred_megabytes() {
     scene::run("containerd_big", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -83,6 +90,7 @@ fn containerd_pulls_and_unpacks_an_image_of_some_hundred_megabytes() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
     scene::run("clients_of_an_index", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -116,6 +124,9 @@ fn crictl_ctr_and_skopeo_pull_an_index_of_many_platforms() {
 
 #[test]
 fn with_the_mirror_dead_containerd_pulls_from_the_registry_itself() {
+    if !containerd::is_available() {
+        return;
+    }
     scene::run("mirror_dead", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
         let mut up = start_up(scene, &upstream).await?;

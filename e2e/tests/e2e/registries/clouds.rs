@@ -131,6 +131,7 @@ async fn start_mirror(
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback() {
     scene::run("clouds_private_endpoints", async |scene| {
         let private = REGISTRIES
@@ -184,6 +185,7 @@ fn registries_of_clouds_are_mirrored_at_private_endpoints_but_never_at_loopback(
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_clouds_login_goes_to_its_registry_and_to_no_other_url() {
     scene::run("clouds_login", async |scene| {
         let (ecr, storage) = REGISTRIES[0];

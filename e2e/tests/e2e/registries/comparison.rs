@@ -60,16 +60,19 @@ const QUIET: Duration = Duration::from_millis(50);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_lone_mirror_gives_what_the_direct_pull_gives() -> Result<()> {
     compare(0)
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn mirrors_with_a_seed_give_what_the_direct_pull_gives() -> Result<()> {
     compare(1)
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn mirrors_without_a_seed_give_what_the_direct_pull_gives() -> Result<()> {
     compare(2)
 }

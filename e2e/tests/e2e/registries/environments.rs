@@ -253,6 +253,7 @@ async fn check_status(site: &CompanySite<'_>, cluster: &TestCluster, words: &[&s
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn crictl_pulls_a_private_image_on_three_nodes_behind_a_proxy_with_one_copy() {
     let environment = Environment {
         proxy: Sides::Both,
@@ -302,11 +303,13 @@ fn check_outage(registry: RegistryKind, is_served: bool) {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn mirrors_vouch_for_the_tags_of_a_registry_that_seeds_do_not_contact() {
     check_outage(RegistryKind::Internal, true);
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn mirrors_do_not_vouch_for_the_tags_of_a_registry_that_seeds_fail_to_reach() {
     check_outage(RegistryKind::Unnamed, false);
 }

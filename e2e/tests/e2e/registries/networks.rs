@@ -99,6 +99,7 @@ impl NetworkFixture<'_> {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_registry_may_be_named_by_its_ipv6_address() {
     let quirk = NetworkQuirk {
         name: "ipv6-name",
@@ -126,6 +127,7 @@ fn a_registry_may_be_named_by_its_ipv6_address() {
 
 /// The registry listens on all addresses of its namespace, so a connection would succeed.
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_client_cannot_name_an_address_that_the_pattern_does_not_allow() {
     let quirk = NetworkQuirk {
         name: "literal-addresses",

@@ -221,9 +221,9 @@ impl QuirksFixture<'_> {
                         .as_ref()
                         .map(|&mirrored| PullTimes { direct, mirrored });
                     let needed = needed_wait(&registry.quirk, direct);
-                    let delay = times.ok().and_then(|times| {
-                        times.check(Duration::ZERO).and(waits.check(needed)).err()
-                    });
+                    let delay = times
+                        .ok()
+                        .and_then(|times| times.check(waits.busy).and(waits.check(needed)).err());
                     late.entry((client.name, route.name))
                         .or_default()
                         .push(delay);
@@ -297,6 +297,7 @@ async fn check_manifest_headers(
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn whatever_can_be_pulled_directly_can_be_pulled_through_a_mirror() {
     let full_run = machine::setting("DARNER_EVERY_QUIRK").is_some();
     let limit = if full_run { 8 * LIMIT } else { LIMIT };

@@ -52,6 +52,7 @@ fn check_one_copy(upstream: &TestUpstream) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn nodes_wait_for_a_reader_on_a_full_link() {
     scene::run("full_link", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -68,6 +69,7 @@ fn nodes_wait_for_a_reader_on_a_full_link() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_pull_outlasts_a_pause_of_upstream() {
     scene::run("upstream_pauses", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -100,6 +102,7 @@ fn a_mirror_takes_over_from_a_seed_with_a_slow_way_to_upstream() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn no_mirror_reads_past_the_limit_of_the_seed() {
     scene::run("limited_seed", async |scene| {
         let (upstream, of_seed) = two_ways(scene).await?;

@@ -105,6 +105,7 @@ async fn check_sent_once(
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn a_strict_registry_is_read_once_for_all_clients() {
     scene::run("strict_read", async |scene| {
         let strict =
@@ -131,6 +132,7 @@ fn a_strict_registry_is_read_once_for_all_clients() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn the_client_certificate_goes_to_the_registry_and_not_to_its_storage() {
     scene::run("strict_storage", async |scene| {
         let strict =
@@ -159,6 +161,7 @@ fn system_roots(strict: &StrictRegistry) -> Result<(&'static str, &str)> {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn blobs_may_be_in_a_storage_without_tls() {
     scene::run("strict_plain_storage", async |scene| {
         let strict =
@@ -188,6 +191,7 @@ async fn broken_host(tasks: &mut JoinSet<()>) -> Result<(String, Arc<AtomicUsize
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn upstream_mirrors_are_tried_first_and_a_broken_one_is_skipped() {
     scene::run("strict_mirrors", async |scene| {
         let strict =
@@ -292,6 +296,7 @@ async fn refused(scene: &Scene, name: &str, settings: TestSettings, why: &str) -
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn incomplete_settings_are_logged_and_nothing_is_served() {
     scene::run("strict_refused", async |scene| {
         let strict =
@@ -326,6 +331,7 @@ fn incomplete_settings_are_logged_and_nothing_is_served() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn an_aborted_handshake_is_explained() {
     scene::run("strict_handshake", async |scene| {
         let authority = TestAuthority::new(scene, "authority")?;
@@ -349,6 +355,7 @@ fn an_aborted_handshake_is_explained() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn a_pattern_applies_to_unlisted_registries() {
     scene::run("strict_pattern", async |scene| {
         let authority = TestAuthority::new(scene, "authority")?;
@@ -376,6 +383,7 @@ fn a_pattern_applies_to_unlisted_registries() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn the_callers_password_decides_access_despite_the_client_certificate() {
     scene::run("strict_private", async |scene| {
         let users = scene.path("htpasswd");
@@ -408,6 +416,7 @@ fn the_callers_password_decides_access_despite_the_client_certificate() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn a_proxy_from_the_environment_tunnels_to_the_registry() {
     scene::run("strict_proxy", async |scene| {
         let strict =

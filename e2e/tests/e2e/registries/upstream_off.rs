@@ -132,6 +132,7 @@ async fn get_by_tag(client: &TestClient, image: &TestImage) -> Result<HttpAnswer
 }
 
 #[test]
+#[ignore = "./test extended: needs faketime"]
 fn a_registry_that_refuses_all_requests_counts_as_down() {
     scene::run("off_refusing", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -164,6 +165,7 @@ fn a_registry_that_refuses_all_requests_counts_as_down() {
 }
 
 #[test]
+#[ignore = "./test extended: needs faketime"]
 fn an_image_that_upstream_has_lost_is_kept_for_a_time() {
     scene::run("off_removed", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

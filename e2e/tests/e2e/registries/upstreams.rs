@@ -18,6 +18,9 @@ const PROJECT: &str = "/v2/hubproxy";
 
 #[test]
 fn a_proxy_is_used_except_for_excluded_hosts() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("upstreams_proxy", async |scene| {
         let content = scene.images().content.clone();
         let proxy = MockServer::start(move |request| content.respond(request));

@@ -272,6 +272,7 @@ async fn load_node_images(office: &Office<'_>, site: &ClosedSite<'_>) -> Result<
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn four_images_cross_the_gap() {
     scene::run("closed_network", async |scene| carry(scene, 4, None).await);
 }
@@ -289,6 +290,7 @@ fn eighty_images_cross_the_gap_and_the_signature_verifies() {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn a_pull_in_the_office_says_what_it_lacks() {
     scene::run("closed_network_office", async |scene| {
         let office = open_office(scene).await?;

@@ -125,6 +125,7 @@ async fn pull_on_a_small_disk(
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_blob_larger_than_the_capacity_is_passed_through() {
     scene::run("disk_small_capacity", async |scene| {
         pull_on_a_small_disk(scene, None, false).await
@@ -132,6 +133,7 @@ fn a_blob_larger_than_the_capacity_is_passed_through() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_disk_that_is_full_before_the_capacity_is_reached_stops_no_pull() {
     scene::run("disk_full", async |scene| {
         pull_on_a_small_disk(scene, Some("1GiB"), true).await
@@ -139,6 +141,7 @@ fn a_disk_that_is_full_before_the_capacity_is_reached_stops_no_pull() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_mirror_starts_on_a_full_disk_and_pulls_go_on() {
     scene::run("disk_full_start", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -204,6 +207,7 @@ async fn warnings(data_dir: &Path, runtime_content: &Path) -> Result<String> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn every_front_door_leaves_a_fifth_of_the_runtimes_disk_free() {
     scene::run("disk_keep_free", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -321,6 +325,7 @@ fn every_front_door_leaves_a_fifth_of_the_runtimes_disk_free() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_disk_without_a_runtimes_folder_keeps_the_smaller_reserve() {
     scene::run("disk_own_volume", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -338,6 +343,7 @@ fn a_disk_without_a_runtimes_folder_keeps_the_smaller_reserve() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_mistyped_or_replaced_runtime_folder_is_reported_until_it_is_mended() {
     scene::run("runtime_folder", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

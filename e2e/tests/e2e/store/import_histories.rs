@@ -18,6 +18,7 @@ fn history(seed: u32, steps: &str) {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and Python"]
 fn imports_outlast_a_short_history_with_seeds() {
     history(
         100,
@@ -26,6 +27,7 @@ fn imports_outlast_a_short_history_with_seeds() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and Python"]
 fn imports_outlast_a_short_history_without_servers() {
     history(
         101,
@@ -34,6 +36,7 @@ fn imports_outlast_a_short_history_without_servers() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and Python"]
 fn imports_outlast_a_few_random_steps() {
     history(103, "5");
 }

@@ -87,6 +87,7 @@ async fn stored_bytes(node: &Darner) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn with_a_manager_imports_reach_later_nodes_and_outlast_their_holders() {
     scene::run("imports_manager", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -194,6 +195,7 @@ fn with_a_manager_imports_reach_later_nodes_and_outlast_their_holders() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn without_servers_the_operator_of_any_node_imports() {
     scene::run("imports_members", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
@@ -262,6 +264,7 @@ fn without_servers_the_operator_of_any_node_imports() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn a_faulty_archive_imports_nothing() {
     scene::run("imports_faulty", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
@@ -321,6 +324,7 @@ fn a_faulty_archive_imports_nothing() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn an_image_that_is_lost_is_reported() {
     scene::run("imports_lost", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -353,6 +357,7 @@ fn an_image_that_is_lost_is_reported() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn what_docker_saves_is_imported() {
     scene::run("imports_docker", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;

@@ -89,11 +89,16 @@ impl<'a> RuntimeContentCluster<'a> {
 
     /// Starts the mirror `warm` beside the containerd whose data directory is `root`. Its data is in `node/data`.
     async fn warm_mirror(&self, root: &Path) -> Result<Darner> {
+        self.warm_mirror_keeping_free(root, 0).await
+    }
+
+    async fn warm_mirror_keeping_free(&self, root: &Path, percent: u32) -> Result<Darner> {
         let manager = &self.cluster.manager;
         let settings = mirror_settings(self.scene, &self.upstream, "warm")?
             .upstream("docker.io", &self.upstream.url())
             .set("data_dir", "/run/data")
             .set("store.runtime_content", "/run/content")
+            .set("store.keep_free", percent)
             .set("identity.token_file", "/run/token")
             .set(
                 "manager.address",
@@ -169,6 +174,7 @@ async fn until_offered(node: &Darner, bytes: f64) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerds_content_is_shared_and_stored_once() {
     scene::run("runtime_content", async |scene| {
         let rig = RuntimeContentCluster::start(scene).await?;
@@ -276,21 +282,25 @@ fn held_layers_are_written_once(seeds: usize, is_private: bool) {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_layer_that_other_nodes_hold_is_written_only_by_containerd() {
     held_layers_are_written_once(1, false);
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_layer_is_written_once_and_offered_without_seeds() {
     held_layers_are_written_once(0, false);
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_private_layer_is_written_once_and_offered() {
     held_layers_are_written_once(0, true);
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_download_continues_a_passed_layer_whose_holders_die() {
     scene::run("rt_once_holders_die", async |scene| {
         let rig = RuntimeContentCluster::with_seeds(scene, 0).await?;
@@ -372,16 +382,19 @@ fn earlier_images_are_served_in_an_outage(seeds: usize) {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn earlier_images_are_served_in_an_outage_with_a_seed() {
     earlier_images_are_served_in_an_outage(1);
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn earlier_images_are_served_in_an_outage_without_seeds() {
     earlier_images_are_served_in_an_outage(0);
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn dockers_containerd_store_is_shared() {
     scene::run("runtime_content_docker", async |scene| {
         // Only the warm mirror knows the test registry as Docker Hub, so no seed may own its repositories.
@@ -407,6 +420,7 @@ fn dockers_containerd_store_is_shared() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn private_content_goes_only_to_nodes_with_access() {
     scene::run("runtime_content_private", async |scene| {
         let rig = RuntimeContentCluster::start(scene).await?;
@@ -476,6 +490,7 @@ fn corrupt(containerd: &Containerd, blob: &TestBlob) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn a_corrupt_file_reaches_no_client_and_is_reported() {
     scene::run("runtime_content_corrupt", async |scene| {
         let rig = RuntimeContentCluster::start(scene).await?;
@@ -561,7 +576,7 @@ fn keeps_dropped_layers_while_there_is_room(kind: &str, clones: bool) {
         let (large, small) = (&rig.upstream.images.middle, &rig.upstream.images.tiny);
         let disk = LoopDisk::mount(scene, kind).await?;
         let containerd = rig.containerd(Release::Bookworm, &[large, small]).await?;
-        let warm = rig.warm_mirror(containerd.root()).await?;
+        let warm = rig.warm_mirror_keeping_free(containerd.root(), 5).await?;
         until_offered(&warm, size(large) + size(small)).await?;
         rig.pull_from_cluster(&warm, large).await?;
         rig.pull_from_cluster(&warm, small).await?;
@@ -609,16 +624,19 @@ fn keeps_dropped_layers_while_there_is_room(kind: &str, clones: bool) {
 }
 
 #[test]
+#[ignore = "./test extended: needs mkfs.ext4"]
 fn dropped_layers_are_copied_on_ext4() {
     keeps_dropped_layers_while_there_is_room("ext4", false);
 }
 
 #[test]
+#[ignore = "./test extended: needs mkfs.xfs"]
 fn dropped_layers_are_cloned_on_xfs() {
     keeps_dropped_layers_while_there_is_room("xfs", true);
 }
 
 #[test]
+#[ignore = "./test extended: needs mkfs.btrfs"]
 fn dropped_layers_are_cloned_on_btrfs() {
     keeps_dropped_layers_while_there_is_room("btrfs", true);
 }
@@ -665,6 +683,7 @@ async fn discards(
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn setup_and_the_chart_can_make_containerd_discard_unpacked_layers() {
     scene::run("runtime_content_discard", async |scene| {
         let rig = RuntimeContentCluster::start(scene).await?;

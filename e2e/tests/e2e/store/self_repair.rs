@@ -99,6 +99,7 @@ fn damaged_authorities_are_fetched_again_with_a_used_token() {
 }
 
 #[test]
+#[ignore = "./test extended: needs faketime"]
 fn a_cluster_that_began_with_a_wrong_clock_starts_with_the_right_one() {
     scene::run("self_repair_clock", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -97,6 +97,7 @@ async fn downloaded(python: Command) -> Result<Option<Digest>> {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn damage_on_the_disk_reaches_no_client_of_models_or_files() {
     scene::run("damaged_files", async |scene| {
         let (hub, web) = (ModelHub::start()?, Web::start(scene, "0").await?);
@@ -170,6 +171,7 @@ fn damage_on_the_disk_reaches_no_client_of_models_or_files() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_fails_one_pull_at_most_after_damage() {
     for (name, login) in [
         ("damaged_public", None),
@@ -271,18 +273,21 @@ fn resume_after_wrong_bytes(name: &str, model: &str, capacity: &str) {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn the_hubs_client_starts_anew_after_wrong_bytes() {
     resume_after_wrong_bytes("restart_public", MODEL, "1GiB");
     resume_after_wrong_bytes("restart_gated", GATED, "1GiB");
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn the_hubs_client_starts_anew_after_wrong_bytes_that_were_passed_through() {
     resume_after_wrong_bytes("restart_public_no_room", MODEL, "4MiB");
     resume_after_wrong_bytes("restart_gated_no_room", GATED, "4MiB");
 }
 
 #[test]
+#[ignore = "./test extended: needs curl"]
 fn no_client_joins_wrong_bytes_with_the_rest_of_a_file() {
     scene::run("resume_refused", async |scene| {
         let hub = ModelHub::start()?;
@@ -342,6 +347,9 @@ fn no_client_joins_wrong_bytes_with_the_rest_of_a_file() {
 
 #[test]
 fn darner_get_starts_anew_after_wrong_bytes() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("resume_get", async |scene| {
         let hub = ModelHub::start()?;
         let node = start_with_hub(scene, &hub, |settings| settings).await?;
@@ -359,6 +367,7 @@ fn darner_get_starts_anew_after_wrong_bytes() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn an_old_client_of_the_hub_fails_after_wrong_bytes() {
     scene::run("resume_old_client", async |scene| {
         let hub = ModelHub::start()?;
@@ -398,6 +407,7 @@ fn ranges_of_a_download_never_add_up_to_a_wrong_file() {
 }
 
 #[test]
+#[ignore = "./test extended: needs nginx"]
 fn a_download_is_not_resumed_with_another_version_of_a_file() {
     scene::run("resume_changed", async |scene| {
         let web = Web::start(scene, "1m").await?;

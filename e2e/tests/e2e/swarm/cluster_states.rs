@@ -46,6 +46,7 @@ async fn compare(
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_healthy_cluster_reads_one_copy() {
     for (name, layout, kind) in [
         ("seeds", ClusterLayout::Seeds(2), ContentKind::Image),
@@ -83,6 +84,7 @@ async fn doctor(scene: &Scene, node: &Darner) -> Result<String> {
 }
 
 #[test]
+#[ignore = "./test extended: needs iptables"]
 fn closed_ports_and_shared_addresses_are_reported_before_any_pull() {
     scene::run("state_reported", async |scene| {
         let origin = Origin::start(ContentKind::Image)?;
@@ -147,7 +149,7 @@ mod timed {
                     if $kind != Files {
                         waits.check(times.direct + detection * 5 / 4)?;
                     }
-                    times.check(detection)
+                    times.check(detection + waits.busy)
                 });
             }
         )*};

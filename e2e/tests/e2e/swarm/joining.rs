@@ -44,6 +44,7 @@ fn settings_file(scene: &Scene, name: &str, settings: &TestSettings) -> Result<S
 }
 
 #[test]
+#[ignore = "./test extended: needs root"]
 fn a_second_host_joins_with_the_printed_command_and_pulls_from_the_first() {
     scene::run("joining", async |scene| {
         let hosts = [host(scene, "host-1").await?, host(scene, "host-2").await?];

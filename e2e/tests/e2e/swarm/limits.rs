@@ -11,6 +11,7 @@ use darner_e2e::scene;
 const LIMIT: &str = "200 KB";
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn pulls_succeed_from_a_rate_limited_seed() {
     scene::run("limits_images", async |scene| {
         let upstream = TestUpstream::start(scene).await?;
@@ -31,6 +32,7 @@ fn pulls_succeed_from_a_rate_limited_seed() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_preheat_obeys_the_rate_limit() {
     scene::run("limits_preheat", async |scene| {
         let upstream = TestUpstream::start(scene).await?;

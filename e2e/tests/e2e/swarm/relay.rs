@@ -174,6 +174,7 @@ fn a_node_without_room_reads_through_the_relay() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_gets_a_new_release_by_a_patch_and_the_records_say_so() {
     scene::run("relay_patch", async |scene| {
         let rig = RelayScene::start(scene).await?;
@@ -275,6 +276,7 @@ fn a_private_layer_leaves_the_registry_once_and_only_for_sites_that_prove_access
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_transfer_goes_on_after_a_cut_and_a_restart() {
     scene::run("relay_resumes", async |scene| {
         // A restart keeps no part of a layer below 4 MiB.
@@ -317,6 +319,7 @@ fn a_transfer_goes_on_after_a_cut_and_a_restart() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn a_site_gets_the_right_layer_whatever_is_wrong_with_its_relay_or_its_base() {
     scene::run("relay_faults", async |scene| {
         let mut rig = RelayScene::start(scene).await?;
@@ -372,6 +375,7 @@ fn a_site_gets_the_right_layer_whatever_is_wrong_with_its_relay_or_its_base() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn the_nodes_of_a_site_share_old_layers_and_the_wait_for_a_failed_relay() {
     for is_private in [false, true] {
         scene::run(&format!("relay_peers_{is_private}"), async |scene| {

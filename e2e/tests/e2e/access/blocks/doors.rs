@@ -252,6 +252,7 @@ fn blocks_of_images_and_files_hold_at_every_door() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn blocks_of_models_hold_at_every_door() {
     scene::run("blocks_doors_models", async |scene| {
         let (upstream, hub) = (TestUpstream::start(scene).await?, ModelHub::start()?);

@@ -47,6 +47,7 @@ fn api_calls(hub: &ModelHub, word: &str) -> usize {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn real_clients_get_the_same_results_directly_and_through_the_mirror() {
     scene::run("models_calls", async |scene| {
         let hub = ModelHub::start()?;
@@ -82,6 +83,7 @@ fn real_clients_get_the_same_results_directly_and_through_the_mirror() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn eight_nodes_read_a_gated_model_from_the_hub_once() {
     scene::run("models_gated_eight", async |scene| {
         let hub = ModelHub::start()?;
@@ -230,6 +232,7 @@ fn a_model_that_was_found_by_its_references_loads_while_the_hub_is_down() {
 }
 
 #[test]
+#[ignore = "./test extended: needs the Hub's client"]
 fn the_python_client_reads_a_file_above_50_gb_from_the_hubs_storage() {
     // The storage has only the start of the file, so the client is told to expect that.
     const DOWNLOAD: &str = "import huggingface_hub as hub, huggingface_hub.file_download as files\n\
@@ -251,6 +254,9 @@ fn the_python_client_reads_a_file_above_50_gb_from_the_hubs_storage() {
 
 #[test]
 fn darner_get_takes_the_hubs_addresses_and_leaves_only_a_mirror_that_is_down() {
+    if !darner_mock::is_isolated() {
+        return;
+    }
     scene::run("models_addresses", async |scene| {
         let (hub, other) = (ModelHub::start()?, ModelHub::start()?);
         let mut node = default_node(scene, &hub).await?;

@@ -39,6 +39,7 @@ async fn check_recipe(scene: &Scene, system: &System, store: ImageStore) -> Resu
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn docker_28_pulls_and_builds_through_the_listener_for_pods() {
     scene::run("docker_28_in_pod", async |scene| {
         check_recipe(

@@ -37,6 +37,7 @@ async fn check_looks(browser: &mut Browser, name: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "./test extended: needs Chromium"]
 fn the_console_explains_pulls_bypasses_savings_and_disks() {
     scene::run("console_pulls", async |scene: &Scene| {
         let upstream = TestUpstream::start(scene).await?;

@@ -146,6 +146,7 @@ fn check_release(release: Release) {
 }
 
 #[test]
+#[ignore = "./test extended: needs docker-registry"]
 fn runtimes_unpack_public_and_private_images() {
     check_release(Release::Bookworm);
     if machine::is_full_run() {

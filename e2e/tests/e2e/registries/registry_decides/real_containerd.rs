@@ -51,6 +51,7 @@ fn check_image(id: &str, image: &SimulatedImage, registry: &SimulatedRegistry) -
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_gets_its_own_image_from_a_virtual_repository() {
     scene::run("decides_containerd_virtual", async |scene| {
         let (private, public) = (image(1, 64), image(2, 64));
@@ -72,6 +73,7 @@ fn containerd_gets_its_own_image_from_a_virtual_repository() {
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn containerd_with_a_paid_account_gets_the_new_image() {
     for (number, name) in ["docker.io", "registry.test"].into_iter().enumerate() {
         scene::run(
@@ -98,6 +100,7 @@ fn containerd_with_a_paid_account_gets_the_new_image() {
 
 /// The comparisons are only as good as their client.
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn the_simulated_runtime_sends_the_requests_of_containerd() {
     scene::run("decides_containerd_requests", async |scene| {
         let registry = registry(|_| {}).await?;

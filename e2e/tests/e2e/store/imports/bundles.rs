@@ -1,6 +1,7 @@
 //! Docker's archive, bundles that leave out blobs, and the list of imported tags.
 
 use darner_e2e::clients::podman::{Podman, Program};
+use darner_e2e::registry::distribution::{DistributionRegistry, RegistryAccess};
 use darner_e2e::registry::upstream::{TOKEN, TestUpstreamAuth};
 
 use super::*;
@@ -30,6 +31,7 @@ async fn copy_to_folder(
 }
 
 #[test]
+#[ignore = "./test extended: needs root and a container runtime"]
 fn what_podman_saves_is_pulled_by_containerd_and_podman() {
     scene::run("imports_podman", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
@@ -81,6 +83,7 @@ fn what_podman_saves_is_pulled_by_containerd_and_podman() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn blobs_that_a_bundle_leaves_out_get_their_copies_from_the_cluster() {
     scene::run("imports_left_out", async |scene| {
         let mut upstream = TestUpstream::start(scene).await?;
@@ -137,9 +140,12 @@ fn blobs_that_a_bundle_leaves_out_get_their_copies_from_the_cluster() {
 }
 
 #[test]
+#[ignore = "./test extended: needs skopeo"]
 fn imported_tags_are_listed_with_those_that_the_registry_gives_the_client() {
     scene::run("imports_tags", async |scene| {
-        let mut upstream = TestUpstream::start(scene).await?;
+        let registry =
+            DistributionRegistry::with_images(scene, "registry", &RegistryAccess::Open).await?;
+        let mut upstream = TestUpstream::in_front_of(scene, registry).await?;
         let image = &upstream.images.tiny.clone();
         let node = single_node(scene, &upstream).await?;
         copy_to_folder(scene, &upstream, image, "folder").await?;
