@@ -13,7 +13,7 @@
 //! | [`risks`] | names the images that have too few copies |
 //! | [`uploads`] | finds room for the content of `darner import` |
 //!
-//! `e2e/benches/import_histories.py` checks with real processes and random histories that these keep the cluster's
+//! `e2e/python/import_histories.py` checks with real processes and random histories that these keep the cluster's
 //! guarantees.
 
 mod discovery;

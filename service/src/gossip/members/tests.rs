@@ -262,6 +262,7 @@ fn replacing_a_tenth_of_300_members_per_minute_keeps_views_correct_and_cheap() {
 }
 
 #[test]
+#[ignore = "./test extended: slow"]
 fn replacing_a_tenth_of_2000_members_per_minute_keeps_views_correct_and_cheap() {
     let bytes = churn(2000, 0.2);
     assert!(bytes < 5000.0, "{bytes} bytes/s");
