@@ -3,7 +3,7 @@
 //! | failure | it binds | its effect |
 //! |---|---|---|
 //! | a connection fails after a wait | the [host](crate::contact) | requests wait only briefly for a connection |
-//! | no response comes in five seconds | the repository | requests by digest are [overdue](crate::Overdue) sooner |
+//! | no answer: five seconds of silence, or a second 5xx | the repository | requests by digest are [overdue](crate::Overdue) sooner |
 //! | a 429 with `Retry-After` | the repository, method and account | no request for that time, a minute at most |
 //!
 //! Any other status is not remembered. The Hugging Face Hub counts as one repository, and may name five minutes.
@@ -153,7 +153,22 @@ pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 }
 
 impl Upstream {
-    /// Whether the last request for the repository has got no connection or no response. That may only shorten a wait.
+    /// The rest of the longest `Retry-After` that this node has for the repository.
+    pub fn rate_limit_left(&self, repository: &RepositoryName) -> Duration {
+        let transport = &self.inner.registry.transport;
+        let (name, marks) = (
+            transport.origin.repository(repository),
+            transport.failures.marks.lock(),
+        );
+        let ends = marks
+            .iter()
+            .filter(|((marked, mark), _)| *marked == name && *mark != RepositoryMark::Silent)
+            .map(|(_, until)| *until);
+        ends.max()
+            .map_or(Duration::ZERO, |until| until - Instant::now())
+    }
+
+    /// Whether the last request for the repository has got no answer. That may only shorten a wait.
     /// The hub needs no repository.
     pub fn is_silent(&self, repository: Option<&RepositoryName>) -> bool {
         let transport = &self.inner.registry.transport;

@@ -15,6 +15,7 @@ use darner_proto::name::Repository;
 use darner_proto::timeouts;
 use darner_service::shutdown::ProcessShutdown;
 use http::HeaderValue;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::grants::{GRANT_LIFETIME, GrantKey, OUTAGE_GRANT_LIFETIME};
@@ -51,6 +52,9 @@ pub struct ClientLogins {
 #[derive(Clone)]
 struct LoginSession {
     header: Option<HeaderValue>,
+    /// The last header of this login that the registry has answered. A token service may outlast the registry, and its new
+    /// tokens have no grants.
+    answered: Arc<Mutex<Option<HeaderValue>>>,
     began_at: Instant,
     life: Duration,
 }
@@ -95,7 +99,7 @@ impl ClientLogins {
     pub fn new(shutdown: &ProcessShutdown) -> Self {
         // The key and the cache entry take about 512 bytes.
         let size =
-            |session: &LoginSession| 512 + session.header.as_ref().map_or(0, HeaderValue::len);
+            |session: &LoginSession| 512 + 2 * session.header.as_ref().map_or(0, HeaderValue::len);
         Self {
             sessions: Arc::new(LazyCache::recently_used(
                 MAX_SESSION_BYTES,
@@ -154,6 +158,11 @@ impl ClientLogins {
             }
             let session = LoginSession {
                 header: header.clone(),
+                answered: sessions
+                    .get(&key)
+                    .await
+                    .map(|earlier| earlier.answered)
+                    .unwrap_or_default(),
                 began_at: Instant::now(),
                 life: life.unwrap_or(GRANT_LIFETIME),
             };
@@ -162,9 +171,22 @@ impl ClientLogins {
         }
     }
 
-    /// The header of the login's last sign-in, which may have a grant for an outage.
+    /// The header under which the login may have a grant for an outage.
     pub async fn last(&self, repository: &Repository, login: &ClientLogin) -> Option<HeaderValue> {
-        self.sessions.get(&login.key(repository)).await?.header
+        let session = self.sessions.get(&login.key(repository)).await?;
+        session.answered.lock().clone().or(session.header)
+    }
+
+    /// The registry has granted or refused a request with this header of the login.
+    pub async fn record_answer(
+        &self,
+        repository: &Repository,
+        login: &ClientLogin,
+        header: Option<HeaderValue>,
+    ) {
+        if let Some(session) = self.sessions.get(&login.key(repository)).await {
+            *session.answered.lock() = header;
+        }
     }
 
     /// Whether any account may have such a grant in the repository.
@@ -188,6 +210,7 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let session = LoginSession {
             header: None,
+            answered: Arc::default(),
             began_at: at(10),
             life: Duration::from_secs(1000),
         };

@@ -42,8 +42,10 @@ use crate::content::downloads::{ClientKind, ServedFrom};
 use crate::content::names::links;
 use excerpts::{ExcerptCache, ExcerptHash, ExcerptRequest, ProofFailure};
 
-/// How long a runtime waits for the proof of presumed content. Behind a firewall, each layer costs this much.
+/// How long a runtime waits for the proof of presumed content.
 const PRESUMED_WAIT: Duration = Duration::from_millis(1500);
+/// The same if the repository's last request has got no answer. In an outage each layer costs this much.
+const PRESUMED_WAIT_IN_OUTAGE: Duration = Duration::from_millis(200);
 const MAX_HOLDERS_ASKED: usize = 8;
 
 #[derive(Debug, Default)]
@@ -72,13 +74,14 @@ impl ProofDemand {
     /// Runs `proof`, as far as the caller needs it for bytes of these `senders`.
     async fn meet(
         self,
+        wait: Duration,
         senders: &Senders,
         proof: BoxFuture<'_, Result<(), ProofFailure>>,
     ) -> Result<(), ProofFailure> {
         if self.is_for_pod || !senders.is_presumed() {
             return proof.await;
         }
-        if !self.is_stale && timeout(PRESUMED_WAIT, proof).await == Ok(Err(ProofFailure::Refused)) {
+        if !self.is_stale && timeout(wait, proof).await == Ok(Err(ProofFailure::Refused)) {
             return Err(ProofFailure::Refused);
         }
         Ok(())
@@ -182,7 +185,11 @@ impl ContentService {
                 .map(|proved| proved.unwrap_or(Err(ProofFailure::Unavailable)))
                 .boxed();
             demand
-                .meet(&store.senders(&content.digest), proof)
+                .meet(
+                    self.presumed_wait(&content),
+                    &store.senders(&content.digest),
+                    proof,
+                )
                 .await
                 .map_err(|failure| match failure {
                     ProofFailure::Refused => ResolveError::NotFound,
@@ -226,7 +233,11 @@ impl ContentService {
             return true;
         };
         let proved = demand
-            .meet(senders, self.prove_blob(blob, senders).boxed())
+            .meet(
+                self.presumed_wait(blob),
+                senders,
+                self.prove_blob(blob, senders).boxed(),
+            )
             .await;
         if let (Err(failure), Some(repository)) = (proved, blob.repository()) {
             tracing::warn!(source = %repository, digest = %blob.digest, ?failure, "held content is not served, because this registry has not sent it");
@@ -357,6 +368,21 @@ impl ContentService {
             download.add_proved(&proved, store);
         }
         Ok(())
+    }
+
+    fn presumed_wait(&self, content: &Descriptor) -> Duration {
+        let is_silent = content.repository().is_some_and(|name| {
+            self.0
+                .resolver
+                .upstreams()
+                .get(&name.registry)
+                .is_some_and(|upstream| upstream.is_silent(Some(&name.name)))
+        });
+        if is_silent {
+            PRESUMED_WAIT_IN_OUTAGE
+        } else {
+            PRESUMED_WAIT
+        }
     }
 
     fn is_confidential(&self, digest: &Digest) -> bool {

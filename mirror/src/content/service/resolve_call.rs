@@ -8,13 +8,13 @@ use darner_mirror_upstream::{
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
-use darner_proto::peer::{FailureCause, ResolveTarget};
+use darner_proto::peer::{FailureCause, LookupFailure, ResolveTarget};
 use darner_proto::timeouts;
 use darner_service::clock::now_ms;
 use darner_service::telemetry::with_causes;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, StatusCode, header};
-use tokio::sync::OnceCell;
+
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::resolution::{
@@ -31,6 +31,12 @@ use crate::content::service::resolution::{AnswerSources, LookupPurpose};
 /// When a sign-in has taken this long, a ping shows whether the registry as a whole is silent.
 const PING_AFTER: Duration = Duration::from_secs(1);
 
+/// The last try after a 429 begins within this time.
+const OUTLASTED_RATE_LIMIT: Duration = Duration::from_millis(4500);
+/// Follows the quick retries of the registry client.
+const RATE_LIMIT_PAUSE: Duration = Duration::from_millis(800);
+/// Also for a client that would wait for minutes: its own request may be answered at once.
+const MAX_LOOKUP_BEFORE_OWN: Duration = Duration::from_secs(8);
 /// The kubelet repeats a failed pull within this time at first.
 const RETRIED_WITHIN: Duration = Duration::from_secs(60);
 /// Enough to read this node's own record.
@@ -45,7 +51,7 @@ pub(super) struct ResolveCall<'a> {
     /// What the caller counts as.
     pub(super) kind: CallerKind,
     pub(super) caller: Caller,
-    signed_in: OnceCell<LoginOutcome>,
+
     began_at: Instant,
     /// A manifest that lists the target is private, so the target goes to the same store.
     is_listed_as_private: bool,
@@ -77,7 +83,7 @@ impl<'a> ResolveCall<'a> {
             target,
             kind: caller.kind,
             caller,
-            signed_in: OnceCell::new(),
+
             began_at: Instant::now(),
             is_listed_as_private,
         })
@@ -88,7 +94,13 @@ impl<'a> ResolveCall<'a> {
         if let Some(error) = self.failed_name(&facts).await {
             return Resolved::Failed(error);
         }
-        let resolved = Resolution::new(facts, self).run().await;
+        let resolved = loop {
+            let resolved = Resolution::new(facts, self).run().await;
+            match self.pause_for_rate_limit(&resolved) {
+                Some(pause) => sleep(pause).await,
+                None => break resolved,
+            }
+        };
         self.record_name(&facts, &resolved).await;
         // The pull has begun, so it outlasts the outage.
         if matches!(resolved, Resolved::Failed(ResolveError::AccessUnknown(_)))
@@ -97,6 +109,32 @@ impl<'a> ResolveCall<'a> {
             return self.unchecked_blob().await.unwrap_or(resolved);
         }
         resolved
+    }
+
+    /// A short rate limit on a manifest is outlasted only if nothing else serves the client, since containerd would fail on it.
+    fn pause_for_rate_limit(&self, resolved: &Resolved) -> Option<Duration> {
+        let (
+            Resolved::Failed(
+                ResolveError::Unavailable(LookupFailure {
+                    cause: FailureCause::RateLimited,
+                    ..
+                })
+                | ResolveError::AccessUnknown(Some(FailureCause::RateLimited)),
+            ),
+            ResolveTarget::Manifest(_),
+        ) = (resolved, self.target)
+        else {
+            return None;
+        };
+        let pause = self
+            .upstream
+            .rate_limit_left(&self.repository.name)
+            .max(RATE_LIMIT_PAUSE);
+        let last_try_at = self
+            .caller
+            .deadline
+            .min(self.began_at + OUTLASTED_RATE_LIMIT);
+        (self.upstream.clients_fall_back() && Instant::now() + pause < last_try_at).then_some(pause)
     }
 
     /// Whether the client has sent a token or a password, and this attempt uses it.
@@ -278,7 +316,7 @@ impl<'a> ResolveCall<'a> {
         let left = self.caller.deadline.saturating_duration_since(began_at);
         // Leaves time for the client's own request, or for its manifest.
         let reserved = if facts.view == ClientView::Credentials {
-            left / 4
+            left - (left * 3 / 4).min(MAX_LOOKUP_BEFORE_OWN)
         } else {
             Default::default()
         };
@@ -352,15 +390,14 @@ impl<'a> ResolveCall<'a> {
             return Ok(self.caller.headers.get(header::AUTHORIZATION).cloned());
         };
         let (logins, client) = (self.service.logins(), (self.repository, login));
-        let sign_in = || {
-            logins.authorization(
+        logins
+            .authorization(
                 &self.upstream,
                 client,
                 self.resolves_name(),
                 self.caller.deadline,
             )
-        };
-        self.signed_in.get_or_init(sign_in).await.clone()
+            .await
     }
 
     /// Signs in. A slow token service is no outage, so the sign-in is overdue only if the registry itself does not answer either.
@@ -395,7 +432,7 @@ impl<'a> ResolveCall<'a> {
         RegistryRequest::get(&self.repository.name, self.target.into()).head()
     }
 
-    /// Whether the repository's last request has got no response. Only then does the end of the client's time show an outage.
+    /// Whether the repository's last request has got no answer. Only then does the end of the client's time show an outage.
     fn is_silent(&self) -> bool {
         self.upstream.is_silent(Some(&self.repository.name))
     }
@@ -451,8 +488,18 @@ impl<'a> ResolveCall<'a> {
         let Some(checker) = self.checker() else {
             return OwnReply::NoCredentials(None);
         };
-        let send = |credential| async move {
-            let answer = self.in_time(checker.ask(self.request(credential))).await;
+        let send = |credential: Option<HeaderValue>| async move {
+            let answer = self
+                .in_time(checker.ask(self.request(credential.clone())))
+                .await;
+            if let (Some(login), Some(OwnAnswer::Granted(_) | OwnAnswer::Refused(_))) =
+                (self.login(), &answer)
+            {
+                self.service
+                    .logins()
+                    .record_answer(self.repository, login, credential)
+                    .await;
+            }
             let late = if self.is_silent() {
                 FailureCause::TimedOut
             } else {

@@ -55,8 +55,16 @@ impl ContactState {
         (self.answered_at, self.outage) = (Some(now), None);
     }
 
+    /// One late response, as at the end of an outage, changes the usual time little.
     pub(super) fn took(&mut self, time: Duration) {
-        self.usual = time.min(SLOW_REGISTRY).max(self.usual * 3 / 4);
+        let longest = if self.usual.is_zero() {
+            SLOW_REGISTRY
+        } else {
+            self.usual.max(MIN_DIGEST_WAIT) * 2
+        };
+        if time < SLOW_REGISTRY {
+            self.usual = time.min(longest).max(self.usual * 3 / 4);
+        }
     }
 
     pub(super) fn short_wait(&self, is_tag: bool) -> Duration {

@@ -99,6 +99,13 @@ pub(super) async fn send(
         let is_requeued = matches!(fault, UpstreamFault::Limited(_))
             && request.as_download().is_some()
             && endpoint.transport.slots.were_lowered_since(sent_at);
+        let (failures, repository) = (
+            &endpoint.transport.failures,
+            endpoint.transport.origin.repository(&request.repository),
+        );
+        if pauses.retries > 0 && fault.is_unreachable() {
+            failures.record_silence(&repository);
+        }
         let Some(pause) = pauses.of_request(&request, &fault, is_requeued) else {
             return Err(fault);
         };
@@ -106,7 +113,7 @@ pub(super) async fn send(
         let has_had_its_time = if request.is_for_tag() {
             began_at.elapsed() + sent_at.elapsed() >= SLOW_REGISTRY
         } else {
-            pause > timeouts::RETRY_DELAYS.first
+            pause > timeouts::RETRY_DELAYS.first || failures.is_silent(&repository)
         };
         if has_had_its_time {
             Overdue::report();

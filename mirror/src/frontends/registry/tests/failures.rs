@@ -129,3 +129,44 @@ async fn a_registry_with_tokens_challenges_containerd_but_not_buildkit() {
     );
     assert_eq!(front.send(Method::HEAD, &as_blob, &[]).await.status(), 401);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_retry_after_for_a_new_manifest_is_outlasted() {
+    let fake = MockRegistry::with_quirk(|request, normal| match request.before {
+        0 | 1 => MockResponse::refusal(429).with("retry-after", "2"),
+        _ => normal,
+    });
+    holding(&fake, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_keeps_its_grant_while_only_the_token_service_answers() {
+    let fake = MockRegistry::with_quirk(|request, normal| {
+        if request.path == "/token" && !request.header("authorization").is_empty() {
+            MockResponse::new(200, format!(r#"{{"token":"{}"}}"#, request.before))
+        } else {
+            normal
+        }
+    });
+    fake.image("a", 10);
+    let tokens: Vec<_> = (0..100).map(|number| format!("Bearer {number}")).collect();
+    fake.allow("a", &tokens.iter().map(String::as_str).collect::<Vec<_>>());
+    let front = RegistryFront::with(&fake, |settings| {
+        settings.registry.logins = vec!["reg.test".parse().unwrap()]
+    })
+    .await;
+    let status = async |login| {
+        front
+            .send(Method::GET, TAG, &[("authorization", login)])
+            .await
+            .status()
+    };
+    // me:one, me:two
+    let (login, other) = ("Basic bWU6b25l", "Basic bWU6dHdv");
+    assert_eq!(status(login).await, 200);
+    for (failure, expected) in [(502, 200), (403, 403), (502, 503)] {
+        fake.fail(failure.try_into().ok());
+        assert_eq!(status(login).await, expected);
+        assert_ne!(status(other).await, 200);
+    }
+}
