@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darner_mirror_upstream::{
-    LoginFailure, MANIFEST_TYPES, Overdue, RegistryRequest, Upstream, Watched,
+    LoginFailure, MANIFEST_TYPES, Overdue, RegistryRequest, Upstream, UpstreamRefusal, Watched,
 };
 use darner_proto::digest::Digest;
 use darner_proto::name::Repository;
@@ -472,12 +472,23 @@ impl<'a> ResolveCall<'a> {
         }
     }
 
+    async fn known_challenge(&self) -> Option<UpstreamRefusal> {
+        match self.upstream.last_challenge(&self.repository.name).await {
+            Some((challenge, demands_token)) => (demands_token
+                && (self.caller.issues_tokens || challenge.demands_token()))
+            .then_some(challenge),
+            // A failure of the token service ends the memory of its challenge, and the client may have a grant.
+            None => (self.caller.issues_tokens
+                && self.service.logins().has_any(self.repository)
+                && self.checker()?.knows(self.repository, self.target))
+            .then(|| UpstreamRefusal::of_status(StatusCode::UNAUTHORIZED)),
+        }
+    }
+
     async fn own_reply(&self) -> OwnReply {
         if self.kind == CallerKind::Anonymous
             && self.login().is_none()
-            && let Some((challenge, true)) =
-                self.upstream.last_challenge(&self.repository.name).await
-            && (self.caller.issues_tokens || challenge.demands_token())
+            && let Some(challenge) = self.known_challenge().await
         {
             return OwnReply::KnownChallenge(challenge);
         }

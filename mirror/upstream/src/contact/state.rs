@@ -68,12 +68,12 @@ impl ContactState {
     }
 
     pub(super) fn short_wait(&self, is_tag: bool) -> Duration {
-        let shortest = if is_tag {
-            MIN_TAG_WAIT
+        let (factor, shortest) = if is_tag {
+            (ROUND_TRIPS, MIN_TAG_WAIT)
         } else {
-            MIN_DIGEST_WAIT
+            (2, MIN_DIGEST_WAIT)
         };
-        (ROUND_TRIPS * self.usual).clamp(shortest, SLOW_REGISTRY)
+        (factor * self.usual).clamp(shortest, SLOW_REGISTRY)
     }
 
     /// The failure no longer holds, although the host has not answered.
