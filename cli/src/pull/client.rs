@@ -298,16 +298,16 @@ mod tests {
         for (via, expected) in [
             (
                 "http://127.0.0.1:7420",
-                "http://127.0.0.1:7420/v2/a/b/blobs/x?ns=localhost%3A5000",
+                "http://127.0.0.1:7420/v2/a/b/manifests/x?ns=localhost%3A5000",
             ),
             (
                 "https://m.example/pre/",
-                "https://m.example/pre/v2/a/b/blobs/x?ns=localhost%3A5000",
+                "https://m.example/pre/v2/a/b/manifests/x?ns=localhost%3A5000",
             ),
         ] {
             let mirror = MirrorConnection::new(via, None).unwrap();
             let client = PullClient::new(&mirror, &source, RegistryNaming::Parameter);
-            let request = client.request(Method::GET, "blobs", &"x");
+            let request = client.request(RequestedObject::Manifest("x".parse().unwrap()));
             let request = client.to_mirror(&mirror, &request).build().unwrap();
             assert_eq!(request.url().as_str(), expected);
         }
