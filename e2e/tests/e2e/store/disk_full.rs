@@ -417,9 +417,19 @@ fn a_mirror_starts_with_every_small_file_damaged() {
                 }
             }
             mirror.restart().await?;
+            // The blobs are kept. Their proofs are lost with the index, so the registry sends an excerpt of each again.
+            let (client, image) = (TestClient::new(&mirror, NAME)?, &upstream.images.tiny);
+            for blob in &image.blobs {
+                let response = client.get(&image.blob_path(blob)).await?;
+                ensure!(
+                    response.header("x-darner-source")? == "store",
+                    "{}",
+                    response.describe()
+                );
+            }
         }
         let client = TestClient::new(&mirror, NAME)?;
         client.pull(&upstream.images.tiny).await?;
-        upstream.check_read_once(&upstream.images.tiny)
+        Ok(())
     });
 }
