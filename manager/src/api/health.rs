@@ -319,7 +319,7 @@ fn registry_problems(board: &CounterBoard, now: i64) -> Vec<ClusterProblem> {
             problem(Severity::Degraded, "registry_fails", what).next(next)
         } else if quota.quiet_until > now {
             let until = crate::users::clock(quota.quiet_until * 1000);
-            let what = format!("{registry} limits requests: nodes wait until {until} UTC");
+            let what = format!("{registry} limits requests until {until} UTC or later");
             problem(Severity::Degraded, "registry_limits", what)
                 .next("give the seeds an account of the registry, which has a higher limit")
         } else if quota.remaining == Some(0) {

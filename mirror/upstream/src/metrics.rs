@@ -160,7 +160,7 @@ impl UpstreamMetrics {
             );
             registry.register(
                 "upstream_quiet_until_timestamp_seconds",
-                "Unix time until which the registry is not asked because of its rate limit",
+                "Unix time until which the registry's rate limit is known to hold",
                 new.quiet_until.clone(),
             );
         });

@@ -21,7 +21,7 @@ use super::origin::RegistryOrigin;
 use super::quota::RateLimitQuota;
 use super::routes::straight;
 use super::setup::{Authorities, UpstreamSetup};
-use crate::failures::{EndpointFailures, RateLimitClass};
+use crate::failures::{EndpointFailures, MAX_WAIT, RateLimitClass};
 use crate::limit::UpstreamSlots;
 use crate::request::RegistryRequest;
 
@@ -202,6 +202,10 @@ impl RegistryTransport {
             && let Some(quota) = RateLimitQuota::of(response.headers())
         {
             self.counts.quota(&quota);
+            // Operators hear of a quota that is used up, although requests go on.
+            if let Some(wait) = quota.wait().filter(|_| class.is_some()) {
+                self.counts.rate_limited_for(wait.min(MAX_WAIT));
+            }
         }
         // Clients get this refusal like any other, but it is usually about the node: nginx sends it for a missing certificate.
         if response.status() == StatusCode::BAD_REQUEST && kind == UpstreamRequestKind::Manifest {
@@ -213,7 +217,7 @@ impl RegistryTransport {
             let wait = self.failures.named_wait(response.headers());
             let is_download = kind == UpstreamRequestKind::Blob && method == Method::GET;
             let is_one_too_many = is_download && self.slots.refused(account, wait);
-            if let Some(class) = class.filter(|_| !is_one_too_many) {
+            if let Some(class) = class.filter(|_| !is_one_too_many && !wait.is_zero()) {
                 self.failures.record_limit(repository, class, wait);
                 self.counts.rate_limited_for(wait);
             }

@@ -173,7 +173,7 @@ fn podman_buildah_and_skopeo_refuse_and_pull_what_they_did_before() {
                 check_settings_unchanged(&before, &after)?;
             }
             pull(from_registry).await?;
-            up.kill()?;
+            up.stop().await?;
             pull(every).await?;
             up.restart().await?;
             let mut teardown = darner::command()?;

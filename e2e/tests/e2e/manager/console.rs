@@ -726,7 +726,7 @@ fn the_console_shows_registries_and_nodes_that_fail() {
         watch_a_rate_limit(&mut browser, &site, &client, &upstream).await?;
         watch_an_outage(&mut browser, &site, &client, &mut upstream).await?;
 
-        // Last of what needs the registry: nodes now back off from it for a minute.
+        // Last of what needs the registry: its quota now counts as used up for a minute.
         upstream.clear_rules();
         upstream.rule(InjectionRule::new("/v2/", InjectedFault::Quota(0)));
         client.get("test/tiny/manifests/missing").await?;

@@ -281,8 +281,9 @@ fn public_images_need_no_account() {
         std::fs::write(root.join("etc/docker/daemon.json"), mirrors)?;
         let dockerd = Dockerd::start(scene, &root).await?;
         dockerd.pull(&image.repository, &image.tag).await?;
+        // Docker names another registry, which must send an excerpt of each blob.
         let ratio = upstream.request_log().ratio(image);
-        ensure!((1.0..1.01).contains(&ratio), "upstream sent {ratio} copies");
+        ensure!((1.0..1.02).contains(&ratio), "upstream sent {ratio} copies");
         Ok(())
     });
 }

@@ -127,8 +127,9 @@ fn a_throttled_name_costs_few_requests_and_shows_in_metrics() {
         );
         let metrics = cluster.seeds[0].metrics().await?;
         let limited = metrics.sum("darner_upstream_rate_limited_total", "");
+        // The registry has named no wait.
         let until = metrics.sum("darner_upstream_quiet_until_timestamp_seconds", "");
-        ensure!(limited >= 2.0 && until > 0.0, "{}", metrics.text);
+        ensure!(limited >= 2.0 && until == 0.0, "{}", metrics.text);
         Ok(())
     });
 }
