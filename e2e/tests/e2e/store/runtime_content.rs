@@ -415,6 +415,8 @@ fn dockers_containerd_store_is_shared() {
             .warm_mirror(&scene.path("docker/data/containerd/daemon"))
             .await?;
         until_offered(&warm, size(image)).await?;
+        // The new mirror knows the registry by another name, under which it must have sent the blobs too.
+        TestClient::new(&warm, NAME)?.pull(image).await?;
         rig.pull_from_cluster(&rig.empty_mirror("new").await?, image)
             .await
     });
