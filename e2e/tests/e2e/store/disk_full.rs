@@ -417,7 +417,7 @@ fn a_mirror_starts_with_every_small_file_damaged() {
                 }
             }
             mirror.restart().await?;
-            // The blobs are kept. Their proofs are lost with the index, so the registry sends an excerpt of each again.
+            // The blobs outlast the index.
             let (client, image) = (TestClient::new(&mirror, NAME)?, &upstream.images.tiny);
             for blob in &image.blobs {
                 let response = client.get(&image.blob_path(blob)).await?;

@@ -10,8 +10,9 @@
 //! | imported or private, a file, a manifest | all of it, since a registry that knows a part must get no byte |
 //! | public in another registry, presumed public, or only in public images of the runtime | a range at a random offset |
 //!
-//! Content is *presumed* public if a version up to 0.3.0 took it as public, or its senders were lost. While the registry
-//! gives no answer, all clients but pods get such content without a proof.
+//! Content is *presumed* public if a version up to 0.3.0 took it as public, or its senders were lost. Pods get such content
+//! only with a proof. Other clients keep it without one, as an upgrade promises, unless this node knows it as imported or private.
+//! Then they need the proof while the registry answers.
 
 pub(crate) mod excerpts;
 
@@ -74,14 +75,17 @@ impl ProofDemand {
     /// Runs `proof`, as far as the caller needs it for bytes of these `senders`.
     async fn meet(
         self,
-        wait: Duration,
+        wait: Option<Duration>,
         senders: &Senders,
         proof: BoxFuture<'_, Result<(), ProofFailure>>,
     ) -> Result<(), ProofFailure> {
         if self.is_for_pod || !senders.is_presumed() {
             return proof.await;
         }
-        if !self.is_stale && timeout(wait, proof).await == Ok(Err(ProofFailure::Refused)) {
+        if let Some(wait) = wait
+            && !self.is_stale
+            && timeout(wait, proof).await == Ok(Err(ProofFailure::Refused))
+        {
             return Err(ProofFailure::Refused);
         }
         Ok(())
@@ -250,6 +254,7 @@ impl ContentService {
         let store = &self.0.public.parts().store;
         for (digest, link) in links(&manifest.manifest_bytes()) {
             if !link.manifest
+                && !store.senders(&digest).is_presumed()
                 && store.size_of(&digest) == Some(link.size)
                 && let Ok(blob) = self.listed_blob(manifest, digest, link.size)
                 && self.lacks_proof(&blob)
@@ -370,7 +375,8 @@ impl ContentService {
         Ok(())
     }
 
-    fn presumed_wait(&self, content: &Descriptor) -> Duration {
+    /// `None` if a runtime needs no proof for presumed content.
+    fn presumed_wait(&self, content: &Descriptor) -> Option<Duration> {
         let is_silent = content.repository().is_some_and(|name| {
             self.0
                 .resolver
@@ -378,11 +384,12 @@ impl ContentService {
                 .get(&name.registry)
                 .is_some_and(|upstream| upstream.is_silent(Some(&name.name)))
         });
-        if is_silent {
+        let wait = if is_silent {
             PRESUMED_WAIT_IN_OUTAGE
         } else {
             PRESUMED_WAIT
-        }
+        };
+        self.is_confidential(&content.digest).then_some(wait)
     }
 
     fn is_confidential(&self, digest: &Digest) -> bool {
