@@ -5,6 +5,8 @@ use http::Method;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedFault {
     Status(u16),
+    /// Answers with 429 and a `Retry-After` of this many seconds.
+    Limited(u64),
     /// Closes the connection after this many bytes of the body.
     Cut(u64),
     /// Changes some bytes of the body, but not its length.

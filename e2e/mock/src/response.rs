@@ -119,6 +119,9 @@ impl MockResponse {
             // The range is removed from the request.
             None | Some(InjectedFault::IgnoreRange) => self,
             Some(InjectedFault::Status(status)) => Self::refusal(status),
+            Some(InjectedFault::Limited(seconds)) => {
+                Self::refusal(429).with("retry-after", seconds.to_string())
+            }
             Some(InjectedFault::Cut(at)) => self.cut_after(at as usize),
             Some(InjectedFault::Stall(at)) => self.stall_after(at as usize),
             Some(InjectedFault::Corrupt) => self.corrupted(),

@@ -196,7 +196,7 @@ fn a_rate_limit_is_named_in_the_record_and_in_the_status() {
             TestClient::new(&cluster.mirrors[0], NAME)?,
         );
         let layer = image.largest()?;
-        upstream.rule(InjectionRule::new(layer.digest.hex(), InjectedFault::Status(429)).times(1));
+        upstream.rule(InjectionRule::new(layer.digest.hex(), InjectedFault::Limited(5)).times(1));
         // One layer alone, so that the limit is most of the pull.
         client.resolve(&image.repository, &image.tag).await?;
         client.blob(image, layer).await?;
